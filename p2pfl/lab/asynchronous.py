@@ -36,12 +36,12 @@ from p2pfl.learning.space import Space
 from p2pfl.learning.vector import initial
 from p2pfl.simulation.hosts import stream
 
-ELSEWHERE = ("attackers", "defense", "compression", "faults", "participation", "privacy")
+NEED_ROUNDS = ("attackers", "defense", "compression", "faults", "participation", "privacy")
 """Tables of a scenario that only engines with rounds support."""
 
 
 @dataclass(frozen=True)
-class _One:
+class _PeerSampler:
     """The minibatches of one peer.
 
     Attributes:
@@ -64,7 +64,7 @@ def verify_asynchronous(scenario: Scenario) -> None:
         InvalidConfig: it does not.
     """
     name = scenario.training.algorithm
-    for table in ELSEWHERE:
+    for table in NEED_ROUNDS:
         if getattr(scenario, table) != getattr(Scenario(), table):
             raise InvalidConfig(f"{table}: {name} has no rounds and does not support it; leave it out")
     if scenario.averaging.gossip_steps > 1 or scenario.averaging.global_every:
@@ -87,7 +87,10 @@ def run_asynchronous(
 
 
 class _Pairs:
-    """A run of one seed. A heap holds the current turns by when they end."""
+    """A run of one seed. A heap holds the current turns by when they end.
+
+    The dense engine makes the local steps: each peer is an experiment with one peer, whose rounds are its turns.
+    """
 
     def __init__(
         self, scenario: Scenario, setup: Setup, number: int, evaluated: set[int], observer: Observer
@@ -95,7 +98,7 @@ class _Pairs:
         self._observer = observer
         self._scenario = scenario
         self._setup = setup
-        self._number = number
+        self._seed = number
         self._evaluated = evaluated
         peers = scenario.peers
         drawn = setup.schedule(derived(number, "topology", scenario.averaging.topology_seed) % 2**31)
@@ -118,7 +121,7 @@ class _Pairs:
             raise InvalidConfig(
                 f"{setup.algorithm.name}: a peer has no neighbor to average with; take another topology"
             )
-        self._draws = [stream(number, f"pairs/{peer}") for peer in range(peers)]
+        self._neighbor_draws = [stream(number, f"pairs/{peer}") for peer in range(peers)]
         setup.verify_stackable()
         self._kernel = kernel_for(setup.task, setup.pool, None)
         start = torch.from_numpy(initial(setup.task, number))
@@ -130,22 +133,25 @@ class _Pairs:
             algorithm=setup.algorithm, initial=start, peers=1, local_steps=setup.steps, lr=setup.rate,
             rounds=scenario.training.rounds,
         )  # fmt: skip
-        self._experiments = [replace(base, sampler=_One(sampler, peer)) for peer in range(peers)]
+        self._experiments = [replace(base, sampler=_PeerSampler(sampler, peer)) for peer in range(peers)]
         x = self._space.from_rows(start.to(dtype))
         self._states: list[State] = [setup.algorithm.init(x, self._space) for _ in range(peers)]
         """Each peer's state after the local steps of its turn. "x" also contains later averages with others."""
         self._locals: list[RoundLocal] = []
+        """The local work of each peer's current turn."""
         self._turns = [0] * peers
+        """How many turns each peer has begun."""
         self._losses: list[list[float]] = [[] for _ in range(peers)]
-        self._seconds = setup.steps * scenario.cost.step_seconds
-        size = 4 * self._space.size
-        self._exchange_seconds = 2 * scenario.cost.latency + size / scenario.cost.bandwidth
-        self._exchange_bytes = 2 * size
+        """Each peer's losses in the turns that it has ended since the last row."""
+        self._training_seconds = setup.steps * scenario.cost.step_seconds
+        vector_bytes = 4 * self._space.size  # float32
+        self._exchange_seconds = 2 * scenario.cost.latency + vector_bytes / scenario.cost.bandwidth
+        self._exchange_bytes = 2 * vector_bytes
         self._exchanges = 0
 
     def run(self, watch: Callable[[int], None] | None) -> Curve:
         """Run to the end, or until the stopping rule applies."""
-        curve = Curve(self._number, StoppingRule(self._scenario.stopping, self._setup.task.lower_is_better))
+        curve = Curve(self._seed, StoppingRule(self._scenario.stopping, self._setup.task.lower_is_better))
         peers = self._scenario.peers
         rounds = self._scenario.training.rounds
         evaluator = ModelEvaluator(self._scenario, self._setup)
@@ -153,7 +159,7 @@ class _Pairs:
         heap: list[tuple[float, int]] = []
         for peer in range(peers):
             self._locals.append(self._begin(peer))
-            heapq.heappush(heap, (self._takes(peer), peer))
+            heapq.heappush(heap, (self._turn_seconds(peer), peer))
         for turn in range(1, rounds * peers + 1):
             if curve.outcome:
                 break
@@ -164,17 +170,17 @@ class _Pairs:
                 if watch is not None:
                     watch(turn // peers)
             self._locals[peer] = self._begin(peer)
-            heapq.heappush(heap, (now + self._takes(peer), peer))
+            heapq.heappush(heap, (now + self._turn_seconds(peer), peer))
         return curve
 
-    def _takes(self, peer: int) -> float:
-        return self._seconds * self._scenario.slowness_of(peer) + self._exchange_seconds
+    def _turn_seconds(self, peer: int) -> float:
+        return self._training_seconds * self._scenario.slowness_of(peer) + self._exchange_seconds
 
     def _begin(self, peer: int) -> RoundLocal:
         """Make the local steps of a peer's next turn, from its present model."""
         turn = self._turns[peer]
         local = RoundLocal(self._kernel, self._space, self._experiments[peer], turn, overwrite=False)
-        with seeded(derived(self._number, "torch", peer, turn)):
+        with seeded(derived(self._seed, "torch", peer, turn)):
             state, _ = self._setup.algorithm.propose(self._states[peer], local, self._space)
         self._states[peer] = state
         self._turns[peer] = turn + 1
@@ -182,7 +188,7 @@ class _Pairs:
 
     def _end(self, peer: int) -> None:
         """Average a peer's model with that of a random neighbor, and end its turn."""
-        other = self._draws[peer].choice(self._neighbors[peer])
+        other = self._neighbor_draws[peer].choice(self._neighbors[peer])
         mean = (self._states[peer]["x"] + self._states[other]["x"]).mul_(0.5)
         self._states[other] = {**self._states[other], "x": mean}
         state = {**self._states[peer], "x": mean}
@@ -192,14 +198,15 @@ class _Pairs:
         self._exchanges += 1
 
     def _record(self, curve: Curve, complete: int, seconds: float, evaluator: ModelEvaluator) -> None:
+        """Add the row that stands for `complete` rounds, at the virtual time `seconds`."""
         losses = np.array([np.mean(each) if each else math.nan for each in self._losses])
         self._losses = [[] for _ in self._losses]
-        known = losses[~np.isnan(losses)]
+        reported = losses[~np.isnan(losses)]
         row: dict[str, float] = {
-            "seed": self._number,
+            "seed": self._seed,
             "round": complete,
-            "train_loss": float(known.mean()) if len(known) else math.nan,
-            "working": len(known) if complete else self._scenario.peers,
+            "train_loss": float(reported.mean()) if len(reported) else math.nan,
+            "working": len(reported) if complete else self._scenario.peers,
             "modelled_bytes": self._exchanges * self._exchange_bytes / self._scenario.peers,
             "modelled_seconds": seconds,
         }

@@ -244,7 +244,7 @@ def triggered(inputs: Tensor, brightest: float) -> Tensor:
 ATTACKS: Mapping[str, Attack] = MappingProxyType(
     {
         kind.name: kind()
-        for kind in (*(LabelFlip, SignFlip, Scaling, Gaussian, LittleIsEnough, InnerProduct, FreeRider, Backdoor),)
+        for kind in (LabelFlip, SignFlip, Scaling, Gaussian, LittleIsEnough, InnerProduct, FreeRider, Backdoor)
     }
 )
 """All attacks by their name in scenarios."""
@@ -280,7 +280,8 @@ class LoneLiar:
         for number, first in enumerate(range(0, len(own), width)):
             part = own[first : first + width]
             began = np.zeros_like(part) if number else before[:width]
-            scene = Scene(part[None][:0], part[None], began, began[None])
+            nobody = part[None][:0]  # [0, width]: it knows no honest peer's vector.
+            scene = Scene(honest=nobody, own=part[None], honest_before=began, own_before=began[None])
             with np.errstate(over="ignore", invalid="ignore"):
                 sent.append(self.lie(scene, self.strength, self.draw(round, number))[0])
         lies = np.concatenate(sent)

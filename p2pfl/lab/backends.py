@@ -1,6 +1,9 @@
 """Where the runs of a sweep are computed: in processes on this machine, or by Ray, here or on a cluster.
 
 A run is determined by its settings and uses one thread, so the results do not depend on where it is computed.
+
+A backend gets the scenarios that are `missing`, by their numbers in the sweep, and the folder `home`, in which each run
+gets a folder. A run that fails raises nothing: the reason is returned as text, so that the sweep goes on.
 """
 
 import multiprocessing
@@ -48,7 +51,8 @@ def on_processes(
             yield place, _run_and_write(point.settings(), home, device, observe)
         return
     name = getattr(observe, "__qualname__", "")
-    if "<" in name or getattr(observe, "__module__", "") == "__main__":
+    is_local = "<" in name  # <lambda>, or <locals> of another function
+    if is_local or getattr(observe, "__module__", "") == "__main__":
         raise InvalidConfig(f"observe: other processes cannot find {name}; put it into a module, or set jobs=1")
     # A forked process would lack torch's threads.
     context = multiprocessing.get_context("spawn")
@@ -166,9 +170,11 @@ def _run_apart(settings: dict[str, Any], device: str, observe: Observe | None, h
         path = None if home is None else home / point.folder
         run = partial(compute, point, path, device=device, observe=observe)
         with one_thread_each():
-            if path is None or _stop is not None:
-                return run(stopped=(lambda: False) if _stop is None else _stop.is_set)
-            with interrupts_delayed() as stopped:
+            if _stop is not None:  # in a process of the pool
+                return run(stopped=_stop.is_set)
+            if path is None:  # on Ray, where no state is kept
+                return run(stopped=lambda: False)
+            with interrupts_delayed() as stopped:  # in the user's own process
                 return run(stopped=stopped)
     except P2pflError as error:
         return str(error)

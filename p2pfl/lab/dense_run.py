@@ -33,6 +33,9 @@ from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.learning.vector import initial
 
+BEFORE_TRAINING = -1
+"""The number of the round in the metrics of the initial models."""
+
 
 class _Seed:
     """What belongs to one seed: who is present, the topology, the minibatches, and the curve so far."""
@@ -81,6 +84,7 @@ class DenseRun:
         exchange = ScenarioExchange(scenario, setup, [seed.schedule for seed in self._seeds])
         self._exchange = exchange.exchange(start.numpy())
         self._memories = exchange.memories
+        """The parts of the exchange that keep vectors between rounds."""
         self._bills = [exchange.bill(seed.schedule) for seed in self._seeds]
         honest = scenario.peers - setup.attackers
 
@@ -114,6 +118,7 @@ class DenseRun:
             0 if state is None else state["round"],
         )  # fmt: skip
         self._seconds = 0.0
+        """The real time that the run had taken when its state was last written."""
         if state is not None:
             self._restore(state)
         self._device = device
@@ -143,7 +148,7 @@ class DenseRun:
         engine = self._engine
         if not self._seeds[0].curve.rows:
             no_losses = torch.full((engine.space.n,), math.nan)
-            self._record(RoundMetrics(-1, no_losses, engine.evaluate()))
+            self._record(RoundMetrics(BEFORE_TRAINING, no_losses, engine.evaluate()))
         while engine.round < rounds and any(not seed.curve.outcome for seed in self._seeds):
             self._record(engine.step())
             if watch is not None:
@@ -173,7 +178,8 @@ class DenseRun:
         }
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        # Older states lack the first part, the last averages. Then the norm bound begins at the peers' own models.
+        # Parts are matched from the end, because older states lack the first one: the last averages of the norm bound.
+        # That bound then begins at the peers' own models.
         for part, kept in zip(reversed(self._memories), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
         for bill, (size, seconds) in zip(self._bills, state["bills"], strict=True):
@@ -185,21 +191,22 @@ class DenseRun:
     def _record(self, metrics: RoundMetrics) -> None:
         """Add a round to the curve of each seed that has not ended."""
         n = self._scenario.peers
+        has_trained = metrics.round != BEFORE_TRAINING
         losses = metrics.loss.double().cpu().numpy()
         for place, seed in enumerate(self._seeds):
             curve = seed.curve
             if curve.outcome:
                 continue
-            own = losses[place * n : (place + 1) * n]
+            seed_losses = losses[place * n : (place + 1) * n]
             bill = self._bills[place]
-            if metrics.round >= 0:
+            if has_trained:
                 bill.add(metrics.round, self._exchange.size)
-            known = own[: self._honest][~np.isnan(own[: self._honest])]
+            honest_losses = seed_losses[: self._honest][~np.isnan(seed_losses[: self._honest])]
             row: dict[str, float] = {
                 "seed": curve.seed,
                 "round": metrics.round + 1,
-                "train_loss": float(known.mean()) if len(known) else math.nan,
-                "working": int(seed.presence.working(metrics.round).sum()) if metrics.round >= 0 else n,
+                "train_loss": float(honest_losses.mean()) if len(honest_losses) else math.nan,
+                "working": int(seed.presence.working(metrics.round).sum()) if has_trained else n,
                 "modelled_bytes": bill.bytes,
                 "modelled_seconds": bill.seconds,
             }
@@ -209,7 +216,7 @@ class DenseRun:
                 row |= {f"peer_{name}": float(values.mean()) for name, values in evaluation.peers.items()}
                 if self._backdoor is not None:
                     row |= self._backdoor.measure(*self._models(place))
-                curve.peers.append(self._peer_table(curve.seed, metrics.round + 1, own, evaluation))
+                curve.peers.append(self._peer_table(curve.seed, metrics.round + 1, seed_losses, evaluation))
             else:
                 row["consensus"] = self._consensus(place)
             part = self._engine.parts[place]
@@ -217,7 +224,7 @@ class DenseRun:
                 row, partial(self._engine.space.rows, self._engine.state["x"], part), metrics.loss[part]
             )
             curve.add(row)
-            if metrics.round >= 0 and not all(map(math.isfinite, _values_to_check(row))):
+            if has_trained and not all(map(math.isfinite, _values_to_check(row))):
                 curve.outcome = "diverged"
 
     def _consensus(self, place: int) -> float:

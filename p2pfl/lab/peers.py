@@ -84,10 +84,11 @@ class Churn:
             heal=faults.heal,
         )  # fmt: skip
         self._longest = longest
-        self._front = 0
-        """The current round."""
-        self._idle, self._moved = 0, 0.0
-        """How many rounds count as passed without progress, and when the last one did."""
+        self._current_round = 0
+        self._idle_rounds = 0
+        """How many rounds count as passed without progress."""
+        self._progressed_at = 0.0
+        """When the last round passed, with or without progress."""
         self._away: set[int] = set()
         self._split: Partition | None = None
         lost = (Loss(0.0, math.inf, faults.loss),) if faults.loss else ()
@@ -99,36 +100,37 @@ class Churn:
     ) -> Sequence[tuple[int, Fault]]:
         """Return the faults that begin at this step, as `Director.step` says."""
         del input
-        struck: list[tuple[int, Fault]] = []
-        if self._away and network.now >= self._moved + self._longest:
-            self._idle = self._idle + 1
-            self._moved = network.now
+        faults: list[tuple[int, Fault]] = []
+        after_all = len(effects)  # Each fault comes with the number of effects that are carried out before it.
+        if self._away and network.now >= self._progressed_at + self._longest:
+            self._idle_rounds = self._idle_rounds + 1
+            self._progressed_at = network.now
             self._bring_back(network)
         for effect in effects:
             if not isinstance(effect, Emit) or not isinstance(effect.event, RoundEnded):
                 continue
             entered = effect.event.round + 1
-            while self._front < min(entered, self._rounds):
-                self._front += 1
-                self._idle = 0
-                self._moved = network.now
-                struck += [(len(effects), fault) for fault in self._advance(network)]
+            while self._current_round < min(entered, self._rounds):
+                self._current_round += 1
+                self._idle_rounds = 0
+                self._progressed_at = network.now
+                faults += [(after_all, fault) for fault in self._advance(network)]
             if entered < self._rounds and self._leaves(network, peer.place, entered):
                 self._away.add(peer.place)
                 self.left.add(peer.place)
-                struck.append((len(effects), Crash(network.now, peer.place, None, kept=ALL_WRITTEN)))
-        return struck
+                faults.append((after_all, Crash(network.now, peer.place, None, kept=ALL_WRITTEN)))
+        return faults
 
     def _leaves(self, network: Network, place: int, round: int) -> bool:
         """Return whether a peer leaves before a round. The last peer stays, and so does one that should be back."""
-        if self._presence.working(round)[place] or self._presence.working(self._front)[place]:
+        if self._presence.working(round)[place] or self._presence.working(self._current_round)[place]:
             return False
         return len(network.peers) - len(self._away) > 1
 
     def _advance(self, network: Network) -> Sequence[Fault]:
         """Return the faults that begin with the current round. After the last one, nobody leaves or returns."""
-        is_over = self._front == self._rounds
-        if self._split is not None and (is_over or self._front == self._heal):
+        is_over = self._current_round == self._rounds
+        if self._split is not None and (is_over or self._current_round == self._heal):
             network.heal(self._split)
             self._split = None
         if is_over:
@@ -137,18 +139,18 @@ class Churn:
         return self._splits(network.now)
 
     def _bring_back(self, network: Network) -> None:
-        here = self._presence.working(self._front + self._idle)
+        here = self._presence.working(self._current_round + self._idle_rounds)
         for place in sorted(place for place in self._away if here[place]):
             self._away.discard(place)
             network.restart(place)
 
     def _splits(self, now: float) -> Sequence[Fault]:
         """Return the partition that begins now, if there is one."""
-        sides = self._presence.sides(self._front)
+        sides = self._presence.sides(self._current_round)
         if sides is None or self._split is not None:
             return ()
         groups = tuple(tuple(np.flatnonzero(sides == side).tolist()) for side in np.unique(sides))
-        lasts = self._longest * (self._heal - self._front)
+        lasts = self._longest * (self._heal - self._current_round)
         self._split = Partition(now, now + lasts, groups, silent=False)
         return (self._split,)
 
@@ -194,15 +196,16 @@ class SimulatedPeer:
         self._width = len(begun) - self._trainer.fixed
         self._states: dict[Round, bytes] = {}
         """The trainer's states after its last two rounds."""
-        self._kept: bytes | None = None
+        self._checkpoint_state: bytes | None = None
         """The trainer's state that belongs to the last checkpoint."""
         self._machine: Callable[[Resume | None], Machine]
+        """Makes the peer's machine: from what its disk holds after a return, or from None at the first start."""
         weight = weight_for(averaging, samples)
         limit = NormBound.of(charter, step, min(self._trainer.size, self._width))
         if averaging.topology != "groups":
             plan = replace(Plan.for_peer(charter, peer), parameters=len(begun), max_step=max_step, norm_bound=limit)
             self._neighbors = tuple(plan.weights)
-            self._machine = lambda known: PeerMachine(plan, begun, known, weight)
+            self._machine = lambda resumed: PeerMachine(plan, begun, resumed, weight)
             return
         group = replace(
             GroupPlan.for_peer(charter, peer),
@@ -220,7 +223,7 @@ class SimulatedPeer:
                 averaging.audit == "full", noise_of(charter), getattr(self._trainer, "ranges", 0),
             )  # fmt: skip
         self._neighbors = tuple(group.roster[other] for other in group.neighbors)
-        self._machine = lambda known: GroupMachine(group, keyring, begun, known, masks, weight)
+        self._machine = lambda resumed: GroupMachine(group, keyring, begun, resumed, masks, weight)
 
     def spec(self, scenario: Scenario) -> PeerSpec:
         """Return the peer for the network."""
@@ -236,15 +239,15 @@ class SimulatedPeer:
         """Keep the trainer's state from before `round`, which belongs to the checkpoint of that round."""
         before = [trained for trained in self._states if trained < round]
         if before:
-            self._kept = self._states[max(before)]
+            self._checkpoint_state = self._states[max(before)]
 
     def _build(self, disk: Disk) -> Machine:
         if disk.checkpoint is None and not disk.records:
             return self._machine(None)
         self._trainer = self._make()
         self._trainer.begin(self._start)
-        if self._kept is not None:
-            self._trainer.restore(self._kept)
+        if self._checkpoint_state is not None:
+            self._trainer.restore(self._checkpoint_state)
         last = disk.checkpoint or Checkpoint(Round(0), self._begun, None)
         return self._machine(resume(last, disk.records))
 
@@ -324,20 +327,23 @@ class Recorder(Check):
         """How many peers have completed each round."""
         self._ended = np.full(peers, -1)
         """The latest round that each peer has completed."""
-        self._check_rows = False
+        self._may_have_final_rows = False
+        """Whether a peer ended a round, or finished, in the previous step."""
         self._models = np.tile(start, (peers, 1))
         """Each peer's model after the round of the last row."""
-        self._sent_then, self._seconds = np.zeros(peers), 0.0
-        """The bytes and the time of the last row."""
-        self._read = [0] * peers
+        self._sent_then = np.zeros(peers)
+        """The bytes that each peer had sent by the last row."""
+        self._seconds = 0.0
+        """The time of the last row."""
+        self._adoptions_read = [0] * peers
         """How many of the models that each peer has adopted are taken into account."""
         self.curve = Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better))
         self._add_row(0)
 
     def step(self, step: Step) -> None:
         """Count what is sent, and record how rounds end."""
-        if self._check_rows:  # The effects of the previous step have been carried out by now.
-            self._check_rows = False
+        if self._may_have_final_rows:  # The effects of the previous step have been carried out by now.
+            self._may_have_final_rows = False
             self._add_final_rows()
         place = step.peer.place
         for effect in step.effects:
@@ -348,11 +354,11 @@ class Recorder(Check):
                     self._sent[place] += len(peers) * (len(encode_header(message)) + payload.nbytes)
                 case Emit(RoundEnded() as ended):
                     self._ended[place] = ended.round
-                    self._check_rows = True
+                    self._may_have_final_rows = True
                     if ended.round < self._rounds:
                         self._record_end(ended, place)
                 case Finish(error):
-                    self._check_rows = True
+                    self._may_have_final_rows = True
                     # A peer that was away may give up because the others have ended. An attacker may fail by its lies.
                     if error is not None and place not in self._left and place < self._evaluator.honest:
                         self.failure = f"{step.peer.name}: {error}"
@@ -383,8 +389,9 @@ class Recorder(Check):
     def _add_row(self, complete: int) -> None:
         """Add the row after this number of completed rounds."""
         losses = np.full(self._peers, math.nan)
-        honest = losses[: self._evaluator.honest]
+        honest = losses[: self._evaluator.honest]  # a view, which the loop below fills
         outcomes = ["full"] * self._peers
+        # The row before the first round has the initial models, and counts all peers as working.
         for place in range(self._peers) if complete else ():
             self._models[place] = self._adopted(place, complete)
             outcomes[place] = "skip"
@@ -413,9 +420,12 @@ class Recorder(Check):
         """Return the last model that a peer adopted within this number of rounds."""
         model: Vector = self._models[place]
         adopted = self.network.peers[place].adopted
-        while self._read[place] < len(adopted) and adopted[self._read[place]][0] < complete:
-            model = adopted[self._read[place]][1]
-            self._read[place] += 1
+        while self._adoptions_read[place] < len(adopted):
+            round, vector = adopted[self._adoptions_read[place]]
+            if round >= complete:
+                break
+            model = vector
+            self._adoptions_read[place] += 1
         return model
 
 

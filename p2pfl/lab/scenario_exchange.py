@@ -48,7 +48,7 @@ class ScenarioExchange:
         schedules: the topology of each seed, with the peers that are present.
 
     Attributes:
-        memories: the parts of the exchange that keep vectors between rounds, once it is made.
+        memories: the parts of the exchange that keep vectors between rounds. `exchange` fills this list.
 
     Raises:
         InvalidConfig: compression, attackers, defense and topology do not work together.
@@ -73,37 +73,42 @@ class ScenarioExchange:
         compression = scenario.compression
         seeds = scenario.seeds
         is_median = isinstance(self._rule, MedianOfGroups)
-        made: Exchange
-        made = Mixing(schedule) if isinstance(self._rule, Mean) else Robust(schedule, self._rule, scenario.peers)
+        # Each part wraps those before it, so a request passes through them from the last to the first.
+        exchange: Exchange
+        exchange = Mixing(schedule) if isinstance(self._rule, Mean) else Robust(schedule, self._rule, scenario.peers)
         if terms.global_every:
-            made = Global(made, terms.global_every, self._schedules)
+            exchange = Global(exchange, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
-            graph = schedule if isinstance(made, Mixing) and not self._grouped and terms.masks == "off" else None
-            made = Bounded(made, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph)
-            self.memories.append(made)
+            sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and terms.masks == "off"
+            graph = schedule if sees_neighbors else None
+            exchange = Bounded(
+                exchange, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph
+            )
+            self.memories.append(exchange)
         limit = None
         if terms.masks == "on":
             groups = max(1, scenario.peers // terms.group_size)
-            ring = Ring(MASKED_BITS, -(-scenario.peers // groups), terms.clip)
+            largest_group = -(-scenario.peers // groups)  # rounded up
+            ring = Ring(MASKED_BITS, largest_group, terms.clip)
+            exchange = Masked(exchange, ring)
             # What attackers send stays within the clip even after rounding to float32, so that the run does not fail
             # because of them: only honest peers can exceed it.
-            made = Masked(made, ring)
             limit = ring.largest / float(ring.factor(WEIGHT_ONE)) * (1 - 2**-20)
         if compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
-            made = Compressed(
-                made, setup.compress, schedule, seeds, start, feedback=compression.error_feedback,
+            exchange = Compressed(
+                exchange, setup.compress, schedule, seeds, start, feedback=compression.error_feedback,
                 gamma=compression.gamma, columns=setup.shared,
             )  # fmt: skip
-            self.memories.append(made)
+            self.memories.append(exchange)
         if setup.attack is not None and setup.attack.lies:
             longest = SLACK * scenario.training.clip_norm if isinstance(self._rule, NormChecked) else math.inf
-            made = Attacked(
-                made, setup.attack.lie, setup.strength, seeds, setup.attackers, start, limit=limit, longest=longest
+            exchange = Attacked(
+                exchange, setup.attack.lie, setup.strength, seeds, setup.attackers, start, limit=limit, longest=longest
             )
-            self.memories.append(made)
+            self.memories.append(exchange)
         if terms.gossip_steps > 1:
-            made = Repeated(made, terms.gossip_steps)
-        return Counted(made, setup.compress, start.shape[1] if setup.shared is None else len(setup.shared))
+            exchange = Repeated(exchange, terms.gossip_steps)
+        return Counted(exchange, setup.compress, start.shape[1] if setup.shared is None else len(setup.shared))
 
     def bill(self, schedule: Present) -> Bill:
         """Return the counter of a seed's modelled bytes and seconds."""
@@ -119,18 +124,20 @@ class ScenarioExchange:
         return self._scenario.averaging.topology in GROUPED
 
     def _verify(self, schedule: Present) -> None:
+        """Check that the compression and the robust rule work with a seed's topology."""
         topology = self._scenario.averaging.topology
         compression = self._scenario.compression
         chosen = self._rule
-        copies = isinstance(self._setup.algorithm, ChocoSgd) or not self._setup.compress.linear
-        if copies and schedule.schedule.period != 1:
+        needs_copies = isinstance(self._setup.algorithm, ChocoSgd) or not self._setup.compress.linear
+        if needs_copies and schedule.schedule.period != 1:
             raise InvalidConfig(
                 f"compression by {compression.name} needs a copy of each neighbor's vectors, and with {topology} "
                 "neighbors change; take a topology that does not, or rand-k"
             )
         if isinstance(chosen, NormChecked):
             ((_, weights),) = diagonal(schedule.schedule.at(0), self._scenario.peers)
-            if not self._grouped or len(np.unique(groups_of(weights))) > 1 or not self._scenario.training.clip_norm:
+            is_one_group = self._grouped and len(np.unique(groups_of(weights))) <= 1
+            if not is_one_group or not self._scenario.training.clip_norm:
                 raise InvalidConfig(
                     f"{chosen.name} needs one group of all peers and training.clip_norm; raise averaging.group_size, "
                     "and set clip_norm to a usual length of an update"
@@ -141,7 +148,8 @@ class ScenarioExchange:
             raise InvalidConfig(f"a defense needs weights whose rows sum to 1, and those of {topology} do not")
         ((_, weights),) = diagonal(schedule.schedule.at(0), self._scenario.peers)
         if not isinstance(chosen, MedianOfGroups):
-            chosen.verify(int((weights != 0).sum(1).min()))
+            fewest_vectors = int((weights != 0).sum(1).min())
+            chosen.verify(fewest_vectors)
         elif self._scenario.faults.parts > 1:
             raise InvalidConfig(
                 f"{GROUP_MEDIAN} announces each group's average to all peers, which a split network prevents; take "

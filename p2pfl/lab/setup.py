@@ -1,4 +1,8 @@
-"""Prepares a scenario: loads its task and data, and makes its algorithm and topology. Checks that they fit together."""
+"""Prepares a scenario: loads its task and data, and makes its algorithm and topology. Checks that they fit together.
+
+`is_own` and `load_own` are about a user's class, which a scenario names as FILE.py:CLASS. A `LoopTask` is a task with
+its own training loop: it reads each peer's data itself, and only the engine simnet can run it.
+"""
 
 import dataclasses
 import math
@@ -71,42 +75,27 @@ class Setup:
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
-        settings = scenario.data.settings
-        table = table_of(settings) if scenario.data.task == "tabular" else None
-        self.task: Task = load_task(scenario.data.task, Path(), table=table).task
-        own = settings if table is None else {key: value for key, value in settings.items() if key != TARGET}
-        _verify_simulable(scenario, self.task)
-        evaluate_in_batches(self.task, scenario.training.batch_size)
-        is_loop = isinstance(self.task, LoopTask)
-        self.data: Data = self._own_data(0, scenario.seeds[0]) if is_loop else _read(self.task, own)
-        if scenario.data.task not in BUILT_IN:
-            _hold_constants(self.task, self.data)
-            verify_copies(self.task, self.data)
-        if scenario.attackers.among(scenario.peers) and not (self.data.train.is_plain or _only_lies(scenario)):
-            raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
+        self.task, self.data = _task_and_data(scenario)
         training = scenario.training
         algorithm = _algorithm_of(scenario)
-        order = layout(make_model(self.task))
-        stays = [isinstance(algorithm, PartialSharing) and algorithm.stays(name) for name in order.names]
-        shared_shapes = [shape for shape, is_own_tensor in zip(order.shapes, stays, strict=True) if not is_own_tensor]
+        shared_shapes, self.shared = _shared_part(self.task, algorithm)
         self.compress = _compressor_of(scenario, shared_shapes)
-        self.shared: NDArray[np.int64] | None = None
-        if any(stays):
-            sizes = [math.prod(shape) for shape in order.shapes]
-            self.shared = np.flatnonzero(np.repeat(np.logical_not(stays), sizes))
-        if isinstance(algorithm, ChocoSgd):
+        if isinstance(algorithm, ChocoSgd):  # It compresses by itself; for the others, the exchange does.
             algorithm = dataclasses.replace(algorithm, compress=EachSeed(self.compress, scenario.seeds))
         self._schedule = _rate_schedule(scenario)
-        rate = training.learning_rate or _plain_rate(self.task, algorithm, self._schedule)
-        self.lr, self.own = (rate, False) if rate else _rate(algorithm, self.task)
+        sgd_rate = training.learning_rate or _plain_rate(self.task, algorithm, self._schedule)
+        if sgd_rate:  # Plain SGD replaces the task's optimizer.
+            self.lr = sgd_rate
+            self.own = False
+        else:
+            self.lr, self.own = _optimizer_rate(algorithm, self.task)
         if self.own and not isinstance(self._schedule, Constant):
             raise InvalidConfig("training.schedule changes the rate of plain SGD; set training.learning_rate")
         self.algorithm = with_noise(algorithm, scenario)
         self.attackers = scenario.attackers.among(scenario.peers)
         self.attack = attack_of(scenario)
-        default = math.nan if self.attack is None else self.attack.strength
-        given = scenario.attackers.strength
-        self.strength = default if given is None else given
+        default_strength = math.nan if self.attack is None else self.attack.strength
+        self.strength = default_strength if scenario.attackers.strength is None else scenario.attackers.strength
         self.pool = self.data.train
         self.steps = _steps(scenario, len(self.data.train))
         if is_own(training.algorithm) and algorithm.single_step and self.steps != 1:
@@ -114,7 +103,7 @@ class Setup:
                 f"{algorithm.name} makes one local step in a round, not {self.steps}; set local_steps to 1"
             )
         # A task's first metric is the one that matters most.
-        self.metric = next((name for name in _measured(self.task, self.data) if name != "loss"), "loss")
+        self.metric = next((name for name in _metric_names(self.task, self.data) if name != "loss"), "loss")
 
     def verify_stackable(self) -> None:
         """Check that stacked peers train the task as real ones do; see `verify_suits`."""
@@ -124,16 +113,10 @@ class Setup:
     def data_of_peers(self, seed: int) -> list[Data]:
         """Return the data of each peer. A task with its own loop takes its share itself, as in a demo."""
         if isinstance(self.task, LoopTask):
-            return [self._own_data(number, seed) for number in range(self._scenario.peers)]
+            return [_loop_data(self._scenario, self.task, number, seed) for number in range(self._scenario.peers)]
         shares = self.shares(seed)
         parts = [shares.order[start : start + count] for start, count in zip(shares.starts, shares.counts, strict=True)]
         return [Data(self.pool.subset(torch.from_numpy(part)), self.data.test) for part in parts]
-
-    def _own_data(self, number: int, seed: int) -> Data:
-        data = self._scenario.data
-        peers = self._scenario.peers
-        shared = {"partition": data.partition, "alpha": data.alpha, "seed": seed, "peers": peers, "index": number}
-        return _read(self.task, {**data.settings, **shared})
 
     def rate(self, round: int) -> float:
         """Return the learning rate of a round; nan if the task's optimizer has more than one."""
@@ -182,14 +165,14 @@ class Setup:
         order = dealt.order.copy()
         starts = dealt.starts
         first = len(self.pool)
-        false = []
+        added = []
         for peer in range(len(dealt) - self.attackers, len(dealt)):
             part = slice(starts[peer], starts[peer] + dealt.counts[peer])
-            drawn = derived(seed, "poison", peer)
-            false.append(poisoned(self.attack, self.data.train, order[part], drawn))
+            added.append(poisoned(self.attack, self.data.train, order[part], derived(seed, "poison", peer)))
+            # The attacker's share now points to its poisoned examples, at the end of the pool.
             order[part] = first + np.arange(dealt.counts[peer])
             first += int(dealt.counts[peer])
-        everything = [self.pool, *false]
+        everything = [self.pool, *added]
         self.pool = Examples(
             torch.cat([each.inputs for each in everything]), torch.cat([each.targets for each in everything])
         )
@@ -248,6 +231,45 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
 _SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
 
 
+def _task_and_data(scenario: Scenario) -> tuple[Task, Data]:
+    """Load a scenario's task, read its data, and check that both can be simulated."""
+    settings = scenario.data.settings
+    table = table_of(settings) if scenario.data.task == "tabular" else None
+    task = load_task(scenario.data.task, Path(), table=table).task
+    if table is not None:  # The target is in the table's terms now, and is no setting for reading.
+        settings = {key: value for key, value in settings.items() if key != TARGET}
+    _verify_simulable(scenario, task)
+    evaluate_in_batches(task, scenario.training.batch_size)
+    # A task with its own loop reads only one peer's data at a time. The first peer's stands for all.
+    data = _loop_data(scenario, task, 0, scenario.seeds[0]) if isinstance(task, LoopTask) else _read(task, settings)
+    if scenario.data.task not in BUILT_IN:
+        _hold_constants(task, data)
+        verify_copies(task, data)
+    if scenario.attackers.among(scenario.peers) and not data.train.is_plain and _poisons_data(scenario):
+        raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
+    return task, data
+
+
+def _loop_data(scenario: Scenario, task: Task, peer: int, seed: int) -> Data:
+    """Let a task with its own loop read the data of one peer."""
+    terms = scenario.data
+    share = {"partition": terms.partition, "alpha": terms.alpha, "seed": seed, "peers": scenario.peers, "index": peer}
+    return _read(task, {**terms.settings, **share})
+
+
+def _shared_part(task: Task, algorithm: Algorithm) -> tuple[list[tuple[int, ...]], NDArray[np.int64] | None]:
+    """Return the shapes of the tensors that peers share, and their positions in a vector; None if all are shared."""
+    order = layout(make_model(task))
+    if not isinstance(algorithm, PartialSharing):
+        return list(order.shapes), None
+    is_shared = [not algorithm.stays(name) for name in order.names]
+    shapes = [shape for shape, shared in zip(order.shapes, is_shared, strict=True) if shared]
+    if all(is_shared):
+        return shapes, None
+    sizes = [math.prod(shape) for shape in order.shapes]
+    return shapes, np.flatnonzero(np.repeat(is_shared, sizes))
+
+
 def _hold_constants(task: Task, data: Data) -> None:
     """Leave out of vectors what training does not change. All seeds then have the same frozen parameters."""
     model = untrained(task, 0)
@@ -286,9 +308,9 @@ def _verify_simulable(scenario: Scenario, task: Task) -> None:
             raise refusal(task, f"training.{key} cannot steer it", "remove that setting")
 
 
-def _only_lies(scenario: Scenario) -> bool:
+def _poisons_data(scenario: Scenario) -> bool:
     attack = attack_of(scenario)
-    return attack is None or not attack.poisons
+    return attack is not None and attack.poisons
 
 
 def _read(task: Task, settings: Mapping[str, object]) -> Data:
@@ -344,10 +366,11 @@ def _rate_schedule(scenario: Scenario) -> RateSchedule:
 
 def _plain_rate(task: Task, algorithm: Algorithm, schedule: object) -> float:
     """Return a built-in task's rate of plain SGD, if the algorithm or the schedule needs that; else 0."""
-    return getattr(task, "plain_rate", 0.0) if algorithm.plain or not isinstance(schedule, Constant) else 0.0
+    needs_plain_sgd = algorithm.plain or not isinstance(schedule, Constant)
+    return getattr(task, "plain_rate", 0.0) if needs_plain_sgd else 0.0
 
 
-def _rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
+def _optimizer_rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
     """Return the learning rate of the task's optimizer, and whether that optimizer is another than plain SGD.
 
     Raises:
@@ -360,7 +383,7 @@ def _rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
         optimizer = copy_of(task).optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
     try:
         return learning_rate(task), is_steered(optimizer, model)
-    except InvalidConfig:
+    except InvalidConfig:  # The optimizer is not plain SGD.
         if algorithm.plain:
             raise
     rates = {float(group["lr"]) for group in optimizer.param_groups}
@@ -380,7 +403,7 @@ def _steps(scenario: Scenario, examples: int) -> int:
     return steps
 
 
-def _measured(task: Task, data: Data) -> list[str]:
+def _metric_names(task: Task, data: Data) -> list[str]:
     """Return the names of the task's metrics."""
     if isinstance(task, LoopTask):
         meter = Trainer(task, data, local_steps=1, batch_size=task.evaluation_batch or 1, clip_norm=0.0, seed=0)

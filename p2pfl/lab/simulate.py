@@ -51,8 +51,8 @@ def simulate(
         KeyboardInterrupt: the user pressed Ctrl-C. With a folder, the next call goes on where this one stopped.
         RoundFailed: too many values exceeded the range of masked sums, or the task failed.
     """
-    with watching("rounds", watch, progress=progress) as told:
-        return _simulate(scenario, folder, device, told, observe, again=again)
+    with watching("rounds", watch, progress=progress) as watch_with_bar:
+        return _simulate(scenario, folder, device, watch_with_bar, observe, again=again)
 
 
 def _simulate(
@@ -109,7 +109,10 @@ def _simulate_network(
 ) -> Run:  # fmt: skip
     """Run a scenario with the engine simnet, one seed after the other. The state is that of the seeds that ended."""
     asynchronous = scenario.training.algorithm == "ad-psgd"
-    (verify_asynchronous if asynchronous else verify_peers)(scenario)
+    if asynchronous:
+        verify_asynchronous(scenario)
+    else:
+        verify_peers(scenario)
     began = time.perf_counter()
     setup = Setup(scenario)
     rounds = scenario.training.rounds
@@ -119,7 +122,7 @@ def _simulate_network(
         curves = [Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better)) for seed in ended]
         unpack(state["curves"], curves)
 
-    def tell(complete: int) -> None:
+    def after_round(complete: int) -> None:
         if stopped():
             raise KeyboardInterrupt
         if watch is not None:
@@ -128,7 +131,7 @@ def _simulate_network(
     for seed in scenario.seeds[len(curves) :]:
         run = run_asynchronous if asynchronous else run_peers
         observer = Observer(observe, seed, setup, partial(_sampler, scenario, setup, seed))
-        curves.append(run(scenario, setup, seed, evaluated_rounds(scenario), tell, observer))
+        curves.append(run(scenario, setup, seed, evaluated_rounds(scenario), after_round, observer))
         if len(curves) < len(scenario.seeds):
             unfinished.write({"curves": packed(curves)})
     size = sum(math.prod(shape) for shape in layout(make_model(setup.task)).shapes)

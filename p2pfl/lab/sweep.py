@@ -76,15 +76,15 @@ def sweep(
     failures: dict[int, str] = {}
     workers = min(jobs or os.cpu_count() or 1, len(missing))
     ended = len(wanted) - len(missing)
-    with watching("runs", watch, progress=progress) as told:
-        if told is not None:
-            told(ended, len(wanted))
+    with watching("runs", watch, progress=progress) as show_progress:
+        if show_progress is not None:
+            show_progress(ended, len(wanted))
         for place, reason in BACKENDS[backend](missing, home, device, workers, address, observe):
             if reason:
                 failures[place] = reason
             ended += 1
-            if told is not None:
-                told(ended, len(wanted))
+            if show_progress is not None:
+                show_progress(ended, len(wanted))
     runs = tuple(open_simulated(path) for place, path in enumerate(paths) if place not in failures)
     reasons = {
         ", ".join(f"{key} = {get(wanted[place].settings(), key)}" for key in scenario.sweep): failures[place]

@@ -206,19 +206,21 @@ class Engine:
         self.sample = _sample(judged, experiment.sampled, experiment.seed)
         self.round = round
         self._spare: list[Tensor] = []
+        """Tensors of the last round that the next exchange may overwrite; see `Exchange`."""
+        # `save` puts the optimizer's tensors beside the algorithm's. Here they are taken apart again.
         if experiment.own is not None and state is not None:
             experiment.own.restore({name: tensor for name, tensor in state.items() if name.startswith(OWN)})
             state = {name: tensor for name, tensor in state.items() if not name.startswith(OWN)}
         if state is None:
-            own = experiment.initial
-            rows = (torch.from_numpy(initial(experiment.task, experiment.seed)) if own is None else own).to(
-                device, dtype
-            )
+            rows = experiment.initial
+            if rows is None:
+                rows = torch.from_numpy(initial(experiment.task, experiment.seed))
+            rows = rows.to(device, dtype)
             with called(experiment.algorithm, "init"):
                 state = experiment.algorithm.init(self.space.from_rows(rows), self.space)
             verify_state(experiment.algorithm, "init", state, self.space)
         self.state = state
-        self._first = round
+        self._first_round = round
 
     def step(self) -> RoundMetrics:
         """Run the next round."""
@@ -237,7 +239,7 @@ class Engine:
             with called(algorithm, "apply"):
                 state = algorithm.apply(state, reply, local, space)
             verify_state(algorithm, "apply", state, space)
-            if number == self._first:
+            if number == self._first_round:
                 verify_numbers(algorithm, reply, state)
         self.state = state if working is None else _frozen(before, state, working, space)
         self._spare = _unused(request, self.state, space)
@@ -273,7 +275,11 @@ def run(experiment: Experiment) -> Iterator[RoundMetrics]:
 
 
 class RoundLocal:
-    """The local work of one round: a `LocalWork`. It counts the steps, so that each has its own minibatches."""
+    """The local work of one round: a `LocalWork`. It counts the steps, so that each has its own minibatches.
+
+    With `overwrite`, steps may change the state's tensors in place. Without, these stay as they were, as peers that do
+    not take part in the round need them.
+    """
 
     def __init__(self, kernel: Kernel, space: Space, experiment: Experiment, round: int, *, overwrite: bool) -> None:
         self._lr = experiment.lr(round)
@@ -286,6 +292,7 @@ class RoundLocal:
         self._own = experiment.own
         self._seeds = experiment.seeds
         self._last: Tensor | None = None
+        """The minibatches of the last call of `gradient`, int64 [n, B]."""
         self._step = 0
         self._losses = torch.zeros(space.n, dtype=space.dtype, device=space.device)
 
@@ -306,7 +313,8 @@ class RoundLocal:
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """See `LocalWork`."""
         if again and self._last is not None:
-            return self._kernel.gradient(self._space, x, self._last)[0]
+            result, _ = self._kernel.gradient(self._space, x, self._last)
+            return result
         self._last = self._draw(1)[:, 0]
         result, losses = self._kernel.gradient(self._space, x, self._last)
         self._losses += losses
@@ -331,6 +339,7 @@ class RoundLocal:
         return mean if working is None else torch.where(working, mean, torch.nan)
 
     def _draw(self, steps: int) -> Tensor:
+        """Return the minibatches of the next steps, int64 [n, steps, B], and give the kernel their seeds."""
         chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
         if self._kernel.draws:
             self._kernel.seeds = [derived(seed, "torch", self._round, self._step) for seed in self._seeds]

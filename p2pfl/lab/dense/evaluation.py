@@ -45,8 +45,9 @@ class Evaluator:
             model = model.to(examples.inputs.dtype)
         self._outputs = stacked_outputs(model, blocks)
         inputs = examples.inputs
-        self._peers = max(1, MAX_VALUES // max(1, inputs.numel()))
-        self._pieces = torch.split(inputs, max(1, MAX_VALUES * len(inputs) // max(1, inputs.numel())))
+        self._models_at_a_time = max(1, MAX_VALUES // max(1, inputs.numel()))
+        examples_at_a_time = max(1, MAX_VALUES * len(inputs) // max(1, inputs.numel()))
+        self._pieces = torch.split(inputs, examples_at_a_time)
 
     def measure(self, space: Space, x: Tensor, part: slice, sample: Tensor) -> Evaluation:
         """Evaluate the peers of the slice `part`, and separately the models of the peers `sample`, int64 [m]."""
@@ -74,7 +75,7 @@ class Evaluator:
         """
         measured: list[dict[str, float]] = []
         targets = self._examples.targets.cpu()
-        for chunk in torch.split(rows, self._peers):
+        for chunk in torch.split(rows, self._models_at_a_time):
             for each in self.outputs(chunk):
                 with blame(self._task, "loss", RoundFailed), torch.no_grad():
                     loss = float(self._task.loss(each, targets))

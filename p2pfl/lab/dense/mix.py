@@ -55,15 +55,16 @@ class Mixer:
         indices = matrix.indices
         weights = matrix.weights
         self.n = len(indices)
+        # The nonzero entries, row after row: row i has `columns` and `values` from starts[i] to ends[i].
         used = weights != 0.0
         counts = used.sum(1)
         ends = np.cumsum(counts)
         columns = torch.from_numpy(indices[used])
         values = torch.from_numpy(weights[used]).to(dtype)
         starts = torch.from_numpy(ends - counts)
-        self._same = bool((indices == indices[0]).all() and (weights == weights[0]).all())
+        self._are_rows_equal = bool((indices == indices[0]).all() and (weights == weights[0]).all())
         self._dense: Tensor | None = None
-        if self._same:
+        if self._are_rows_equal:
             columns = columns[: counts[0]]
             values = values[: counts[0]]
             starts = starts[:1]
@@ -100,7 +101,7 @@ class Mixer:
             for source, target in pairs:
                 torch.mm(self._dense, source, out=target)
             return
-        if self._same:
+        if self._are_rows_equal:
             for source, target in pairs:
                 target[:] = self._sum(source, 0, 1)
             return
@@ -111,13 +112,14 @@ class Mixer:
 
         parts: list[tuple[Tensor, Tensor, int, int]] = []
         for source, target in pairs:
-            count = self._count(source)
+            count = self._rows_at_a_time(source)
             parts += [(source, target, start, min(start + count, self.n)) for start in range(0, self.n, count)]
-        small = sum(source.nbytes for source, _ in pairs) < ONE_THREAD_BYTES
-        with one_thread_each() if small else nullcontext():
-            share(parts, work, 1 if small or not pairs[0][0].is_cpu else torch.get_num_threads())
+        is_small = sum(source.nbytes for source, _ in pairs) < ONE_THREAD_BYTES
+        use_threads = not is_small and all(source.is_cpu for source, _ in pairs)
+        with one_thread_each() if is_small else nullcontext():
+            share(parts, work, torch.get_num_threads() if use_threads else 1)
 
-    def _count(self, source: Tensor) -> int:
+    def _rows_at_a_time(self, source: Tensor) -> int:
         """Return how many rows are computed at a time."""
         return max(1, RANGE_BYTES // (source.shape[1] * source.element_size())) if source.is_cpu else self.n
 

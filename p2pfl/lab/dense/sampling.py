@@ -81,6 +81,7 @@ class Uniform:
         shape = (len(self.shares), steps, self.batch_size)
         # Only raw random numbers are the same in every version of numpy (NEP 19).
         bits = np.random.PCG64(derived(self.seed, "minibatches", round, first)).random_raw(shape)
+        # A number of 32 bits, times the count, divided by 2^32, is a position below the count.
         bits >>= np.uint64(32)
         bits *= self.shares.counts.astype(np.uint64)[:, None, None]
         bits >>= np.uint64(32)

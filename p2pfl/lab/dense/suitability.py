@@ -47,6 +47,7 @@ def verify_suits(task: Task, data: Data, *, own_optimizer: bool) -> None:
 
 
 def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
+    """Yield what the task does that stacked peers cannot. Only the first is read, so later checks rely on earlier."""
     if isinstance(task, LoopTask):
         yield "it trains in a loop of its own"
     if not (data.train.is_plain and data.test.is_plain):
@@ -57,13 +58,15 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
     verify_pure(task, model)
     before = _state(task, model)
     try:
-        trainer.train(trainer.train(trainer.start(), 0).vector, 1)
+        first_round = trainer.train(trainer.start(), 0)
+        trainer.train(first_round.vector, 1)
     except P2pflError:
         return  # The task fails for real peers, too, and the run will say where.
     after = _state(task, model)
-    # What is new is a table that the model has computed once.
+    # Names that only `after` has are no change: they are tables that the model computes once.
     changed = [name for name, old in before.items() if not _are_same(old, after.get(name))]
-    if changed := [*changed, *task.changing_buffers]:
+    changed += task.changing_buffers
+    if changed:
         yield f"training changes {changed[0]}"
     for name, parameter in model.named_parameters():
         if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):
@@ -92,8 +95,8 @@ def _state(task: Task, model: nn.Module) -> dict[str, object]:
         numbers = {name: value for name, value in vars(owner).items() if isinstance(value, int | float)}
         state |= {prefix + name: value for name, value in numbers.items() if name != "training"}
         if owner is task:  # A counter may begin as an attribute of the class, or be in its state.
-            known = {name: inspect.getattr_static(task, name) for name in dir(type(task))}
-            state |= {prefix + name: value for name, value in known.items() if isinstance(value, int | float)}
+            of_class = {name: inspect.getattr_static(task, name) for name in dir(type(task))}
+            state |= {prefix + name: value for name, value in of_class.items() if isinstance(value, int | float)}
             state |= {f"{prefix}state_dict()[{k!r}]": repr(value) for k, value in task.state_dict().items()}
     return state
 
@@ -111,8 +114,10 @@ def _gradients_agree(task: Task, few: Examples) -> bool:
     rows = torch.from_numpy(flatten(model))
     space = Space(2, kernel.blocks, few.inputs.dtype if few.inputs.is_floating_point() else torch.float32)
     rows = rows.to(space.dtype)
-    stacked = space.rows(kernel.gradient(space, space.from_rows(rows), torch.arange(len(few)).expand(2, -1))[0])[0]
-    Evaluator(task, kernel.blocks, few).outputs(rows[None])
+    minibatches = torch.arange(len(few)).expand(2, -1)  # Two peers have the same model and examples.
+    gradients, _ = kernel.gradient(space, space.from_rows(rows), minibatches)
+    stacked = space.rows(gradients)[0]
+    Evaluator(task, kernel.blocks, few).outputs(rows[None])  # raises if stacked models cannot be evaluated
     if kernel.draws:
         return True
     task.loss(model(few.inputs.clone()), few.targets).backward()  # type: ignore[no-untyped-call]

@@ -34,6 +34,8 @@ def load_of(rows: Rows, *, summed: bool, announced: bool = False) -> Load:
     sent = (rows.weights != 0) & (rows.indices != np.arange(n)[:, None])
     received = sent.sum(1)
     if summed:
+        # A member of a group of m hears m - 1 others, and sends 2 (m - 1) / m times its vector. Each member counts as
+        # 1 / m of a group. An announcement adds a vector for every other group.
         each = 2 * received / (received + 1)
         groups = (1 / (received[received > 0] + 1)).sum() if announced else 1.0
         each = each + np.where(received > 0, groups - 1, 0.0)
@@ -82,6 +84,7 @@ class Bill:
         return [self._load(step) for step in range(round * steps, (round + 1) * steps)]
 
     def _load(self, round: int) -> Load:
+        """Return the load of one exchange. It is cached if the matrices repeat."""
         period = self._schedule.period
         if period is None:
             return self._load_of(round)

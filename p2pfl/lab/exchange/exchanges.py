@@ -112,15 +112,19 @@ class Robust:
         return Request(tuple(vectors), scalars)
 
     def _made(self, rows: Floats, weights: NDArray[np.float64]) -> Floats:
+        """Return the results of one seed's peers, [n, P], given their vectors, [n, P], and the matrix, [n, n]."""
         if isinstance(self._rule, MedianOfGroups):
             return _median_of_groups(self._rule, rows, weights)
         made = rows.copy()
         # Peers with equal weights get equal results, unless the rule depends on the peer's own vector.
-        chosen, places = np.arange(len(rows)), np.arange(len(rows))
+        # Results are computed for the `chosen` peers only, and peer i gets result number `places[i]`.
+        chosen = np.arange(len(rows))
+        places = np.arange(len(rows))
         if isinstance(self._rule, Pool):
             _, chosen, places = np.unique(weights, axis=0, return_index=True, return_inverse=True)
             places = places.reshape(-1)
             made = rows[chosen]
+        # Neighborhoods of equal size are combined in one call. A peer that hears nobody keeps its vector.
         degrees = (weights[chosen] != 0).sum(1)
         for degree in np.unique(degrees[degrees > 1]):
             these = np.flatnonzero(degrees == degree)
@@ -202,23 +206,23 @@ class Compressed:
         sends = senders(self._schedule.at(round))
         for place, rows in enumerate(whole):
             self._update_copies(round, place, rows[:, self._columns], sends)
-        copies = [self._put(np.zeros_like(rows), known) for rows, known in zip(whole, self.kept, strict=True)]
+        copies = [self._put(np.zeros_like(rows), shared) for rows, shared in zip(whole, self.kept, strict=True)]
         sent = dataclasses.replace(request, vectors=tuple(_flat(space, each) for each in copies))
         reply = self._exchange(round, sent, space, spare)
         vectors = []
         for rows, copy, vector in zip(whole, copies, reply.vectors, strict=True):
             mixed = _rows(space, vector)
-            kept = rows + self._gamma * (mixed - copy) if self._feedback else np.where(sends[:, None], mixed, rows)
-            vectors.append(_flat(space, self._put(rows.copy(), kept[:, self._columns])))
+            moved = rows + self._gamma * (mixed - copy) if self._feedback else np.where(sends[:, None], mixed, rows)
+            vectors.append(_flat(space, self._put(rows.copy(), moved[:, self._columns])))
         return dataclasses.replace(reply, vectors=tuple(vectors))
 
     def _update_copies(self, round: int, place: int, rows: Floats, sends: NDArray[np.bool_]) -> None:
         """Compress the difference between each vector and its copy, and add it to the copy of each peer that sends."""
-        known = self.kept[place]
+        copies = self.kept[place]
         for seed, part in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
             random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, place)))
-            sent, _ = self._compress(rows[part] - known[part], random)
-            known[part] += np.where(sends[part, None], sent, 0.0)
+            sent, _ = self._compress(rows[part] - copies[part], random)
+            copies[part] += np.where(sends[part, None], sent, 0.0)
 
     def _rand_k(
         self, compress: RandK, round: int, request: Request, space: Space, spare: list[Tensor]
@@ -237,6 +241,7 @@ class Compressed:
         return dataclasses.replace(reply, vectors=tuple(vectors))
 
     def _put(self, rows: Floats, shared: Floats) -> Floats:
+        """Write `shared` into the shared positions of `rows`, and return `rows`."""
         rows[:, self._columns] = shared
         return rows
 
@@ -292,27 +297,12 @@ class Attacked:
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
-        sent = []
-        for place, vector in enumerate(request.vectors):
-            rows = _rows(space, vector)
-            for number, (honest, attackers) in enumerate(self._each(len(rows))):
-                before = self.kept[number] if place == 0 else np.zeros_like(rows[0])
-                random = np.random.Generator(np.random.PCG64(derived(self._seeds[number], "lies", round, place)))
-                own_before = np.broadcast_to(before, rows[attackers].shape)
-                with np.errstate(over="ignore", invalid="ignore"):
-                    lies = self._lie(Scene(rows[honest], rows[attackers], before, own_before), self._strength, random)
-                if math.isfinite(self._longest):
-                    moves = lies - own_before
-                    lengths = np.maximum(np.linalg.norm(moves, axis=1, keepdims=True), 1e-30)
-                    lies = own_before + moves * np.minimum(1.0, self._longest / lengths).astype(rows.dtype)
-                # Masked sums cannot carry values beyond the clip.
-                rows[attackers] = lies if self._limit is None else np.clip(lies, -self._limit, self._limit)
-            sent.append(_flat(space, rows))
-        reply = self._exchange(round, dataclasses.replace(request, vectors=tuple(sent)), space, spare)
+        reply = self._exchange(round, self._with_lies(round, request, space), space, spare)
+        # Attackers go on from the mean of the honest peers.
         vectors = []
         for place, vector in enumerate(reply.vectors):
             rows = _rows(space, vector)
-            for number, (honest, attackers) in enumerate(self._each(len(rows))):
+            for number, (honest, attackers) in enumerate(self._sides(len(rows))):
                 mean = rows[honest].mean(0, dtype=np.float64).astype(rows.dtype)
                 rows[attackers] = mean
                 if place == 0:
@@ -320,7 +310,28 @@ class Attacked:
             vectors.append(_flat(space, rows))
         return dataclasses.replace(reply, vectors=tuple(vectors))
 
-    def _each(self, count: int) -> Iterator[tuple[slice, slice]]:
+    def _with_lies(self, round: int, request: Request, space: Space) -> Request:
+        """Return a request in which the attackers' vectors are replaced by their lies."""
+        sent = []
+        for place, vector in enumerate(request.vectors):
+            rows = _rows(space, vector)
+            is_model = place == 0  # Further vectors are treated as changes from 0.
+            for number, (honest, attackers) in enumerate(self._sides(len(rows))):
+                before = self.kept[number] if is_model else np.zeros_like(rows[0])
+                random = np.random.Generator(np.random.PCG64(derived(self._seeds[number], "lies", round, place)))
+                own_before = np.broadcast_to(before, rows[attackers].shape)
+                with np.errstate(over="ignore", invalid="ignore"):
+                    lies = self._lie(Scene(rows[honest], rows[attackers], before, own_before), self._strength, random)
+                if math.isfinite(self._longest):  # They shorten their lies so as to pass the norm check.
+                    moves = lies - own_before
+                    lengths = np.maximum(np.linalg.norm(moves, axis=1, keepdims=True), 1e-30)
+                    lies = own_before + moves * np.minimum(1.0, self._longest / lengths).astype(rows.dtype)
+                # Masked sums cannot carry values beyond the clip.
+                rows[attackers] = lies if self._limit is None else np.clip(lies, -self._limit, self._limit)
+            sent.append(_flat(space, rows))
+        return dataclasses.replace(request, vectors=tuple(sent))
+
+    def _sides(self, count: int) -> Iterator[tuple[slice, slice]]:
         """Yield the honest peers and the attackers of each seed."""
         for part in seed_slices(count, len(self._seeds)):
             yield slice(part.start, part.stop - self._attackers), slice(part.stop - self._attackers, part.stop)

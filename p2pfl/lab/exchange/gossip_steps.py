@@ -48,10 +48,12 @@ class Global:
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
+        # With several gossip steps, `round` counts exchanges (see `Repeated`), and `number` is that of the true round.
         number, step = divmod(round, self.schedules[0].steps)
-        if (number + 1) % self.every:
+        is_global = (number + 1) % self.every == 0
+        if not is_global:
             return self.exchange(round, request, space, spare)
-        if step:  # All have the mean already.
+        if step > 0:  # All have the mean since the round's first step.
             return request
         groups = []
         first = 0

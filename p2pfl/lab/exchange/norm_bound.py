@@ -59,11 +59,13 @@ class Bounded:
         for part, total_bound in zip(seed_slices(len(rows), len(self._total_bounds)), self._total_bounds, strict=True):
             size = rows.shape[1]
             step = total_bound.step + (total_bound.noise + total_bound.rounding) * size**0.5
+            # The bound for a round: how far an average is from the peer's last one.
             radii = ages * NormBound(step, size).radius(1)
             for peer in part.start + np.flatnonzero(np.linalg.norm(rows[part] - before[part], axis=1) > radii[part]):
-                limited[peer] = self._step(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
-            ways = np.linalg.norm(limited[part] - total_bound.initial, axis=1)
-            for peer in part.start + np.flatnonzero(ways > 0.99 * total_bound.radius(Round(round))):
+                limited[peer] = self._adopted(peer, rows[peer], before[peer], float(radii[peer]), sent, round)
+            # The bound for the run. This test only finds the models near it; `limit` decides for each of them.
+            from_initial = np.linalg.norm(limited[part] - total_bound.initial, axis=1)
+            for peer in part.start + np.flatnonzero(from_initial > 0.99 * total_bound.radius(Round(round))):
                 limited[peer] = total_bound.limit(limited[peer], Round(round))
         # The last average of a peer that averaged with nobody is one round older.
         self.kept = [limited.copy(), ages * is_alone + np.float32(1)]
@@ -72,11 +74,12 @@ class Bounded:
         models = space.from_rows(torch.from_numpy(limited).to(space.device, space.dtype))
         return dataclasses.replace(reply, vectors=(models, *reply.vectors[1:]))
 
-    def _step(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
+    def _adopted(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
         """Return what a peer adopts of an average beyond its limit, given what all peers sent, [seeds * peers, P]."""
         adopted, distance = step_toward(average, last, radius)
         if distance <= FAR or self._graph is None:
             return adopted
+        # The average is far off, and the peer sees its neighbors' vectors: it limits each of them, and averages again.
         matrix = self._graph.at(round)
         near = [step_toward(sent[other], last, radius)[0] for other in matrix.indices[peer]]
         return weighted_sum(near, matrix.weights[peer].tolist())

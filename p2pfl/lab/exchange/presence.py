@@ -37,7 +37,7 @@ class Presence:
     ) -> None:  # fmt: skip
         self.peers = peers
         self._seed = seed
-        self._split = range(split, heal) if parts > 1 else range(0)
+        self._split_rounds = range(split, heal) if parts > 1 else range(0)
         self._sides = np.argsort(self._draw("parts", 0), kind="stable") % parts
         self._participation = participation
         self._missed = missed
@@ -45,6 +45,7 @@ class Presence:
         self._rejoin = rejoin
         self._round = -1
         self._here = np.ones(peers, bool)
+        """Which peers are present in round `_round`, the last one that was drawn; -1 is before the first."""
 
     @property
     def complete(self) -> bool:
@@ -54,15 +55,15 @@ class Presence:
     @property
     def whole(self) -> bool:
         """Whether all peers are always present and reach each other."""
-        return self.complete and not self._split
+        return self.complete and not self._split_rounds
 
     def sides(self, round: int) -> NDArray[np.int64] | None:
         """Return each peer's part of the network in a round, int64 [n]; None if the network is not split."""
-        return self._sides if round in self._split else None
+        return self._sides if round in self._split_rounds else None
 
     def working(self, round: int) -> Bools:
         """Return which peers take part in a round, bool [n]. The others keep their models."""
-        here = self._chain(round)
+        here = self._present(round)
         if self._participation < 1:
             wanted = max(1, int(np.rint(self._participation * self.peers)))
             chosen = np.argsort(self._draw("participation", round), kind="stable")[:wanted]
@@ -85,7 +86,7 @@ class Presence:
         labels = np.where(there, -1 if sides is None else -1 - sides, np.arange(self.peers))
         return [np.flatnonzero(labels == label) for label in np.unique(labels)]
 
-    def _chain(self, round: int) -> Bools:
+    def _present(self, round: int) -> Bools:
         """Return which peers are present. Continues the Markov chain from the last call if possible."""
         if not self._leave:
             return self._here

@@ -68,16 +68,17 @@ class Comparison:
         beside_all_columns = options.max_width - sum(widths.values()) - GAP
         beside_widest_column = options.max_width - max(widths.values()) - GAP
         name_width = min(longest, max(beside_all_columns, MIN_NAME), max(1, beside_widest_column))
-        room = options.max_width - name_width - GAP if longest else options.max_width
+        has_names = longest > 0  # A single run has none.
+        room = options.max_width - name_width - GAP if has_names else options.max_width
         for part in _parts(widths, room):
             shown = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0), header_style="bold")
-            if longest:
+            if has_names:
                 shown.add_column("", overflow="fold", min_width=name_width, max_width=name_width)
             for name in part:
                 shown.add_column(_header(name), justify="right", no_wrap=True, min_width=widths[name] - GAP)
             for place, label in enumerate(self.labels):
                 cells = [columns[name][place] for name in part]
-                if longest:
+                if has_names:
                     cells.insert(0, label)
                 shown.add_row(*cells)
             yield Text()

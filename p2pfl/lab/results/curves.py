@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 NO_METRICS = ("seed", "round", "train_loss", "working", "modelled_bytes", "modelled_seconds")
+"""The columns of a curve that say nothing about the quality of models."""
 
 
 class StoppingRule:
@@ -28,8 +29,9 @@ class StoppingRule:
     def __init__(self, terms: Stopping, lower: Collection[str] = ()) -> None:
         self._terms = terms
         self._sign = -1.0 if less_is_better(terms.metric, lower) else 1.0
+        """Values are multiplied by this, so that higher is always better."""
         self._best = -math.inf
-        self._since = 0
+        self._without_improvement = 0
 
     def reason(self, row: Mapping[str, float]) -> str:
         """Return why to stop after an evaluation: "reached" or "stopped"; an empty string to go on.
@@ -48,18 +50,18 @@ class StoppingRule:
             return "reached"
         if value > self._best + terms.improvement:
             self._best = value
-            self._since = 0
+            self._without_improvement = 0
         else:
-            self._since += 1
-        return "stopped" if terms.patience and self._since >= terms.patience else ""
+            self._without_improvement += 1
+        return "stopped" if terms.patience and self._without_improvement >= terms.patience else ""
 
     def state(self) -> tuple[float, int]:
         """Return what the next decisions depend on."""
-        return self._best, self._since
+        return self._best, self._without_improvement
 
     def restore(self, state: tuple[float, int]) -> None:
         """Go on from what `state` returned."""
-        self._best, self._since = state
+        self._best, self._without_improvement = state
 
 
 @dataclass
@@ -87,7 +89,7 @@ class Curve:
             InvalidConfig: the task does not measure the rule's metric.
         """
         self.rows.append(row)
-        if "loss" in row:
+        if "loss" in row:  # only in evaluated rounds
             self.outcome = self.rule.reason(row)
 
 

@@ -74,11 +74,11 @@ def run_figure(run: Results) -> Figure:
     if f"peer_{metric}" in run.frame:
         curves.append((f"peer_{metric}", "peers' own models, mean", COLORS[1], "--"))
     for column, words, color, style in curves:
-        _band(left, spread(run, column), color, style, words)
-    _axes(left, "round", metric)
+        _draw_curve(left, spread(run, column), color, style, words)
+    _label_axes(left, "round", metric)
     left.legend(frameon=False, fontsize=8)
-    _band(right, spread(run, "consensus"), COLORS[2], "-", "", floor=MIN_CONSENSUS)
-    _axes(right, "round", "consensus distance")
+    _draw_curve(right, spread(run, "consensus"), COLORS[2], "-", "", floor=MIN_CONSENSUS)
+    _label_axes(right, "round", "consensus distance")
     right.set_yscale("log")
     faults = run.scenario.faults
     if faults.parts > 1:
@@ -106,12 +106,12 @@ def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: st
         figure.dpi_scale_trans + ScaledTranslation(1, 0, last.transAxes), last.transData
     )  # fmt: skip
     for place, number in enumerate(order):
-        color, style, marker = _look(place)
+        color, style, marker = _color_style_marker(place)
         run = runs[number]
         height = len(order) - place
         curve = spread(run, metric)
-        _band(first, curve, color, style, names[number], band=bands)
-        _band(second, spread(run, "consensus"), color, style, "", band=bands, floor=MIN_CONSENSUS)
+        _draw_curve(first, curve, color, style, names[number], band=bands)
+        _draw_curve(second, spread(run, "consensus"), color, style, "", band=bands, floor=MIN_CONSENSUS)
         last.plot(
             [0.08, 0.42], [height] * 2, transform=beside, clip_on=False, color=color, linestyle=style, linewidth=1.3
         )
@@ -119,14 +119,14 @@ def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: st
             ends = np.abs([[curve.median[-1] - curve.low[-1]], [curve.high[-1] - curve.median[-1]]])
             last.errorbar(curve.median[-1], height, xerr=ends, color=color, marker=marker, markersize=5, linewidth=1.4,
                           linestyle=style, capsize=2, clip_on=False)  # fmt: skip
-    _axes(first, "round", metric_words(metric))
-    _axes(second, "round", "consensus distance")
+    _label_axes(first, "round", metric_words(metric))
+    _label_axes(second, "round", "consensus distance")
     second.set_yscale("log")
-    _axes(last, f"{metric_words(metric)},\nat the end", "")
+    _label_axes(last, f"{metric_words(metric)},\nat the end", "")
     last.xaxis.set_major_locator(MaxNLocator(4))
     last.set_yticks(range(len(order), 0, -1), [names[number] for number in order], fontsize=8)
     for place, text in enumerate(last.get_yticklabels()):
-        text.set_color(_look(place)[0])
+        text.set_color(_color_style_marker(place)[0])
     last.yaxis.tick_right()
     last.tick_params(axis="y", length=0, pad=36)
     last.spines["right"].set_visible(True)
@@ -147,24 +147,26 @@ def trend_figure(
                     layout="constrained")  # fmt: skip
     left, right = figure.subplots(1, 2)
     for place, group in enumerate(kinds):
-        color, style, marker = _look(place)
+        color, style, marker = _color_style_marker(place)
         chosen = sorted((value, number) for number, value in enumerate(values) if groups[number] == group)
         for axes, column, floor in ((left, metric, -np.inf), (right, "consensus", MIN_CONSENSUS)):
             ends = [(value, spread(runs[number], column)) for value, number in chosen]
             known = [(value, curve.low[-1], curve.median[-1], curve.high[-1]) for value, curve in ends if len(curve.x)]
             if known:
+                # The floor applies to the three quantiles, and not to x.
                 x, low, median, high = np.maximum(np.array(known).T, [[-np.inf], [floor], [floor], [floor]])
                 axes.plot(
                     x, median, color=color, linestyle=style, marker=marker, markersize=4, label=names[group] or None
                 )
                 axes.fill_between(x, low, high, color=color, alpha=0.15, linewidth=0)
-    _axes(left, key, f"{metric_words(metric)}, at the end")
-    _axes(right, key, "consensus distance, at the end")
+    _label_axes(left, key, f"{metric_words(metric)}, at the end")
+    _label_axes(right, key, "consensus distance, at the end")
     right.set_yscale("log")
-    positive = min(values) > 0 and max(values) / min(values) >= 20
+    # Values that span a factor of 20 or more get a logarithmic axis.
+    is_logarithmic = min(values) > 0 and max(values) / min(values) >= 20
     for axes in (left, right):
-        axes.xaxis.set_major_locator(axes.xaxis.get_major_locator() if positive else MaxNLocator(6))
-        if positive:
+        axes.xaxis.set_major_locator(axes.xaxis.get_major_locator() if is_logarithmic else MaxNLocator(6))
+        if is_logarithmic:
             axes.set_xscale("log")
     if any(groups):
         figure.legend(*left.get_legend_handles_labels(), loc="outside right upper", frameon=False, fontsize=8)
@@ -222,7 +224,7 @@ def _ranked(runs: Sequence[Results], metric: str) -> list[int]:
     return sorted(range(len(runs)), key=lambda number: sign * ends[number][-1] if len(ends[number]) else np.inf)
 
 
-def _look(place: int) -> tuple[str, str, str]:
+def _color_style_marker(place: int) -> tuple[str, str, str]:
     return (
         COLORS[place % len(COLORS)],
         STYLES[place // len(COLORS) % len(STYLES)],
@@ -230,7 +232,7 @@ def _look(place: int) -> tuple[str, str, str]:
     )
 
 
-def _band(
+def _draw_curve(
     axes: Axes, curve: Spread, color: str, style: str, label: str, *, band: bool = True, floor: float = -np.inf
 ) -> None:  # fmt: skip
     median = np.where(curve.median > floor, curve.median, np.nan)
@@ -242,7 +244,7 @@ def _band(
         axes.fill_between(curve.x, low, high, where=shown, color=color, alpha=0.15, linewidth=0)
 
 
-def _axes(axes: Axes, x: str, y: str) -> None:
+def _label_axes(axes: Axes, x: str, y: str) -> None:
     axes.set_xlabel(_plain(x), fontsize=9)
     if x == "round":
         axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))

@@ -17,7 +17,7 @@ from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import CPU, Space
 from p2pfl.learning.task import Examples
 
-FIRST = 1 << 40
+OBSERVED_STEP = 1 << 40
 """The number of the step for which `RoundState.gradients` draws minibatches. No round has as many steps."""
 
 
@@ -85,7 +85,7 @@ class Gradients:
     def at(self, models: Tensor, round: int) -> Tensor:
         """Return the gradients, [n, P], at the models, [n, P] or [P]."""
         sampler, kernel = self._tools
-        chosen = sampler.draw(round, FIRST, 1)[:, 0].to(self._device)
+        chosen = sampler.draw(round, OBSERVED_STEP, 1)[:, 0].to(self._device)
         chosen = chosen if models.ndim == 1 else chosen[: len(models)]
         space = Space(len(chosen), kernel.blocks, models.dtype, self._device)
         with seeded(derived(0, "observed", round)):

@@ -32,6 +32,7 @@ ONLY_SIMULATED = ("attackers", "faults", "stopping", "participation")
 
 
 def _verify_terms(scenario: Scenario) -> None:
+    """Check that a charter can name the scenario's compression, defense, algorithm and topology."""
     if scenario.compression.name != "none":
         raise InvalidConfig(
             "compression: real peers compress with averaging.bits and random_parts; set these, or take the engine "
@@ -107,16 +108,15 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
     Raises:
         InvalidConfig: a charter cannot have these settings.
     """
-    own = {
-        name: {key: getattr(getattr(scenario, name), key) for key in kind.model_fields}
-        for name, kind in (("training", TrainingTerms), ("averaging", AveragingTerms))
-    }
-    own["averaging"]["protection"] = PROTECTION
-    own["training"] |= {"options": scenario.training.options or None, "local_steps": steps}
-    own["training"]["learning_rate"] = scenario.training.learning_rate or None
-    own["averaging"]["defense"] = _defense(scenario)
+    training = {key: getattr(scenario.training, key) for key in TrainingTerms.model_fields}
+    training["options"] = scenario.training.options or None
+    training["local_steps"] = steps
+    training["learning_rate"] = scenario.training.learning_rate or None
     if _is_plain(scenario):
-        own["training"]["algorithm"] = "d-psgd"
+        training["algorithm"] = "d-psgd"
+    averaging = {key: getattr(scenario.averaging, key) for key in AveragingTerms.model_fields}
+    averaging["protection"] = PROTECTION
+    averaging["defense"] = _defense(scenario)
     privacy = _privacy(scenario)
     names = [f"peer-{place}" for place in range(scenario.peers)]
     averaged: Literal["trained"] | None = None if scenario.data.task in BUILT_IN else "trained"
@@ -126,8 +126,8 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
             # A charter's task file is beside it. This charter has no folder, and its task is loaded already.
             task=TaskTerms(source=scenario.data.task.rpartition("/")[2], sha256="0" * 64),
             model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=parameters, averaged=averaged),
-            training=TrainingTerms(**own["training"]),
-            averaging=AveragingTerms(**own["averaging"]),
+            training=TrainingTerms(**training),
+            averaging=AveragingTerms(**averaging),
             privacy=None if privacy is None else PrivacyTerms(**privacy),
             members=tuple(Member(name=name, peer_id=name, addresses=("/memory",)) for name in names),
         )

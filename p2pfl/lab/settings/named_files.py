@@ -29,22 +29,22 @@ def contents(path: Path, table: str) -> str:
     """
     try:
         if not path.is_dir():
-            return _file(path)
+            return _file_hash(path)
         files = sorted(each for each in path.rglob("*") if each.is_file())
-        lines = "".join(f"{_file(each)} {each.relative_to(path).as_posix()}\n" for each in files)
+        lines = "".join(f"{_file_hash(each)} {each.relative_to(path).as_posix()}\n" for each in files)
         return hashlib.sha256(lines.encode(errors="surrogateescape")).hexdigest()
     except OSError as error:
         raise InvalidConfig(f"{error.filename or path}: {error.strerror}; correct {table}") from error
 
 
-def _file(path: Path) -> str:
+def _file_hash(path: Path) -> str:
     status = path.stat()
-    return _read(path, status.st_mtime_ns, status.st_size)
+    return _cached_hash(path, status.st_mtime_ns, status.st_size)
 
 
 @lru_cache(maxsize=100_000)  # All runs of a sweep hash the same files.
-def _read(path: Path, changed: int, size: int) -> str:
-    del changed, size
+def _cached_hash(path: Path, changed: int, size: int) -> str:
+    del changed, size  # They are only part of the cache's key, so that a changed file is read again.
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 

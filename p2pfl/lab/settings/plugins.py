@@ -47,7 +47,7 @@ def load_own(scenario: Scenario, key: str, kind: type, more: Mapping[str, object
     """
     table, _, name = key.partition(".")
     terms = getattr(scenario, table)
-    what = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()
+    what = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()  # for errors: RateSchedule -> "rate schedule"
     file = ClassFile.read(getattr(terms, name), Path(), what)
     own_class = file.load(kind, f"p2pfl.lab.{kind.__name__}", what)
     own_class.name = own_class.__name__
@@ -82,7 +82,7 @@ class OwnCompressor(Compressor):
     def received(self, rows: NDArray[np.float32], random: np.random.Generator) -> NDArray[np.float32]:
         """Return what receivers decode; see `Compressor`."""
         with called(self._own, "received"):
-            made = self._own.received(_fixed(rows), random)
+            made = self._own.received(_read_only(rows), random)
         return _verified(self._own, "received", made, rows).astype(np.float32)
 
 
@@ -98,13 +98,14 @@ class OwnRule(Rule):
         used = weights != 0
         combined = own.copy()
         counts = used.sum(1)
+        # The user's rule gets only vectors with a weight, so it is called once for each number of these.
         for count in np.unique(counts[counts > 0]):
             these = counts == count
             each = own[these]
             others = received[these][used[these]].reshape(-1, count, own.shape[1])
             given = weights[these][used[these]].reshape(-1, count)
             with called(self._own, "aggregate"):
-                made = self._own.aggregate(_fixed(each), _fixed(others), _fixed(given))
+                made = self._own.aggregate(_read_only(each), _read_only(others), _read_only(given))
             combined[these] = _verified(self._own, "aggregate", made, each, others)
         return combined
 
@@ -122,7 +123,7 @@ class OwnPool(OwnRule, Pool):
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
         """Combine vectors; see `Pool`."""
         with called(self._own, "pool"):
-            made = self._own.pool(_fixed(vectors), _fixed(weights))
+            made = self._own.pool(_read_only(vectors), _read_only(weights))
         return _verified(self._own, "pool", made, vectors[..., 0, :], vectors)
 
 
@@ -147,7 +148,7 @@ class OwnAttack(Attack):
 
     def lie(self, scene: Scene, strength: float, random: np.random.Generator) -> Floats:
         """Return what attackers send; see `Attack`."""
-        known = Scene(*map(_fixed, (scene.honest, scene.own, scene.honest_before, scene.own_before)))
+        known = Scene(*map(_read_only, (scene.honest, scene.own, scene.honest_before, scene.own_before)))
         with called(self._own, "lie"):
             made = self._own.lie(known, strength, random)
         return _verified(self._own, "lie", made, scene.own, scene.honest)
@@ -165,7 +166,7 @@ class OwnAttack(Attack):
         return made
 
 
-def _fixed(array: NDArray[Any]) -> NDArray[Any]:
+def _read_only(array: NDArray[Any]) -> NDArray[Any]:
     """Return a view that users' methods cannot write to, because others use the same numbers."""
     view = array.view()
     view.flags.writeable = False

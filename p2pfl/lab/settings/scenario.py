@@ -49,7 +49,7 @@ FORMER_TABLES: Mapping[str, str] = {"defence": "defense"}
 FORMER_COMPRESSORS: Mapping[str, str] = {"quantise": "quantize"}
 """The same for the values of `compression.name`."""
 
-LATER = (
+NEWER_SETTINGS = (
     *("data.options", "training.schedule", "training.schedule_options", "averaging.gossip_steps"),
     *("averaging.global_every", "compression.options", "attackers.options", "defense.options"),
 )
@@ -594,7 +594,7 @@ class Scenario(Settings):
         usual = Scenario().settings()
         for key in ("name", "description", "sweep"):
             values.pop(key)
-        for key in LATER:
+        for key in NEWER_SETTINGS:
             table, _, name = key.partition(".")
             if values[table][name] == usual[table][name]:
                 values[table].pop(name)

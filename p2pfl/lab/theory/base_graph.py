@@ -60,6 +60,7 @@ def simple_base_graph(nodes: Nodes, degree: int) -> list[list[Links]]:
     if len(nodes) == 1 or _factors(len(nodes), degree + 1) is not None:
         return [[average(groups)] for groups in _hypercube(nodes[None], degree)]
     parts = _parts(nodes, degree + 1)
+    # The rounds before `first` average within parts. The largest part needs the most of them.
     first = len(_hypercube(parts[0].reshape(1, -1), degree))
     rounds: list[list[Links]] = [[] for _ in range(first + 1 + len(_hypercube(parts[0], degree)))]
     for part in parts:
@@ -68,6 +69,7 @@ def simple_base_graph(nodes: Nodes, degree: int) -> list[list[Links]]:
         rest = np.concatenate([later.ravel() for later in parts[number + 1 :]])
         rounds[first + number] += _exchange(part, rest, degree)
         _repeat(rounds, first + number + 1, len(rounds), part, degree)
+    # The last part has no later one to meet. If its blocks are single nodes, it averages as a whole.
     last = parts[-1].reshape(1, -1) if parts[-1].shape[1] == 1 else parts[-1]
     _repeat(rounds, first + len(parts) - 1, len(rounds), last, degree)
     return rounds

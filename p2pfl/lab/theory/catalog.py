@@ -74,8 +74,12 @@ def verify_options(name: str, options: Mapping[str, object]) -> None:
             raise InvalidConfig(f"averaging.options: {name} has no option {option!r}; it has {has}")
         kind = known[option]
         # An integer may stand for a float. A truth value may not stand for an integer, although it is one in Python.
-        is_whole = isinstance(value, int) and not isinstance(value, bool) and isinstance(1.0, kind)
-        if not (isinstance(value, kind) or is_whole) or (isinstance(value, bool) and kind is not bool):
+        if isinstance(value, bool):
+            has_right_type = kind is bool
+        else:
+            takes_floats = isinstance(1.0, kind)
+            has_right_type = isinstance(value, kind) or (takes_floats and isinstance(value, int))
+        if not has_right_type:
             wanted = getattr(kind, "__name__", str(kind))
             raise InvalidConfig(f"averaging.options.{option}: {value!r} is not of type {wanted}")
 

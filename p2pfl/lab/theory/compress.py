@@ -198,7 +198,7 @@ def unpack(payload: bytes, count: int, width: int) -> NDArray[np.int64]:
 
 
 @dataclass(frozen=True)
-class _Some(Codec):
+class _Sparse(Codec):
     """Sends the fraction `ratio` of the values, but at least one. The default is a guess."""
 
     ratio: float = 0.1
@@ -217,7 +217,7 @@ class _Some(Codec):
 
 
 @dataclass(frozen=True)
-class RandK(_Some):
+class RandK(_Sparse):
     """Sends the values at random positions, which all peers draw alike from a common seed, so they are not sent."""
 
     name = "rand-k"
@@ -248,7 +248,7 @@ class RandK(_Some):
 
 
 @dataclass(frozen=True)
-class TopK(_Some):
+class TopK(_Sparse):
     """Sends the values of largest magnitude, and their positions.
 
     The positions are sent as numbers of as few bits as possible, or as a bit mask of all values, whichever is shorter.
@@ -273,8 +273,7 @@ class TopK(_Some):
         return _placed(parts[0], parts[1], values)
 
     def _pack(self, parts: Parts, values: int) -> bytes:
-        kept = parts[0]
-        places = parts[1][0]
+        kept, (places,) = parts  # of a single row
         width = bits_for(values)
         if len(places) * width < values:
             return kept.astype(FLOAT).tobytes() + pack(places, width)
@@ -406,11 +405,13 @@ class SignNorm(Codec):
 
     def _expand(self, parts: Parts, values: int) -> Floats:
         del values
-        return np.where(parts[1], parts[0], -parts[0])
+        magnitudes, is_positive = parts
+        return np.where(is_positive, magnitudes, -magnitudes)
 
     def _pack(self, parts: Parts, values: int) -> bytes:
         del values
-        return parts[0].astype(FLOAT).tobytes() + pack(parts[1][0].astype(np.int64), 1)
+        magnitude, (is_positive,) = parts  # of a single row
+        return magnitude.astype(FLOAT).tobytes() + pack(is_positive.astype(np.int64), 1)
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del random
@@ -485,10 +486,14 @@ class LowRank(Codec):
 
     def _expand(self, parts: Parts, values: int) -> Floats:
         made = np.empty((len(parts[0]), values), np.float32)
-        left = iter(parts)
+        remaining = iter(parts)  # one part for a tensor that was sent unchanged, and two factors for a matrix
         for place, sides in self._tensors():
-            first = next(left)
-            made[:, place] = (first @ next(left).transpose(0, 2, 1)).reshape(len(made), -1) if sides else first
+            if sides is None:
+                made[:, place] = next(remaining)
+            else:
+                left = next(remaining)
+                right = next(remaining)
+                made[:, place] = (left @ right.transpose(0, 2, 1)).reshape(len(made), -1)
         return made
 
     def _pack(self, parts: Parts, values: int) -> bytes:

@@ -68,6 +68,7 @@ def contraction(schedule: Schedule) -> Contraction:
 
 
 def _expected(schedule: Schedule, graph: nx.Graph | None) -> float:
+    """Return the fraction that a random schedule is expected to keep. Only stars have a graph; see `contraction`."""
     rounds = (schedule.at(number) for number in range(DRAWS))
     if graph is None:
         return float(np.mean([_squares(round) for round in rounds])) / (schedule.n - 1)

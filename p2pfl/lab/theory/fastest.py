@@ -40,7 +40,9 @@ def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.floa
     weights = matrix[ends[:, 0], ends[:, 1]]
     best = weights
     smallest = 1.0 - spectral_gap(matrix)
-    smoothing = last = tolerance / (4 * np.log(2 * n))
+    last = tolerance / (4 * np.log(2 * n))
+    # Begin with much smoothing, and divide it by 4 down to `last`. Each descent starts from the result before it.
+    smoothing = last
     while smoothing < 0.05:
         smoothing *= 4
     while smoothing >= last:

@@ -57,6 +57,7 @@ def from_links(n: int, parts: list[Links]) -> MixingMatrix:
     counts = np.bincount(receivers, minlength=n)
     width = int(counts.max())
     verify_size(n, width)
+    # Two stable sorts order the entries by receiver, and within a row by sender.
     order = np.argsort(_short(senders, n), kind="stable")
     order = order[np.argsort(_short(receivers, n)[order], kind="stable")]
     used = np.arange(width) < counts[:, None]

@@ -148,7 +148,7 @@ def _pushes(random: np.random.RandomState, n: int, sends: int) -> tuple[NDArray[
         pick = random.randint(0, last + 1, n)
         taken = (chosen[:, :place] == pick[:, None]).any(axis=1)
         chosen[:, place] = np.where(taken, last, pick)
-    chosen += chosen >= np.arange(n)[:, None]
+    chosen += chosen >= np.arange(n)[:, None]  # Each drew among n - 1 numbers; this skips its own.
     return chosen.ravel(), np.repeat(np.arange(n, dtype=np.int64), sends)
 
 

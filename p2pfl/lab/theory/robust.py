@@ -124,6 +124,7 @@ class SelfCenteredClipping(Rule):
         return own + _weighed(moves, factors)
 
     def _tight_radius(self, lengths: Weights, weights: Weights) -> Weights:
+        """Return the smallest of the lengths beyond which lies at most `share` of the weight, [...]."""
         order = np.argsort(lengths, axis=-1, kind="stable")
         sums = np.take_along_axis(weights, order, -1).cumsum(-1)
         enough = (sums >= sums[..., -1:] - self.share - NOTHING) & (sums > 0)
@@ -173,6 +174,7 @@ class TrimmedMean(Pool):
         """Return the trimmed mean of each coordinate."""
         values, each = _sorted(vectors, weights)
         sums = each.cumsum(-2)
+        # A value covers the weights from sums - each to sums. It keeps the part of these between share and 1 - share.
         kept = np.minimum(sums, 1.0 - self.share) - np.maximum(sums - each, self.share)
         # Rounding must not leave a tiny weight on a removed value, which may be huge.
         kept = np.where(kept > NOTHING, kept, 0.0)
@@ -230,6 +232,7 @@ class Krum(Pool):
         for other in range(count):
             moves = vectors - vectors[..., other : other + 1, :]
             squared[..., other] = _lengths(moves) ** 2
+        # The smallest distance of each vector is that to itself, and is skipped.
         nearest = np.sort(squared, axis=-1)[..., 1 : 1 + max(1, count - self.attackers(count) - 2)]
         return np.argsort(nearest.sum(-1), axis=-1, kind="stable")
 

@@ -21,11 +21,11 @@ def static(name: str, n: int, seed: int, *, weights: str = "metropolis-hastings"
     if name == "complete":
         # Without a list of links: a complete graph of 10 000 peers has 50 million.
         if weights not in WEIGHTS or weights == "push":
-            matrix_of_graph(nx.complete_graph(2), weights)
+            matrix_of_graph(nx.complete_graph(2), weights)  # raises the error for these weights
         return PeriodicSchedule(name, n, "doubly", 1, lambda _: all_average(n), lambda: nx.complete_graph(n))
     drawn = GRAPHS[name](n, seed, **options)
     drawn.remove_edges_from(list(nx.selfloop_edges(drawn)))
-    return _of(name, drawn, weights)
+    return _static_schedule(name, drawn, weights)
 
 
 def given(n: int, seed: int, *, graph: nx.Graph, weights: str | None = None) -> Schedule:
@@ -42,10 +42,10 @@ def given(n: int, seed: int, *, graph: nx.Graph, weights: str | None = None) -> 
     own.remove_edges_from(list(nx.selfloop_edges(own)))
     if not (nx.is_strongly_connected if own.is_directed() else nx.is_connected)(own):
         raise InvalidConfig("averaging.topology: the graph is not connected; add a link")
-    return _of("graph", own, rule_of(own, weights))
+    return _static_schedule("graph", own, rule_of(own, weights))
 
 
-def _of(name: str, graph: nx.Graph, weights: str) -> Schedule:
+def _static_schedule(name: str, graph: nx.Graph, weights: str) -> Schedule:
     mixing, kind = matrix_of_graph(graph, weights)
     return PeriodicSchedule(name, len(graph), kind, 1, lambda _: mixing, lambda: graph)
 
@@ -120,6 +120,7 @@ def moshpit(n: int, seed: int, *, dimensions: int = 2, side: int | None = None) 
     places = np.arange(n) if cells == n else round_generator(seed, "moshpit", 0).choice(cells, n, replace=False)
 
     def lines(axis: int) -> MixingMatrix:
+        # A cell's number has a digit for each axis. Cells that are equal without this axis's digit form a group.
         step = side**axis
         return from_groups((places // (step * side) * step + places % step).astype(np.int64))
 

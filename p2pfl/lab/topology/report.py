@@ -267,7 +267,7 @@ def _neighbors(graph: nx.Graph, names: Sequence[str]) -> Mode:
         cosine=1.0,
         sent_mean=sum(degrees) / len(degrees),
         sent_most=max(degrees),
-        **_isolation(isolation, names),
+        **_isolation_fields(isolation, names),
     )
 
 
@@ -286,7 +286,7 @@ def _neighborhoods(graph: nx.Graph, names: Sequence[str], colluders: int) -> Mod
         cosine_exact=estimate is None or estimate.exact,
         sent_mean=sum(degrees) / len(degrees),
         sent_most=max(degrees),
-        **_isolation(isolation, names),
+        **_isolation_fields(isolation, names),
     )
 
 
@@ -302,7 +302,8 @@ def _stars(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: flo
     smallest = min(centers, key=lambda node: (sizes[node], node))
     members = sizes[smallest]
     others = frozenset(graph[smallest])
-    isolation = Isolation(others - {max(others)} | {smallest}, max(others), at_least=members - 1)
+    victim = max(others)  # Any neighbor of the center would do as the example. The rest of the star colludes.
+    isolation = Isolation((others - {victim}) | {smallest}, victim, at_least=members - 1)
     return Mode(
         name="stars",
         offered=True,
@@ -313,7 +314,7 @@ def _stars(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: flo
         cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
         sent_mean=2 * (members - 1) / members,
         sent_most=max(sizes[node] for node in centers) - 1,
-        **_isolation(isolation, names),
+        **_isolation_fields(isolation, names),
     )
 
 
@@ -349,7 +350,7 @@ def _one_sum(what: str, members: int, survivors: int) -> str:
     )
 
 
-def _isolation(isolation: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
+def _isolation_fields(isolation: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
     if isolation is None:
         return {}
     return {
@@ -371,7 +372,10 @@ def _solved_after(peers: int, size: int, colluders: int, seed: int) -> int | Non
     rounds = range(10 * peers)
     drawn = (group_sums(groups(beacon, Round(number), range(peers), size), released=True) for number in rounds)
     solved = rounds_until_isolated(drawn, range(colluders))
-    return None if solved is None else solved[0]
+    if solved is None:
+        return None
+    needed_rounds, _ = solved
+    return needed_rounds
 
 
 def first_groups(report: TopologyReport) -> Sequence[Sequence[int]]:

@@ -2,6 +2,9 @@
 
 A chunk of peers makes all its steps before the next chunk begins, so that its numbers stay in the cache of a processor
 core. A tier computes the gradient, and may combine this with a plain SGD step.
+
+In shapes, n is the number of all peers, m that of a chunk, H the number of steps and B the size of a minibatch. A flat
+tensor holds the models of all peers, in blocks: one for each tensor of the model (`p2pfl.learning.space`).
 """
 
 from abc import ABC, abstractmethod
@@ -84,6 +87,7 @@ class Kernel(ABC):
         self.chunk = chunk or (self.usual if self._on_cpu else ACCELERATOR_CHUNK)
         self._scratch: list[Tensor] | None = None
         self._workers: list[Kernel] = [self]
+        """A kernel for each thread, because each needs its own buffers."""
 
     @abstractmethod
     def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
@@ -125,7 +129,7 @@ class Kernel(ABC):
             kernel = self._workers[worker]
             losses[part] = kernel._gradients(_cut(space, x, part), chosen[part], _cut(space, result, part))
 
-        self._share(space, 1, chosen.shape[1], work)
+        self._for_each_chunk(space, 1, chosen.shape[1], work)
         return result, losses
 
     def steps(self, space: Space, x: Tensor, chosen: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
@@ -143,12 +147,12 @@ class Kernel(ABC):
             params = _cut(space, result, part)
             if result is not x:
                 torch._foreach_copy_(params, _cut(space, x, part))
-            losses[part] = self._workers[worker]._chunk(space, params, chosen[part], lr, pulls, part)
+            losses[part] = self._workers[worker]._train_chunk(space, params, chosen[part], lr, pulls, part)
 
-        self._share(space, chosen.shape[1], chosen.shape[2], work)
+        self._for_each_chunk(space, chosen.shape[1], chosen.shape[2], work)
         return Steps(result, losses / max(1, chosen.shape[1]), pulls.momentum)
 
-    def _chunk(
+    def _train_chunk(
         self, space: Space, params: list[Tensor], chosen: Tensor, lr: float, pulls: Pulls, part: slice
     ) -> Tensor:
         """Make all steps of the peers of `part` on `params`, in place; return the sum of their losses, [m]."""
@@ -169,9 +173,10 @@ class Kernel(ABC):
                 pulls.own.step(part, params, scratch)
         return losses
 
-    def _share(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
+    def _for_each_chunk(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
         """Call `work(worker, part)` for each chunk of peers, which makes this number of steps."""
         if self.draws and self.seeds:
+            # One variant after the other, each with its own seed for the global generator.
             each = space.n // len(self.seeds)
             for first, seed in zip(range(0, space.n, each), self.seeds, strict=True):
                 is_large = each * batch * work_of(self.blocks, self._pool.inputs) >= SPLIT_WORK
@@ -179,14 +184,16 @@ class Kernel(ABC):
                     for start, end in space.of(each).parts(self.chunk):
                         work(0, slice(first + start, first + end))
             return
-        in_step = space.n * batch * work_of(self.blocks, self._pool.inputs)
+        step_work = space.n * batch * work_of(self.blocks, self._pool.inputs)
         threads = torch.get_num_threads() if self._on_cpu else 1
-        workers = max(1, min(threads, int(steps * in_step / THREAD_WORK))) if self.threaded else 1
+        useful_threads = int(steps * step_work / THREAD_WORK)
+        workers = max(1, min(threads, useful_threads)) if self.threaded else 1
         while len(self._workers) < workers:
             self._workers.append(self._twin())
-        parts = [slice(start, end) for start, end in space.parts(min(self.chunk, -(-space.n // workers)))]
+        peers_per_worker = -(-space.n // workers)  # rounded up
+        parts = [slice(start, end) for start, end in space.parts(min(self.chunk, peers_per_worker))]
         # What one worker does alone is left to torch's threads only if each operation is large.
-        with nullcontext() if in_step / len(parts) >= SPLIT_WORK else one_thread_each():
+        with nullcontext() if step_work / len(parts) >= SPLIT_WORK else one_thread_each():
             share(parts, work, workers)
 
     def _scratch_for(self, space: Space, peers: int) -> list[Tensor]:
@@ -220,6 +227,7 @@ def work_of(blocks: Sequence[Block], inputs: Tensor) -> float:
 
 
 def _cut(space: Space, flat: Tensor, part: slice) -> list[Tensor]:
+    """Return views of the peers `part` in a flat tensor, [m, *stored] for each block."""
     return [view[part] for view in space.views(flat)]
 
 

@@ -6,6 +6,8 @@ SGD step. All weights but the last layer's are stored as [in, out], which makes 
 The number of classes is padded to a multiple of 16, for which softmax is vectorized. For 32 examples it takes 0.66
 microseconds with 16 classes, but 5.55 with 10. Padded classes have weights and biases of 0 in the flat tensor, and a
 bias of -1e30 in the forward pass, so their probability and gradient are exactly 0.
+
+`params` alternates weights and biases: layer i has `params[2 * i]` and `params[2 * i + 1]`. The head is the last layer.
 """
 
 from collections.abc import Sequence
@@ -36,9 +38,10 @@ def fits(task: Task, model: nn.Module, pool: Examples) -> bool:
         return False
     widths = _widths(model)
     targets = pool.targets
-    classes = targets.dtype == torch.int64 and targets.ndim == 1
-    is_flat = bool(widths) and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
-    return is_flat and classes and int(targets.min()) >= 0 and int(targets.max()) < widths[-1]
+    has_classes = targets.dtype == torch.int64 and targets.ndim == 1
+    is_perceptron = bool(widths)
+    is_flat = is_perceptron and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
+    return is_flat and has_classes and int(targets.min()) >= 0 and int(targets.max()) < widths[-1]
 
 
 class FusedKernel(Kernel):
@@ -64,6 +67,7 @@ class FusedKernel(Kernel):
         order = layout(model)
         classes = widths[-1]
         self._classes = -(-classes // LANES) * LANES
+        # The last two tensors are the head's, and are padded. The other weights are stored transposed.
         self.blocks = tuple(
             self._head(name, shape) if i >= len(order.names) - 2 else Block(name, shape, shape[::-1], len(shape) == 2)
             for i, (name, shape) in enumerate(zip(order.names, order.shapes, strict=True))
@@ -72,7 +76,7 @@ class FusedKernel(Kernel):
         self._inputs = pool.inputs.reshape(len(pool), -1).contiguous()
         self._padding = torch.zeros(self._classes, device=pool.inputs.device)
         self._padding[classes:] = PADDED_LOGIT
-        self._rooms: dict[tuple[int, int], _Room] = {}
+        self._buffers: dict[tuple[int, int], _Buffers] = {}
 
     def _head(self, name: str, shape: tuple[int, ...]) -> Block:
         return Block(name, shape, (self._classes, *shape[1:]))
@@ -80,7 +84,7 @@ class FusedKernel(Kernel):
     def _twin(self) -> Kernel:
         twin = super()._twin()
         assert isinstance(twin, FusedKernel)  # noqa: S101 - for mypy
-        twin._rooms = {}
+        twin._buffers = {}
         return twin
 
     def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
@@ -102,46 +106,49 @@ class FusedKernel(Kernel):
             The sum of each peer's mean minibatch losses, [m].
         """
         peers, steps, batch = chosen.shape
-        room = self._room(peers, batch)
-        values = room.values
-        deltas = room.deltas
-        line = room.line
+        buffers = self._buffers_for(peers, batch)
+        values = buffers.values
+        deltas = buffers.deltas
+        flat_logits = buffers.flat_logits
         last = len(deltas) - 1
         # Making a view takes as long as a small product, so all views are made before the steps.
         by_step = chosen.transpose(0, 1).reshape(steps, -1)
-        targets = self._pool.targets[by_step].add_(room.offsets)
+        targets = self._pool.targets[by_step].add_(buffers.offsets)  # where each example's class is in `flat_logits`
         probabilities = torch.empty_like(by_step, dtype=torch.float32)
         biases = [bias.unsqueeze(1) for bias in params[1::2]]
         forward = list(zip(biases[:-1], values, params[:-2:2], values[1:], strict=False))
         head = params[-2].transpose(1, 2)
         logits = deltas[last]
-        backward = [self._layer(i, params, out, room) for i in range(last, -1, -1)]
+        backward = [self._layer(i, params, out, buffers) for i in range(last, -1, -1)]
         for step in range(steps):
-            torch.index_select(self._inputs, 0, by_step[step], out=room.inputs)
+            torch.index_select(self._inputs, 0, by_step[step], out=buffers.inputs)
             for bias, entering, weight, leaving in forward:
                 torch.baddbmm(bias, entering, weight, out=leaving).relu_()
             torch.baddbmm(biases[-1] + self._padding, values[last], head, out=logits)
             torch.softmax(logits, -1, out=logits)
-            torch.index_select(line, 0, targets[step], out=probabilities[step])
-            line.index_add_(0, targets[step], room.minus)
+            # The logits are probabilities now. Keep that of the true class for the loss, and then subtract 1 from it:
+            # this gives the gradient of the cross entropy with respect to the logits.
+            torch.index_select(flat_logits, 0, targets[step], out=probabilities[step])
+            flat_logits.index_add_(0, targets[step], buffers.minus_ones)
             for layer in backward:
                 if layer.before is not None:
                     torch.bmm(layer.delta, layer.weight, out=layer.before)
+                    # The derivative of ReLU: 0 wherever its output was 0.
                     torch.ops.aten.threshold_backward.grad_input(
                         layer.before, layer.entering, 0, grad_input=layer.before
                     )
                 layer.weight_out.baddbmm_(layer.left, layer.right, beta=keep, alpha=rate)
-                layer.bias_out.baddbmm_(room.ones, layer.delta, beta=keep, alpha=rate)
+                layer.bias_out.baddbmm_(buffers.ones, layer.delta, beta=keep, alpha=rate)
         return probabilities.clamp_min_(TINY).log_().view(steps, peers, batch).sum((0, 2)).div_(-batch)
 
-    def _layer(self, i: int, params: Sequence[Tensor], out: Sequence[Tensor], room: "_Room") -> "_Layer":
-        head = i == len(room.deltas) - 1
-        delta = room.deltas[i]
-        entering = room.values[i]
+    def _layer(self, i: int, params: Sequence[Tensor], out: Sequence[Tensor], buffers: "_Buffers") -> "_Layer":
+        head = i == len(buffers.deltas) - 1
+        delta = buffers.deltas[i]
+        entering = buffers.values[i]
         left, right = (delta, entering) if head else (entering, delta)
         return _Layer(
             delta=delta,
-            before=room.deltas[i - 1] if i else None,
+            before=buffers.deltas[i - 1] if i else None,
             entering=entering,
             weight=params[2 * i] if head else params[2 * i].transpose(1, 2),
             left=left.transpose(1, 2),
@@ -150,12 +157,12 @@ class FusedKernel(Kernel):
             bias_out=out[2 * i + 1].unsqueeze(1),
         )
 
-    def _room(self, peers: int, batch: int) -> "_Room":
-        if (peers, batch) not in self._rooms:
+    def _buffers_for(self, peers: int, batch: int) -> "_Buffers":
+        if (peers, batch) not in self._buffers:
             device = self._inputs.device
             values = [torch.empty(peers, batch, width, device=device) for width in self._widths[:-1]]
             deltas = [torch.empty(peers, batch, width, device=device) for width in self._widths[1:]]
-            self._rooms[peers, batch] = _Room(
+            self._buffers[peers, batch] = _Buffers(
                 values,
                 deltas,
                 values[0].view(peers * batch, -1),
@@ -164,29 +171,29 @@ class FusedKernel(Kernel):
                 torch.full((peers * batch,), -1.0, device=device),
                 torch.ones(peers, 1, batch, device=device),
             )
-        return self._rooms[peers, batch]
+        return self._buffers[peers, batch]
 
 
 @dataclass(frozen=True)
-class _Room:
+class _Buffers:
     """Buffers of a chunk of m peers with minibatches of B.
 
     Attributes:
         values: the inputs of each layer, [m, B, in].
         deltas: the gradients of the summed loss with respect to each layer's outputs, [m, B, out].
         inputs: a view of the first layer's inputs, [m * B, in].
-        line: a view of the last of the deltas, [m * B * classes].
-        offsets: where each example starts in `line`, [m * B].
-        minus: -1 for each example, [m * B].
+        flat_logits: a view of the last of the deltas, [m * B * classes].
+        offsets: where each example starts in `flat_logits`, [m * B].
+        minus_ones: -1 for each example, [m * B].
         ones: 1 for each example, [m, 1, B].
     """
 
     values: list[Tensor]
     deltas: list[Tensor]
     inputs: Tensor
-    line: Tensor
+    flat_logits: Tensor
     offsets: Tensor
-    minus: Tensor
+    minus_ones: Tensor
     ones: Tensor
 
 
@@ -224,6 +231,7 @@ def _widths(model: nn.Module) -> list[int]:
     if len(modules) != 2 * len(linear) - 1 or any(type(module) is not nn.ReLU for module in modules[1::2]):
         return []
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
-    if not len(trainable) == len(layout(model).names) == 2 * len(linear) or has_hooks(model):
+    are_distinct_and_trained = len(trainable) == len(layout(model).names) == 2 * len(linear)
+    if not are_distinct_and_trained or has_hooks(model):
         return []
     return [linear[0].in_features, *(module.out_features for module in linear)]

@@ -49,13 +49,15 @@ class OwnOptimizer:
 
     def __init__(self, task: Task) -> None:
         self._task = task
-        self._held: dict[int, tuple[list[nn.Parameter], torch.optim.Optimizer]] = {}
+        self._optimizers: dict[int, tuple[list[nn.Parameter], torch.optim.Optimizer]] = {}
+        """By the first peer of a chunk: its stacked parameters, and their optimizer."""
         self._saved: dict[int, dict[int, dict[str, Tensor]]] = {}
         """By chunk and parameter, what `restore` took and no step has needed yet."""
         model = make_model(task)
         trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._moved = [i for i, name in enumerate(layout(model).names) if name in trainable]
-        optimizer = self._made([parameter for parameter in model.parameters() if parameter.requires_grad])
+        self._trainable = [i for i, name in enumerate(layout(model).names) if name in trainable]
+        """The indices of the model's tensors that are trained."""
+        optimizer = self._new_optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
         kind = type(optimizer)
         if kind not in ELEMENTWISE:
             raise InvalidConfig(
@@ -83,22 +85,23 @@ class OwnOptimizer:
             params: [m, *stored] for each tensor of the model.
             gradients: like `params`.
         """
-        if part.start not in self._held:
-            held = [nn.Parameter(params[i].clone()) for i in self._moved]
-            optimizer = self._made(held)
+        if part.start not in self._optimizers:
+            parameters = [nn.Parameter(params[i].clone()) for i in self._trainable]
+            optimizer = self._new_optimizer(parameters)
             if part.start in self._saved:
                 groups = optimizer.state_dict()["param_groups"]
                 optimizer.load_state_dict({"state": self._saved.pop(part.start), "param_groups": groups})
-            self._held[part.start] = held, optimizer
-        held, optimizer = self._held[part.start]
-        for i, own in zip(self._moved, held, strict=True):
-            own.data = params[i]
-            own.grad = gradients[i]
+            self._optimizers[part.start] = parameters, optimizer
+        parameters, optimizer = self._optimizers[part.start]
+        # Point the optimizer's parameters to the chunk's tensors, so that its step changes these in place.
+        for i, parameter in zip(self._trainable, parameters, strict=True):
+            parameter.data = params[i]
+            parameter.grad = gradients[i]
         optimizer.step()
 
     def state(self) -> dict[str, Tensor]:
         """Return copies of all that the optimizers keep between steps, by chunk, parameter and name."""
-        states = {part: optimizer.state_dict()["state"] for part, (_, optimizer) in self._held.items()}
+        states = {part: optimizer.state_dict()["state"] for part, (_, optimizer) in self._optimizers.items()}
         return {
             f"{OWN}{part}/{place}/{name}": torch.as_tensor(value).clone()
             for part, places in (states | self._saved).items()
@@ -109,12 +112,12 @@ class OwnOptimizer:
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Go on from what `state` returned, which may be that of another instance for the same task and chunks."""
-        self._held = {}
+        self._optimizers = {}
         self._saved = {}
         for key, value in state.items():
             part, place, name = key.removeprefix(OWN).split("/")
             self._saved.setdefault(int(part), {}).setdefault(int(place), {})[name] = value.clone()
 
-    def _made(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    def _new_optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         with blame(self._task, "optimizer"):
             return self._task.optimizer(parameters)

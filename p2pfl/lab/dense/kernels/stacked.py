@@ -41,19 +41,23 @@ def layers(model: nn.Module, inputs: Tensor) -> list[Layer] | None:
     """Return a model's layers for inputs of this shape, [n, ...]; None if this tier does not support the model."""
     if inputs.ndim not in (2, 4) or not inputs.is_floating_point() or has_hooks(model):
         return None
-    planes = inputs.ndim == 4
+    is_planes = inputs.ndim == 4  # whether the next layer gets planes or rows; see `Forward`
     stacked_layers = []
     for module in _leaves(model):
-        step = _on_planes(module) if planes else _on_rows(module)
-        if step is None:
+        layer = _on_planes(module) if is_planes else _on_rows(module)
+        if layer is None:
             return None
-        planes = (planes or isinstance(module, nn.Unflatten)) and not isinstance(module, nn.Flatten)
-        stacked_layers.append(step)
-    tensors = layout(model).names if any(True for _ in model.parameters()) else ()
+        if isinstance(module, nn.Flatten):
+            is_planes = False
+        elif isinstance(module, nn.Unflatten):
+            is_planes = True
+        stacked_layers.append(layer)
+    tensors = layout(model).names if list(model.parameters()) else ()
     trainable = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
-    if planes or list(tensors) != trainable or sum(layer.tensors for layer in stacked_layers) != len(trainable):
-        return None
-    return stacked_layers
+    are_all_trained = list(tensors) == trainable
+    are_all_distinct = sum(layer.tensors for layer in stacked_layers) == len(trainable)
+    ends_in_rows = not is_planes
+    return stacked_layers if ends_in_rows and are_all_trained and are_all_distinct else None
 
 
 class StackedKernel(Kernel):
@@ -80,7 +84,7 @@ class StackedKernel(Kernel):
         )  # fmt: skip
         self._task = task
         self._layers = stacked_layers
-        self._ends = list(pairwise(accumulate((layer.tensors for layer in stacked_layers), initial=0)))
+        self._param_ranges = list(pairwise(accumulate((layer.tensors for layer in stacked_layers), initial=0)))
         self._losses = _cross_entropies if type(task).loss is Task.loss else torch.vmap(task.loss)
 
     def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
@@ -109,8 +113,8 @@ class StackedKernel(Kernel):
             values: Tensor = self._pool.inputs[chosen]
         else:
             images = self._pool.inputs[chosen.t()]
-            values = _last(images.flatten(1, 2))
-        for layer, (start, end) in zip(self._layers, self._ends, strict=True):
+            values = _channels_last(images.flatten(1, 2))
+        for layer, (start, end) in zip(self._layers, self._param_ranges, strict=True):
             values = layer.forward(values, params[start:end], len(chosen))
         return values
 
@@ -165,7 +169,7 @@ def _convolution(module: nn.Conv2d) -> Forward:
     def forward(values: Tensor, params: Sequence[Tensor], peers: int) -> Tensor:
         bias = params[1].reshape(-1) if len(params) == 2 else None
         return functional.conv2d(
-            values, _last(params[0].flatten(0, 1)), bias, module.stride, module.padding, module.dilation,
+            values, _channels_last(params[0].flatten(0, 1)), bias, module.stride, module.padding, module.dilation,
             peers * module.groups,
         )  # fmt: skip
 
@@ -181,7 +185,7 @@ def _norm(module: nn.GroupNorm) -> Forward:
 
 
 def _to_planes(values: Tensor, sides: tuple[int, ...], peers: int) -> Tensor:
-    return _last(values.transpose(0, 1).reshape(values.shape[1], peers * sides[0], *sides[1:]))
+    return _channels_last(values.transpose(0, 1).reshape(values.shape[1], peers * sides[0], *sides[1:]))
 
 
 def _to_rows(values: Tensor, params: Sequence[Tensor], peers: int) -> Tensor:
@@ -189,5 +193,5 @@ def _to_rows(values: Tensor, params: Sequence[Tensor], peers: int) -> Tensor:
     return values.reshape(len(values), peers, -1).transpose(0, 1)
 
 
-def _last(images: Tensor) -> Tensor:
+def _channels_last(images: Tensor) -> Tensor:
     return images.contiguous(memory_format=torch.channels_last)

@@ -46,25 +46,26 @@ class VmapKernel(Kernel):
             Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)
         )  # fmt: skip
         trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
-        self._moved = [i for i, name in enumerate(order.names) if name in trainable]
+        self._trained = [i for i, name in enumerate(order.names) if name in trainable]
+        # Gradients are taken only of trained tensors, so the loss gets the others as a separate argument.
         held = [i for i, name in enumerate(order.names) if name not in trainable]
 
-        def loss(moved: tuple[Tensor, ...], fixed: tuple[Tensor, ...], inputs: Tensor, targets: Tensor) -> Tensor:
-            tensors = dict(zip([order.names[i] for i in (*self._moved, *held)], (*moved, *fixed), strict=True))
+        def loss(trained: tuple[Tensor, ...], fixed: tuple[Tensor, ...], inputs: Tensor, targets: Tensor) -> Tensor:
+            tensors = dict(zip([order.names[i] for i in (*self._trained, *held)], (*trained, *fixed), strict=True))
             return task.loss(functional_call(model, tensors, (inputs,)), targets)
 
-        self._held = held
+        self._frozen = held
         self._task = task
         self._function = vmap(grad_and_value(loss), randomness="different")
 
     def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
-        moved = tuple(params[i] for i in self._moved)
-        held = tuple(params[i] for i in self._held)
+        trained = tuple(params[i] for i in self._trained)
+        held = tuple(params[i] for i in self._frozen)
         with blame(self._task, "model"):
-            gradients, losses = self._function(moved, held, self._pool.inputs[chosen], self._pool.targets[chosen])
-        for i, gradient in zip(self._moved, gradients, strict=True):
+            gradients, losses = self._function(trained, held, self._pool.inputs[chosen], self._pool.targets[chosen])
+        for i, gradient in zip(self._trained, gradients, strict=True):
             out[i].copy_(gradient)
-        for i in self._held:
+        for i in self._frozen:
             out[i].zero_()
         return losses  # type: ignore[no-any-return]
 
@@ -92,7 +93,7 @@ def _draws(task: Task, pool: Examples) -> bool:
         state = torch.get_rng_state()
         task.loss(model(inputs), pool.targets[:2].cpu())
         return not torch.equal(state, torch.get_rng_state())
-    return True
+    return True  # The trial failed, so assume that it does.
 
 
 def verify_mapped(task: Task, pool: Examples) -> None:
