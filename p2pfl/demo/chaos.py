@@ -176,14 +176,16 @@ class Chaos:
         self, names: Sequence[str], rounds: int, faults: Iterator[Fault], max_faulty: int, actions: FaultActions
     ) -> None:
         self._rounds = dict.fromkeys(names, 0)
-        self._last = rounds - FINAL_ROUNDS
+        """By name, how many rounds each peer has ended."""
+        self._last_round_for_faults = rounds - FINAL_ROUNDS
         self._faults = faults
         self._next = next(faults)
         self._max_faulty = max_faulty
         self._actions = actions
         self._active: dict[str, _ActiveFault] = {}
         self._calm_since = 0
-        self._over = False
+        """The round in which the last fault began, or the last peer came back."""
+        self._is_training_over = False
 
     def step(self, new: Mapping[str, Sequence[Entry]], now: float) -> list[PeerNote]:
         """Take what is new in the traces; begin and end what is due.
@@ -207,15 +209,17 @@ class Chaos:
         return int(statistics.median_low(well or self._rounds.values()))
 
     def _note(self, name: str, entry: Entry) -> PeerNote | None:
+        """Take an entry of a peer's trace; return a line if it shows that the peer is back."""
         match entry.event:
             case PeerFinished():
-                self._over = True
+                self._is_training_over = True
             case RoundEnded(round=round, outcome=outcome, settling=settling):
                 self._rounds[name] = round + 1
-                self._over = self._over or settling
+                self._is_training_over = self._is_training_over or settling
                 # A round that had begun before the fault ended does not show that the peer is back.
                 adopted = outcome in (Outcome.FULL, Outcome.LATE)
-                if adopted and self._ended_at(name) < entry.at - entry.event.seconds:
+                round_began = entry.at - entry.event.seconds
+                if adopted and self._ended_at(name) < round_began:
                     del self._active[name]
                     self._calm_since = max(self._calm_since, round + 1)
                     return PeerNote(name, f"back, with the average of round {round}")
@@ -230,9 +234,11 @@ class Chaos:
         return (self._round if active.fault.kind is Kind.KILL else now) >= active.until
 
     def _may_begin(self) -> bool:
-        calm = self._round >= self._calm_since + self._next.calm and min(self._rounds.values()) > 0
-        free = len(self._active) < self._max_faulty and self._next.peer not in self._active
-        return calm and free and self._round <= self._last and not self._over
+        have_all_begun = min(self._rounds.values()) > 0
+        was_calm = self._round >= self._calm_since + self._next.calm
+        has_room = len(self._active) < self._max_faulty and self._next.peer not in self._active
+        is_too_late = self._round > self._last_round_for_faults or self._is_training_over
+        return have_all_begun and was_calm and has_room and not is_too_late
 
     def _begin(self, now: float) -> PeerNote:
         fault, self._next = self._next, next(self._faults)
@@ -244,7 +250,7 @@ class Chaos:
 
     def _end(self, active: _ActiveFault) -> PeerNote:
         fault = active.fault
-        if fault.kind is Kind.KILL and self._over:
+        if fault.kind is Kind.KILL and self._is_training_over:
             del self._active[fault.peer]
             return PeerNote(fault.peer, "not restarted: the others have finished")
         # Set before the fault ends, so that nothing the peer does afterwards seems to be earlier.

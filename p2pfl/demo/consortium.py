@@ -18,6 +18,7 @@ from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.table_files import Table, write_table
 
 PATIENCE = 600.0
+"""The seconds after which `wait_until` gives up."""
 
 
 def found_consortium(path: Path, suite: str, tables: Mapping[str, tuple[str, Table]]) -> None:

@@ -35,9 +35,11 @@ class Gates:
     def __init__(self, routes: Mapping[str, Route], link: Link) -> None:
         self._routes = routes
         self._link = link
-        self._cut: dict[str, int | None] = {}
+        self._disconnected: dict[str, int | None] = {}
+        """The process ids of the disconnected peers, by name."""
         self._gates: dict[str, _Gate] = {}
         self._open = threading.Event()
+        """Is set when all gates listen, or one has failed with `_error`."""
         self._error: P2pflError | None = None
         self._token: trio.lowlevel.TrioToken | None = None
         self._ended: trio.Event
@@ -86,23 +88,24 @@ class Gates:
 
     def connect(self, name: str) -> None:
         """Allow connections of this peer again."""
-        self._call(self._cut.pop, name, None)
+        self._call(self._disconnected.pop, name, None)
 
     def _call(self, function: object, *arguments: object) -> None:
+        """Call a function in the gates' thread, and wait for it. Do nothing if the gates are not running."""
         if self._token is not None:
             with suppress(trio.RunFinishedError):
                 trio.from_thread.run_sync(function, *arguments, trio_token=self._token)  # type: ignore[arg-type]
 
     def _begin_cut(self, name: str, pid: int | None) -> None:
-        self._cut[name] = pid
+        self._disconnected[name] = pid
         dialed = ports_of(pid)
         for target, gate in self._gates.items():
             gate.part(None if target == name else dialed)
 
     def is_cut(self, gate: "_Gate", port: int) -> bool:
         """Return whether a connection from this port through that gate belongs to a disconnected peer."""
-        own = any(self._gates.get(name) is gate for name in self._cut)
-        return own or any(port in ports_of(pid) for pid in self._cut.values())
+        own = any(self._gates.get(name) is gate for name in self._disconnected)
+        return own or any(port in ports_of(pid) for pid in self._disconnected.values())
 
 
 class _Gate(Proxy):
@@ -110,15 +113,16 @@ class _Gate(Proxy):
 
     def __init__(self, route: Route, link: Link, gates: Gates) -> None:
         super().__init__(route, link)
-        self._of = gates
+        self._all_gates = gates
         self._carried: dict[trio.CancelScope, int] = {}
+        """For each open connection, the scope that ends it and the port of its dialer."""
 
     async def _carry(self, dialer: trio.SocketStream) -> None:
         try:
             port = dialer.socket.getpeername()[1]
         except OSError:
             port = 0  # gone already
-        if not port or self._of.is_cut(self, port):
+        if not port or self._all_gates.is_cut(self, port):
             await dialer.aclose()
             return
         with trio.CancelScope() as scope:

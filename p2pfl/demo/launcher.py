@@ -95,7 +95,9 @@ def create_federation(
     charter = draft_charter(path, "demo", task, terms, seed, table, data[0])
     history_every = _history_every(charter)
     homes = []
-    for number, (settings, (listen, announce)) in enumerate(zip(data, addresses or _free(len(data)), strict=True)):
+    for number, (settings, (listen, announce)) in enumerate(
+        zip(data, addresses or _free_addresses(len(data)), strict=True)
+    ):
         config = PeerConfig(
             name=f"peer-{number}",
             charter=f"../../{CHARTER_FILE}",
@@ -125,7 +127,7 @@ def _history_every(charter: Charter) -> int:
     return max(1, math.ceil(4 * charter.model.parameters * rounds / HISTORY_BYTES))
 
 
-def _free(count: int) -> list[tuple[str, str]]:
+def _free_addresses(count: int) -> list[tuple[str, str]]:
     places = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(count)]
     return list(zip(places, places, strict=True))
 
@@ -230,13 +232,15 @@ class Launcher:
         self._debug = debug
         self._homes = {home.config.name: home for home in federation.homes}
         self._reasons: dict[str, Connection] = {}
+        """By name, the end of the pipe from which a peer's error is read."""
         self._tell: list[Connection] = []
+        """The writing ends of the pipes of processes that have not started. Our copies are closed once they have."""
         self._frozen: set[str] = set()
         for name in self._homes:
-            self._make(name)
+            self._new_process(name)
         self._readers = {name: TraceReader(home.run_path / TRACE_FILE) for name, home in self._homes.items()}
 
-    def _make(self, name: str) -> None:
+    def _new_process(self, name: str) -> None:
         context: ForkServerContext = multiprocessing.get_context("forkserver")
         self._reasons[name], tell = context.Pipe(duplex=False)
         self._tell.append(tell)
@@ -246,7 +250,7 @@ class Launcher:
     def start(self) -> None:
         """Start all peers."""
         # Wait here for the preloading, while Ctrl-C still works. After it, each peer's process id is known at once.
-        first = multiprocessing.get_context("forkserver").Process(target=bool)
+        first = multiprocessing.get_context("forkserver").Process(target=bool)  # a process that does nothing
         first.start()
         first.join()
         self._start(self.processes)
@@ -277,7 +281,7 @@ class Launcher:
     def start_again(self, name: str) -> None:
         """Start a peer again whose process has ended."""
         self._reasons[name].close()
-        self._make(name)
+        self._new_process(name)
         self._start([name])
 
     def freeze(self, name: str) -> None:
@@ -322,6 +326,7 @@ class Launcher:
         started = [process for process in self.processes.values() if process.pid is not None]
         deadline = time.monotonic() + STOP_SECONDS
         try:
+            # Ask those that are left again and again, and wait for their ends in between.
             while (left := [each for each in started if each.is_alive()]) and time.monotonic() < deadline:
                 for process in left:
                     process.terminate()

@@ -81,11 +81,16 @@ def run_liar(path: Path, settings: DemoSettings, debug: bool = False) -> "Findin
     """Run a federation whose second peer lies as `settings.liar` says, and return what came of it."""
     federation = prepare_demo(path, settings)
     liar = federation.homes[1].config.name
-    asked = try_salts(federation, liar, random.Random(settings.seed)) if settings.liar == "salts" else ""  # noqa: S311
+    answer_to_salts = ""
+    if settings.liar == "salts":  # This lie is told before the run.
+        answer_to_salts = try_salts(federation, liar, random.Random(settings.seed))  # noqa: S311
     run_demo(federation, NoView(), debug, lies={} if settings.liar == HONEST else {liar: settings.liar})
     traces = {home.config.name: read_trace(home.run_path / TRACE_FILE) for home in federation.homes}
     finding = find(traces, liar)
-    return replace(finding, found=((asked, len(federation.homes) - 1), *finding.found)) if asked else finding
+    if not answer_to_salts:
+        return finding
+    honest_members = len(federation.homes) - 1
+    return replace(finding, found=((answer_to_salts, honest_members), *finding.found))
 
 
 @dataclass(frozen=True)
@@ -124,19 +129,19 @@ def find(traces: Mapping[str, Sequence[Entry]], liar: str) -> Finding:
             for event in events
             if isinstance(event, MemberConvicted) and event.member == liar
         )
-        noted.update({text for event in events if (text := _told(event, liar))})
+        noted.update({text for event in events if (text := _said_of_liar(event, liar))})
         outcomes.update(event.outcome for event in events if isinstance(event, RoundEnded))
         evaluated = [event.metrics for event in events if isinstance(event, Evaluated)]
         if evaluated and (main := main_metric(evaluated[-1])) is not None:
-            metric = main[0]
-            reached.append(main[1])
+            metric, value = main
+            reached.append(value)
         last = events[-1] if events else None
         if not isinstance(last, PeerFinished) or last.outcome != "done":
             ended[name] = last.reason if isinstance(last, PeerFinished) else "killed"
     return Finding((*proven.most_common(), *noted.most_common()), outcomes, metric, tuple(reached), ended)
 
 
-def _told(event: Event, liar: str) -> str:
+def _said_of_liar(event: Event, liar: str) -> str:
     """Return what an event says of the liar, without the numbers of rounds and chunks; empty if it says nothing."""
     match event:
         case Refused(who, reason) if who == liar:

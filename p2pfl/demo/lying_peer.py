@@ -30,10 +30,11 @@ class LyingPeer(Peer):
         keyring = Keyring(self.signer, charter)
         place = roster.index(PeerId(self.started.peer))
         others = [roster[(place + step) % len(roster)] for step in range(1, len(roster))]
-        told = len(roster) // 2 if self.lie in TO_HALF else int(self.lie in TO_ONE)
+        # How many members it lies to: half, one, or 0, which stands for all.
+        deceived = len(roster) // 2 if self.lie in TO_HALF else int(self.lie in TO_ONE)
         draw = random.Random(place)  # noqa: S311 - which message to falsify is no secret
         honest = super().machine(initial, resume)
-        against = frozenset(others[:told])
+        against = frozenset(others[:deceived])
         return LyingMachine(honest, Lie(0.0, place, self.lie), place, against, keyring.sign, lambda: 0.0, draw)
 
 

@@ -67,7 +67,7 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         say(f"Open this link. You decide for {you.name}, and two proposals wait for you. The other banks approve")
         say("whatever fits their tables. Ctrl-C ends the demo.")
         while True:
-            until(lambda: _answer(others))
+            until(lambda: _answer(others))  # Only Ctrl-C ends this loop.
 
 
 def _answer(banks: list[Consortium]) -> bool:

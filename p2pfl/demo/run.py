@@ -171,11 +171,11 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
         path = first_free(path)
         made = True
     else:
-        made = _make(path)
+        made = _make_folder(path)
         if not made and any(path.iterdir()):
             raise InvalidConfig(f"{path}: is not empty; choose another folder")
     # Two demos may find the same empty folder; only one of them creates this one.
-    if not _make(path / PEERS_FOLDER):
+    if not _make_folder(path / PEERS_FOLDER):
         raise InvalidConfig(f"{path}: another run has just started there; choose another folder")
     try:
         return _prepare(path, settings)
@@ -186,7 +186,8 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
 
 
 def _verify_data(settings: DemoSettings) -> None:
-    if bool(settings.target) != (bool(settings.data) and settings.task == "tabular"):
+    needs_target = bool(settings.data) and settings.task == "tabular"
+    if bool(settings.target) != needs_target:
         raise InvalidConfig(
             "--data FILE and --target COLUMN belong together for --task tabular, and other tasks have no target; "
             "give all three, or leave --target out"
@@ -209,10 +210,10 @@ def _verify_noise(settings: DemoSettings) -> None:
 def first_free(path: Path) -> Path:
     """Make and return the first folder of `path`, `path`-2, `path`-3 ... that is not there."""
     names = (path if number == 1 else path.with_name(f"{path.name}-{number}") for number in count(1))
-    return next(name for name in names if _make(name))
+    return next(name for name in names if _make_folder(name))
 
 
-def _make(path: Path) -> bool:
+def _make_folder(path: Path) -> bool:
     """Make a folder; return whether it was not there."""
     try:
         path.mkdir()
@@ -258,8 +259,9 @@ def _training(settings: DemoSettings) -> dict[str, Any]:
         training["clip_norm"] = CLIP_NORM
     elif settings.liar:
         training["clip_norm"] = LIARS_CLIP_NORM
-    if settings.patience is not None or not settings.target or settings.liar:
-        training["patience"] = settings.patience or None
+    draft_chooses_patience = settings.patience is None and bool(settings.target) and not settings.liar
+    if not draft_chooses_patience:
+        training["patience"] = settings.patience or None  # None: train in all rounds
     return training
 
 
@@ -323,9 +325,12 @@ def _noise_in_sums(settings: DemoSettings) -> dict[str, Any]:
     """Return the settings of noise in sums, sized so that one member of a group may be absent."""
     if not settings.has_noise_in_sums:
         return {}
-    noise, epsilon = settings.noise, settings.epsilon
-    noise = noise or noise_for(settings.rounds, epsilon, DELTA)
-    epsilon = epsilon or min(MAX_EPSILON, math.ceil(100 * epsilon_of(settings.rounds * rho_of(noise), DELTA)) / 100)
+    # The user gives the noise, epsilon, or both. One that is missing follows from the other.
+    noise = settings.noise or noise_for(settings.rounds, settings.epsilon, DELTA)
+    epsilon = settings.epsilon
+    if not epsilon:
+        spent = epsilon_of(settings.rounds * rho_of(noise), DELTA)
+        epsilon = min(MAX_EPSILON, math.ceil(100 * spent) / 100)
     groups = max(1, settings.peers // min(settings.group_size, settings.peers))
     fewest = settings.peers // groups
     survivors = {"survivors": fewest - 1} if settings.topology == "groups" and fewest > MIN_MASKED else {}
@@ -410,32 +415,34 @@ class _Watch:
         self._launcher = launcher
         self._view = view
         self._chaos = chaos
-        self._shown = True
+        self._is_display_working = True
 
     def look(self) -> None:
         """Show new entries, and begin and end faults."""
         new = self.show()
         if self._chaos is not None:
             for each in self._chaos.step(new, time.monotonic()):
-                self._try(partial(self._view.tell, each.peer, each.text, each.mark))
+                self._unless_display_failed(partial(self._view.tell, each.peer, each.text, each.mark))
 
     def show(self) -> Mapping[str, Sequence[Entry]]:
         """Show and return the new entries of the traces."""
         new: dict[str, list[Entry]] = {}
-        self._try(lambda: new.update(self._launcher.read_new()), always=self._chaos is not None)
-        self._try(lambda: self._view.update(new))
+        # Faults need the traces even if nothing is shown any more.
+        self._unless_display_failed(lambda: new.update(self._launcher.read_new()), always=self._chaos is not None)
+        self._unless_display_failed(lambda: self._view.update(new))
         return new
 
-    def _try(self, show: Callable[[], None], *, always: bool = False) -> None:
-        """Call `show`; if it fails, show nothing more."""
-        if not (self._shown or always):
+    def _unless_display_failed(self, show: Callable[[], None], *, always: bool = False) -> None:
+        """Call `show`; if it fails, show nothing more. With `always`, call it even after a failure."""
+        if not (self._is_display_working or always):
             return
         try:
             show()
         except BrokenPipeError:
-            self._shown = False
+            self._is_display_working = False
         except (Exception, SystemExit) as error:  # noqa: BLE001 - the latter is how rich says that nobody reads
-            was_shown, self._shown = self._shown, False
+            was_shown = self._is_display_working
+            self._is_display_working = False
             if isinstance(error, Exception) and was_shown:
                 with suppress(OSError):
                     sys.stderr.write(f"the display has stopped: {type(error).__name__}: {error}; the peers continue\n")

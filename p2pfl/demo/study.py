@@ -116,7 +116,7 @@ def _without_missing(rows: Any) -> list[Any]:
 def _coefficients(answers: Answers) -> Table:
     def cells(answer: Answer | None, count: int) -> list[str]:
         rows = answer["coefficients"].rows if answer else []
-        return [f"{number_text(row[1])} ({row[2]:.2g})" for row in rows] or ["no answer"] * count
+        return [f"{number_text(estimate)} ({error:.2g})" for _, estimate, error, *_ in rows] or ["no answer"] * count
 
     terms = next(each for each in answers.values() if each)["coefficients"]["term"]
     lines = [*zip(terms, *(cells(each, len(terms)) for each in answers.values()), strict=True)]

@@ -90,7 +90,7 @@ def run_demo(path: Path, suite: str, seed: int, say: Callable[[str], None]) -> N
         until(lambda: "shop" in bank.peer.linked)
         run("count")
         job = run("train", target="default")
-        for row in (BOTH.start, 0):
+        for row in (BOTH.start, 0):  # a person whom the shop knows too, and one whom it does not
             cells = {name: each[row] for name, each in tables["bank"].items() if name != "default"}
             applicant = {name: each if isinstance(each, str) else f"{each:g}" for name, each in cells.items()}
             say("")

@@ -42,7 +42,7 @@ def absences(seed: int, peers: int, away: int, seconds: float, mean: float) -> S
     end = BEGIN + seconds
     here = list(range(peers))
     crashes: list[Crash] = []
-    back: list[tuple[float, int]] = []
+    back: list[tuple[float, int]] = []  # a heap of the peers that are away: (when it returns, its place)
 
     def leave(at: float) -> None:
         place = here.pop(draw.randrange(len(here)))
@@ -52,7 +52,7 @@ def absences(seed: int, peers: int, away: int, seconds: float, mean: float) -> S
 
     for _ in range(away):
         leave(BEGIN)
-    while back[0][0] < end:
+    while back[0][0] < end:  # until the next return is at the end
         at, place = heapq.heappop(back)
         leave(at)
         here.append(place)

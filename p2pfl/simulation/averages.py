@@ -2,6 +2,10 @@
 
 It is checked by computing each average a second time, independently of the code of real peers. Uploads, results and
 checkpoints are compared in one class, since each is only understood with the others.
+
+A session is one attempt of a group to sum its members' vectors. These are cut into chunks. Members upload each chunk to
+the member that sums it, and that one sends the chunk's result to all. The survivors are the members whose uploads are
+in the sum. A peer's base is the last average that it adopted, and a checkpoint writes it to disk.
 """
 
 import math
@@ -58,6 +62,7 @@ class FixedPoint:
     def largest(self, members: int) -> int:
         """Return the largest word of one member: exact in float32, and small enough for the sum of all members."""
         largest: int = (2 ** (self.bits - 1) - 1) // members
+        # float32 has 24 significant bits, so all lower ones must be 0.
         while int(np.float32(largest)) > largest or largest % 2 ** max(0, largest.bit_length() - 24):
             largest -= 1
         return largest
@@ -83,6 +88,7 @@ class FixedPoint:
     def read(self, result: Payload) -> tuple[int, int, Words]:
         """Return the sum of weights, the number of contributors and the words that a result contains."""
         data = result.tobytes()
+        # The header has 16 bytes. The lower half of its second word counts the contributors.
         weight, canary = np.frombuffer(data, "<u4", 2).tolist()
         return weight, canary % 2**16, np.frombuffer(data, f"<i{self.bits // 8}", offset=16).astype(np.int64)
 
@@ -157,7 +163,9 @@ class AveragesComputed(Check):
         self._words = words
         self._sessions: dict[bytes, _Sums] = {}
         self._bases: dict[int, Vector] = {}
+        """By place, the base in a peer's last checkpoint."""
         self._released = {initial.tobytes()}
+        """The bases that any peer may adopt, because they were found to be right."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -196,6 +204,7 @@ class AveragesComputed(Check):
                 sums.uploads.setdefault((0, peer.place), {})[b""] = self._masked_upload(peer, 0, True, sums)
 
     def _see_chunk(self, peer: PeerView, chunk: Chunk, payload: Payload) -> None:
+        """Remember an upload, or check a result that a peer sends."""
         sums = self._of(chunk.round, chunk.session)
         if chunk.part is Part.UPLOAD:
             sent = sums.uploads.setdefault((chunk.chunk, peer.place), {})
@@ -206,9 +215,11 @@ class AveragesComputed(Check):
             return
         # A liar may know enough to compute the sum that the others gave up for one without it.
         is_given_up = sums.has_second_vote and chunk.chunk in sums.by_liars and not peer.lying
+        # An honest peer does not answer for a result that it only passes on.
         is_excused = peer.lying or (peer.place, chunk.chunk, payload.tobytes()) in sums.received
         if chunk.chunk in sums.results and not is_given_up:
-            if payload.tobytes() != sums.results[chunk.chunk][0] and not is_excused:
+            first_result, _ = sums.results[chunk.chunk]
+            if payload.tobytes() != first_result and not is_excused:
                 raise InvariantViolated(f"{peer.name} sends a second result of a chunk in round {chunk.round}")
         elif self._is_average(sums, chunk.chunk, payload):
             sums.results[chunk.chunk] = payload.tobytes(), self._average(payload, chunk.chunk, sums)
@@ -234,6 +245,7 @@ class AveragesComputed(Check):
         return self._words if sums.base is None else self._changes
 
     def _average(self, result: Payload, chunk: int, sums: _Sums) -> Vector:
+        """Return the values of the average that the result of a chunk stands for, float32 [k]."""
         if result.dtype == np.float32:
             return np.asarray(result[HEADER:], np.float32)
         weight, contributors, words = self._words_of(sums).read(result)
@@ -246,6 +258,7 @@ class AveragesComputed(Check):
         return (sums.base[first:end].astype(np.float64) + change).astype(np.float32)
 
     def _is_average(self, sums: _Sums, chunk: int, result: Payload) -> bool:
+        """Return whether a result follows from the uploads of some voted survivors; always if a liar hid its upload."""
         for survivors in sorted(sums.survivors):
             contents = [sums.uploads.get((chunk, place), {}) for place in survivors]
             for uploads in product(*(each.values() for each in contents)):
@@ -264,10 +277,11 @@ class AveragesComputed(Check):
                 right[HEADER:] = np.median(np.stack(plain), axis=0)[HEADER:]
             return np.allclose(right, result, rtol=1e-6, atol=1e-30)
         weight, contributors, words = self._words_of(sums).read(result)
-        weighs = weight == sum(alpha for alpha, _ in masked) and contributors == len(uploads)
-        return not plain and weighs and np.array_equal(sum(each for _, each in masked), words)
+        has_right_header = weight == sum(alpha for alpha, _ in masked) and contributors == len(uploads)
+        return not plain and has_right_header and np.array_equal(sum(each for _, each in masked), words)
 
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
+        """Check the base that a peer writes to disk: it is known, moved back by the norm bound, or made of results."""
         if checkpoint.round > self._rounds:
             return
         before = self._bases.get(peer.place, self._initial)

@@ -14,6 +14,9 @@ The bounds are those of docs/design/secure-averaging.md, computed a second time,
 | a median over groups | between the smallest and the largest value of all honest members |
 | after training, with `protection = 4` | between the smallest and the largest value of the honest members in it |
 | after training, without `protection` | anywhere: there is no bound |
+
+C is `training.clip_norm`, and R is `Promise.radius`. A peer's base is the last average that it adopted. The survivors
+are the members whose updates are in a sum.
 """
 
 import math
@@ -32,6 +35,9 @@ from p2pfl.core.wire import MAX_WEIGHT
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
 
 Values = NDArray[np.float64]
+
+BEFORE_FIRST_ROUND = -1
+"""Stands for the round of the last average, while a peer still has the initial model."""
 
 
 @dataclass(frozen=True)
@@ -117,12 +123,12 @@ class NearHonestMean(Check):
         """See `Check`."""
         peer = step.peer
         if isinstance(step.input, Started):
-            self._released[peer.place] = None if peer.place in self._released else -1
+            self._released[peer.place] = None if peer.place in self._released else BEFORE_FIRST_ROUND
         for effect in step.effects:
             if isinstance(effect, Persist) and isinstance(effect.record, Uploading):
                 self._note_upload(peer, effect.record)
             elif isinstance(effect, Persist) and isinstance(effect.record, Checkpoint):
-                before = self._bases.get(peer.place, (self._promise.initial,))[0]
+                before, *_ = self._bases.get(peer.place, (self._promise.initial,))
                 self._bases[peer.place] = effect.record.base, before
                 self._verify_step(peer, effect.record, before)
             elif isinstance(effect, Emit) and isinstance(effect.event, RoundEnded):
@@ -136,12 +142,13 @@ class NearHonestMean(Check):
     def _verify_step(self, peer: PeerView, checkpoint: Checkpoint, before: Vector) -> None:
         """Check the norm bound. A restarted peer may not have the checkpoint that it asked for last."""
         promise = self._promise
-        known = self._released.get(peer.place, -1)
+        last_round = self._released.get(peer.place, BEFORE_FIRST_ROUND)
         self._released[peer.place] = checkpoint.released
-        if known is None or not promise.clip_norm or checkpoint.round > promise.rounds:
+        if last_round is None or not promise.clip_norm or checkpoint.round > promise.rounds:
             return
         step = float(np.linalg.norm(checkpoint.base.astype(np.float64) - before))
-        if step > 1.01 * 4 * promise.clip_norm * (checkpoint.round - 1 - known):
+        rounds_since = checkpoint.round - 1 - last_round  # A checkpoint names the round that follows it.
+        if step > 1.01 * 4 * promise.clip_norm * rounds_since:  # 4 k C, and 1 % for rounding
             raise InvariantViolated(f"{peer.name} adopts in round {checkpoint.round - 1} a step of {step:g}")
 
     def _note_upload(self, peer: PeerView, record: Uploading) -> None:
@@ -160,6 +167,7 @@ class NearHonestMean(Check):
         self._spans[record.round] = np.minimum(low, model), np.maximum(high, model)
 
     def _verify(self, peer: PeerView, record: RoundEnded) -> None:
+        """Check the average with which a round ended: each value's range, the norm check, and the radius R."""
         promise = self._promise
         if record.outcome not in ("full", "partial", "late") or peer.place not in self._bases:
             return
@@ -184,10 +192,10 @@ class NearHonestMean(Check):
                 f"{who} {average[first]:g} as value {first}; with these honest members it may be {low[first]:g} to "
                 f"{high[first]:g}"
             )
-        had_last = self._full.get(peer.place) == record.round - 1
+        was_in_last_sum = self._full.get(peer.place) == record.round - 1
         if record.outcome == "full":
             self._full[peer.place] = record.round
-        if promise.are_measured and not record.settling and record.outcome == "full" and had_last:
+        if promise.are_measured and not record.settling and record.outcome == "full" and was_in_last_sum:
             liars = len(survivors) - len(honest)
             step = float(np.linalg.norm(average.astype(np.float64) - before))
             most = (len(honest) + 3.5 * liars) / len(survivors) * promise.clip_norm
@@ -213,7 +221,8 @@ class NearHonestMean(Check):
             return record.outcome == "full"
         uploads = [self._uploads.get((session, name)) for name in (*record.heard, peer.name)]
         weights = [1.0 if upload is None else upload.weight for upload in uploads]
-        return record.weight > sum(weights[:-1]) + weights[-1] / 2
+        *others_weights, own_weight = weights
+        return record.weight > sum(others_weights) + own_weight / 2
 
     def _range(self, honest: Mapping[str, _Upload], survivors: int, record: RoundEnded) -> tuple[Values, Values]:
         """Return the smallest and the largest value of an average, float64 [parameters] each."""
@@ -227,6 +236,7 @@ class NearHonestMean(Check):
         if promise.has_median and not record.settling:
             low, high = self._spans[record.round]
             return low - rounding, high + rounding
+        # After training, the result is the median of the uploads, which an honest majority keeps in its range.
         if record.settling and guards_of(promise.protection).checks_all and 2 * len(honest) > survivors:
             return models.min(axis=0) - rounding, models.max(axis=0) + rounding
         if len(honest) == survivors:
@@ -235,6 +245,7 @@ class NearHonestMean(Check):
         guards = guards_of(promise.protection)
         if record.settling and (guards.checks_all or not guards.ends_together):
             return np.full_like(models[0], -math.inf), np.full_like(models[0], math.inf)
+        # With a liar in the sum, only the range of masked words limits the average.
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)
         largest = (promise.clip if base is None else promise.change_clip) / promise.least_weight + rounding
         return middle - largest, middle + largest

@@ -199,7 +199,9 @@ class Host:
         self._origin = (0.0, 0.0)
         """A virtual time, and what its clock showed then."""
         self._rate = 1.0
+        """How many seconds its clock advances in a virtual second."""
         self._latest = -math.inf
+        """What its clock showed last."""
 
     @property
     def running(self) -> bool:

@@ -114,7 +114,16 @@ class Check:
 
 @dataclass
 class _Spent:
-    """What a peer has uploaded, voted for and written to disk, across all restarts."""
+    """What a peer has uploaded, voted for and written to disk, across all restarts.
+
+    Attributes:
+        uploads: by round, the session in which it uploaded.
+        chunks: by round, session and chunk, the bytes that it uploaded.
+        votes: by round and session, the survivors that it voted for.
+        second_votes: the same for second votes.
+        uploading: the rounds and sessions whose record of an upload is on its disk.
+        voted: the rounds, sessions and survivors whose record of a vote is on its disk.
+    """
 
     uploads: dict[Round, bytes] = field(default_factory=dict)
     chunks: dict[tuple[Round, bytes, int], bytes] = field(default_factory=dict)
@@ -193,7 +202,8 @@ class SpentOnce(Check):
         key = content.round, content.session
         if spent.second_votes.setdefault(key, content.survivors) != content.survivors:
             raise InvariantViolated(f"{peer.name} votes a third time in a session of round {content.round}")
-        if not set(content.survivors) < set(spent.votes.get(key, content.survivors)) and key in spent.votes:
+        first_vote = spent.votes.get(key)
+        if first_vote is not None and not set(content.survivors) < set(first_vote):
             raise InvariantViolated(f"{peer.name} votes for other survivors the second time in round {content.round}")
 
 
@@ -209,7 +219,8 @@ class OffersAnswered(Check):
             kind = type(effect)
             if kind is AcceptBulk or kind is RefuseBulk or (offered and kind is Disconnect):
                 answers += 1
-        if answers != offered:
+        expected = 1 if offered else 0
+        if answers != expected:
             raise InvariantViolated(f"{peer.name} answers {type(input).__name__} with {answers} verdicts on a payload")
 
 
@@ -247,7 +258,9 @@ class AgreementProven(Check):
 
     def __init__(self) -> None:
         self._adopted: dict[int, set[bytes]] = {}
+        """By place, the hashes of all models that a peer has adopted."""
         self._last: dict[int, bytes] = {}
+        """By place, the hash of the last one."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -307,6 +320,7 @@ class HonestUnharmed(Check):
         self._adverted: dict[int, set[Round]] = {}
         """By member, the rounds of its adverts since it last started."""
         self._excused: set[tuple[Round, int]] = set()
+        """(round, place) of members that restarted after their advert, and may be left out of that round."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -355,7 +369,8 @@ class LeastSizes(Check):
             record = effect.event
             who = f"{step.peer.name} in round {effect.event.round}"
             members = len(record.enrolled)
-            summed = len(record.heard) + (record.outcome != "late")
+            is_in_sum = record.outcome != "late"  # `heard` has only the others.
+            summed = len(record.heard) + int(is_in_sum)
             if members < self._least:
                 raise InvariantViolated(f"{who}: a session of {members} members; {self._least} are needed")
             needed = max(self._least, math.ceil(3 * members / 4))

@@ -68,11 +68,13 @@ class LyingMachine(Liar):
         if is_lying and self._way.learn is not None and isinstance(input, Trained):
             input = replace(input, vector=self._way.learn(self, input.vector))
         effects = self._machine.handle(input, now)
+        # A peer with several lies has one `LyingMachine` around the other. The truth is that of the innermost.
         inner = self._machine.truth if isinstance(self._machine, LyingMachine) else effects
         self.truth = [self._put_right(effect) for effect in inner] if self.right else inner
         return self._way.tell(self, effects) if is_lying else effects
 
     def _put_right(self, effect: Effect) -> Effect:
+        """Return an effect with the right payload in place of one that was falsified while it was computed."""
         if not isinstance(effect, SendBulk):
             return effect
         return replace(effect, payload=self.right.get(digest(effect.payload), effect.payload))

@@ -3,6 +3,10 @@
 Links behave like those of `p2pfl.node.network.links`. A link has two lanes in each direction: a control lane for small
 messages, and a bulk lane for messages with a payload, whose queue drops the oldest message when it is full. Each
 connection begins with a Hello from both sides. When it breaks, it is dialed again, with pauses that grow.
+
+Two patterns recur. An event carries the `epoch` of its connection, and is ignored if there is a newer one by then. An
+event for a frozen peer goes to its `backlog`, and runs when the peer goes on. In lists with an entry for each end of a
+link, `direction.side` is the sender's, and `1 - direction.side` the receiver's.
 """
 
 import math
@@ -62,8 +66,7 @@ class Links:
         strict: whether each message is encoded and decoded on its way.
         feed: hands an input to a peer's machine at once, and returns the effects once they have been carried out.
         deliver: hands an input to a peer's machine if the peer has not crashed since the given incarnation; later if
-        the peer
-            is frozen.
+            the peer is frozen.
         log: gets (time, sender's place, receiver's place, message) for each message that is lost; None for no log.
     """
 
@@ -173,7 +176,8 @@ class Links:
                 self._log_lost(direction, message)
                 continue
             if len(direction.queue) == MAX_BULK:
-                self._log_lost(direction, direction.queue[0][0])
+                oldest, _ = direction.queue[0]  # The full queue drops it when the next one is added.
+                self._log_lost(direction, oldest)
             direction.queue.append((message, effect.payload))
         self._send_next(direction)
 
@@ -184,6 +188,7 @@ class Links:
             self._events.add(at, self._offer, direction, direction.link.epoch, *direction.queue.popleft())
 
     def _offer(self, direction: Direction, epoch: int, message: Message, payload: Vector) -> None:
+        """Let the header of a message arrive, and the receiver accept or refuse its payload."""
         receiver = direction.receiver
         if receiver.frozen:
             receiver.backlog.append((self._offer, (direction, epoch, message, payload)))
@@ -201,6 +206,7 @@ class Links:
         self._events.add(at, self._end_payload, direction, epoch, message, payload if accepted else None)
 
     def _end_payload(self, direction: Direction, epoch: int, message: Message, payload: Vector | None) -> None:
+        """Let a payload arrive, and free the lane for the next one. `payload` is None if it was not accepted."""
         receiver = direction.receiver
         if receiver.frozen:
             receiver.backlog.append((self._end_payload, (direction, epoch, message, payload)))

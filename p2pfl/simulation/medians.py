@@ -27,7 +27,8 @@ class MediansComputed(AveragesComputed):
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
         base = checkpoint.base.tobytes()
         before = self._bases.get(peer.place, self._initial)
-        if 0 <= checkpoint.released < self.training and base not in {before.tobytes(), *self._released}:
+        is_from_training = 0 <= checkpoint.released < self.training  # `released` is the round of the base.
+        if is_from_training and base not in {before.tobytes(), *self._released}:
             averages = [
                 np.concatenate([sums.results[chunk][1] for chunk in range(sums.chunks)])
                 for sums in self._sessions.values()
@@ -65,12 +66,15 @@ class MeansComputed(AveragesComputed):
         base = checkpoint.base
         if checkpoint.released in self.rounds and base.tobytes() not in self._released:
             sums = [each for each in self._sessions.values() if each.round == checkpoint.released]
+            # The results of the groups that have one for each chunk: by chunk, (its bytes, its values).
             whole = [each.results for each in sums if 0 < each.chunks == len(each.results)]
             averages = np.array([np.concatenate([each[chunk][1] for chunk in sorted(each)]) for each in whole])
             word = "<u4" if self.is_masked else "<f4"
+            # A group's weight is the first word in the bytes of its first chunk.
             weights = np.array([np.frombuffer(each[0][0], word, 1)[0] for each in whole], np.float64)
             sets = (list(each) for size in range(len(whole), 0, -1) for each in combinations(range(len(whole)), size))
             means = (np.average(averages[each], 0, weights[each]) for each in islice(sets, self._TRIED))
+            # Such a mean counts as released, so that the check below accepts it.
             if any(np.allclose(mean, base, 1e-6, 1e-9) for mean in means):
                 self._released.add(base.tobytes())
         super()._checkpoint(peer, checkpoint)

@@ -33,6 +33,7 @@ from p2pfl.simulation.standard import Case, decode_case, encode_case, standard_n
 SHORT = 8
 """How many bytes of a byte string a trace shows."""
 _LEFT_OUT = {"charter", "signature", "body", "work"}
+"""Fields that a trace does not show."""
 
 
 def run_traced(case: Case, *, strict: bool | None = None) -> tuple[list[str], str]:
@@ -130,7 +131,7 @@ def load(path: Path) -> tuple[list[str], str]:
     text = path.read_text(encoding="utf-8")
     try:
         first = json.loads(text.split("\n", 1)[0])
-    except ValueError:
+    except ValueError:  # A case is JSON of several lines, so its first line alone is none.
         return run_traced(decode_case(text))
     if not isinstance(first, dict) or not ("case" in first or "event" in first):
         raise InvalidConfig(f"{path}: neither a trace nor a case of the simulated network")

@@ -64,7 +64,7 @@ def _fewer(faults: list[Fault], budget: _Budget) -> list[Fault]:
             if budget.fails(rest):
                 faults = rest
                 break
-        else:
+        else:  # No run of this many faults can be removed.
             if size == 1:
                 return faults
             size = max(1, size // 2)

@@ -140,6 +140,7 @@ class Network:
             charter=charter, strict=strict, feed=self._feed, deliver=self._deliver, log=self.log,
         )  # fmt: skip
         self._unfinished = 0
+        """How many honest peers have neither finished nor crashed for good."""
         self._halted = False
         self._handlers = self._effect_handlers()
         for peer in self.peers:
@@ -263,6 +264,7 @@ class Network:
                 self._events.add(fault.at, self._begin, fault)
             else:
                 self._begin(fault)
+        # A fault above may have frozen the peer, which delays its other effects, or crashed it, which drops them.
         if peer.frozen and done < len(effects):
             peer.backlog.append((self._carry_out, (peer, incarnation, effects[done:])))
         elif peer.incarnation == incarnation:
@@ -304,6 +306,7 @@ class Network:
         self._events.add(peer.virtual(due), self._fire, peer, key, number)
 
     def _fire(self, peer: Host, key: str, number: int) -> None:
+        # The event of a timer that was canceled or set again is outdated. No event has the number 0.
         due, current = peer.timers.get(key, (0.0, 0))
         if current == number and not peer.frozen:
             del peer.timers[key]
@@ -410,7 +413,8 @@ class Network:
             return
         writing = peer.end_incarnation()
         # Records are written one after the other, so a crash leaves the first few of them on the disk.
-        for record in writing[: peer.draw.randint(0, len(writing)) if fault.kept is None else fault.kept]:
+        kept = peer.draw.randint(0, len(writing)) if fault.kept is None else fault.kept
+        for record in writing[:kept]:
             self._write(peer, record)
         self._links.crash(peer, silent=fault.silent)
         peer.gone = fault.restart_after is None
@@ -439,6 +443,7 @@ class Network:
         if peer.incarnation != incarnation or not peer.frozen:
             return
         peer.frozen = False
+        # A real process that goes on may see its late timers before the waiting messages, or after them.
         timers_first = peer.draw.random() < 0.5
         if timers_first:
             self._reset_timers(peer)

@@ -76,7 +76,8 @@ def shrink_case(case: Case, reason: str) -> Case:
 
 def _rule(reason: str) -> str:
     """Return the part of a reason that does not depend on the peer, the time and the number of failures."""
-    return re.sub(r"(#, )*# (has|have) ", "# has ", re.sub(r"\bm?[0-9][0-9.]*", "#", reason))
+    without_numbers = re.sub(r"\bm?[0-9][0-9.]*", "#", reason)  # also without names of peers, such as m3
+    return re.sub(r"(#, )*# (has|have) ", "# has ", without_numbers)  # "#, # have" becomes "# has"
 
 
 # Many cases

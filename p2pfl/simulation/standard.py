@@ -170,6 +170,7 @@ def plans_of(case: Case) -> tuple[tuple[GroupPlan, ...], tuple[Plan, ...], tuple
         raise InvalidConfig(f"no topology is named {case.topology}; there are {', '.join(known)}")
     if case.topology != "groups" and not case.masked:
         raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
+    # Plans do not depend on these fields. With fixed values, all seeds share one entry of the cache.
     return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says=""))
 
 
@@ -194,11 +195,12 @@ def standard_network(
         InvalidConfig: there is no such topology, or it needs masks.
     """
     plans, settling, weights = plans_of(case)
-    liars = [lie for lie in case.schedule().faults if isinstance(lie, Lie) and lie.how == "salts"]
-    if liars:
-        plans = tuple(replace(plan, beacon=_beacon_with(liars[0], case)) for plan in plans)
+    salt_lies = [lie for lie in case.schedule().faults if isinstance(lie, Lie) and lie.how == "salts"]
+    if salt_lies:
+        plans = tuple(replace(plan, beacon=_beacon_with(salt_lies[0], case)) for plan in plans)
     initial = np.zeros(case.words, np.float32)
-    last = case.rounds if settling else math.inf
+    # On an overlay, gossip follows the training (`settling`), and its averages are not those of sessions.
+    checked_rounds = case.rounds if settling else math.inf
     promise = _promise(case, plans[0], initial)
     initial.flags.writeable = False
     kind = AveragesComputed
@@ -206,7 +208,7 @@ def standard_network(
         kind = MediansComputed
     elif plans[0].combines:
         kind = MeansComputed
-    averages = kind(initial, bounds, FixedPoint(CLIP), last, FixedPoint(CHANGE_CLIP, 16), promise.radius)
+    averages = kind(initial, bounds, FixedPoint(CLIP), checked_rounds, FixedPoint(CHANGE_CLIP, 16), promise.radius)
     averages.medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
     if isinstance(averages, MediansComputed):
         averages.groups = len(plans[0].groups(Round(0)))
@@ -273,10 +275,10 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
 
     def build(disk: Disk) -> Machine:
         last = disk.checkpoint or Checkpoint(Round(0), initial, None)
-        known = resume(last, disk.records) if disk.checkpoint or disk.records else None
+        resumed = resume(last, disk.records) if disk.checkpoint or disk.records else None
         if settling is not None:
-            return StarMachine(plan, settling, keyring, initial, known, masks, weight)
-        return GroupMachine(plan, keyring, initial, known, masks, weight)
+            return StarMachine(plan, settling, keyring, initial, resumed, masks, weight)
+        return GroupMachine(plan, keyring, initial, resumed, masks, weight)
 
     peer = plan.roster[plan.me]
     others = tuple(plan.roster[place] for place in plan.neighbors)

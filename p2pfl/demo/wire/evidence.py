@@ -113,7 +113,10 @@ def clear_lines(stream: bytes) -> ClearText:
 
 
 def _line(stream: bytes, position: int) -> tuple[str, int] | None:
-    length = shift = 0
+    """Return the line that starts at `position`, and the position after it; None if there is none."""
+    # The length is a varint of one or two bytes: each has 7 bits of it, and a highest bit that says that more follow.
+    length = 0
+    shift = 0
     for count in range(2):
         if position + count >= len(stream):
             return None
@@ -162,6 +165,7 @@ def records(stream: bytes, start: int, sender: Side) -> tuple[Record, ...]:
 
 
 def _records(stream: bytes, position: int, handshake: int, length_bytes: int) -> tuple[Record, ...] | None:
+    """Cut a stream into records whose lengths take `length_bytes`; None if it does not fit that framing."""
     framed: list[Record] = []
     while position < len(stream):
         is_handshake = len(framed) < handshake
@@ -211,7 +215,7 @@ def bursts(pieces: Iterable[Piece], sender: Side) -> list[Burst]:
 
 
 def commonest(sizes: Sequence[int]) -> tuple[int, int]:
-    """Return the most frequent size and its count. Only sizes of at least half the largest count.
+    """Return the most frequent size and how often it occurs, among the sizes of at least half the largest.
 
     If several sizes are equally frequent, the largest of them is returned.
     """

@@ -128,28 +128,31 @@ def _sent(peer: PeerRun, run: Run, carried: Sequence[Connection], listeners: Map
     large = commonest([size for size, _ in units])
     rest = b"".join(way.stream[way.clear :] for way in ways)
     models = [row.tobytes() for row in peer.history]
-    settled = sum(not event.settling for _, event in peer.rounds_ended())
+    training_rounds = sum(not event.settling for _, event in peer.rounds_ended())
+    large_size, _ = large
+    _, bytes_sent = peer.traffic()
+    bytes_received, _ = other.traffic()
     return Sent(
         peer=peer.name,
         bytes=sum(len(way.stream) for way in ways),
-        counted=peer.traffic()[1],
-        received=other.traffic()[0],
+        counted=bytes_sent,
+        received=bytes_received,
         lines=tuple(dict.fromkeys(line for way in ways for line in way.lines)),
         records=sum(len(way.records) for way in ways),
         large=large,
-        interval=median_interval([at for size, at in units if size == large[0]]),
+        interval=median_interval([at for size, at in units if size == large_size]),
         bursts=sum(len(bursts(way.connection.pieces, way.side)) for way in ways),
         entropy=entropy(rest),
         encrypted=len(rest),
         # The model after the last training round was sent in the first settling round, and the last one never.
-        updates=KnownText(models[settled:-1]).search(way.stream for way in ways),
+        updates=KnownText(models[training_rounds:-1]).search(way.stream for way in ways),
         models=KnownText(models).search(connection.stream(side) for connection in carried for side in Side),
     )
 
 
 @dataclass(frozen=True)
 class _Way:
-    """One direction of a connection, taken apart."""
+    """One direction of a connection: the first `clear` bytes of its stream are readable `lines`; `records` follow."""
 
     connection: Connection
     side: Side

@@ -102,6 +102,7 @@ class _Flow:
         """Return the next packet from `sender` as an Ethernet frame."""
         receiver = sender.other
         segment = self._segment(sender, flags, data)
+        # SYN and FIN each take a sequence number, as a byte does.
         self._next[sender] += len(data) + bool(flags & (Flag.SYN | Flag.FIN))
         self._count += 1
         hosts = self._hosts[sender] + self._hosts[receiver]
@@ -117,7 +118,7 @@ class _Flow:
         options = struct.pack(">BBHBBBB", 2, 4, SEGMENT_BYTES, 1, 3, 3, WINDOW_SHIFT) if flags & Flag.SYN else b""
         ports = (self._ends[sender].port, self._ends[receiver].port)
         acknowledged = self._next[receiver] % _MODULUS if flags & Flag.ACK else 0
-        offset = (20 + len(options)) // 4 << 4
+        offset = (20 + len(options)) // 4 << 4  # the header's length in words of 4 bytes, in the upper half of a byte
         head = struct.pack(">HHIIBBH", *ports, self._next[sender] % _MODULUS, acknowledged, offset, flags, WINDOW)
         pseudo = struct.pack(
             ">4s4sBBH", self._hosts[sender], self._hosts[receiver], 0, 6, 20 + len(options) + len(data)

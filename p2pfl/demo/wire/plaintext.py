@@ -38,6 +38,7 @@ HELLO_DEADLINE = 10.0
 GOODBYE_DEADLINE = 1.0
 _HEAD = struct.Struct(">BBI")
 _OPEN, _DATA, _END = 0, 1, 2
+"""The types of frames: a lane begins, has data, or ends."""
 _LANES = tuple(LaneKind)
 
 
@@ -339,6 +340,7 @@ class _Incoming:
         return True
 
     async def _next(self) -> bool:
+        """Wait for the lane's next bytes, and put them into `_rest`. Return False if the lane has ended."""
         try:
             self._rest = memoryview(await self._channel.receive())
         except trio.EndOfChannel:

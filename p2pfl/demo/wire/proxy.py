@@ -184,16 +184,23 @@ class Proxy:
 
 
 class _Direction:
-    """One direction of a connection. It reads bytes, delays them, and writes them in the same order."""
+    """One direction of a connection. It reads bytes, delays them, and writes them in the same order.
+
+    `_read` and `_write` run side by side, and wake each other with `_notify`. Times are those of trio's clock.
+    """
 
     def __init__(self, link: Link, source: trio.SocketStream, sink: trio.SocketStream) -> None:
         self._link = link
         self._source, self._sink = source, sink
         self._in_flight: deque[tuple[float, bytes]] = deque()
+        """What was read and not yet written, each piece with the time at which it is due."""
         self._held = 0
+        """The number of bytes in flight."""
         self._changed = trio.Event()
         self._departed = 0.0
+        """When a link with a limited rate has sent all that was read so far."""
         self._ended: float | None = None
+        """When the end of the stream is due at the receiver; None while the sender goes on."""
         self._sink_broke = False
         self.sender_broke = False
 

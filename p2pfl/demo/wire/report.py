@@ -71,7 +71,8 @@ class Report:
 
 def _faults(real: Observation, control: Observation) -> Iterator[str]:
     for sent in control.sent:
-        if not 0 < sent.updates.windows == sent.updates.found:
+        has_found_all = sent.updates.windows > 0 and sent.updates.found == sent.updates.windows
+        if not has_found_all:
             yield (
                 f"the search proves nothing: in the control without encryption it found only {sent.updates.found} of "
                 f"{sent.updates.windows} pieces of {sent.peer}'s updates"

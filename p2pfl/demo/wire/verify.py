@@ -135,6 +135,7 @@ def _federation(path: Path, settings: WireSettings) -> LocalFederation:
 def _behind_proxies(federation: LocalFederation) -> tuple[LocalFederation, list[Route]]:
     """Have each peer listen elsewhere than its charter announces; return the routes from there to it."""
     announced = [_endpoint(home) for home in federation.homes]
+    # The announced ports are still free, so the system may offer them again. Ask until it offers only others.
     ports = [end.port for end in announced]
     while set(ports) & {end.port for end in announced}:
         ports = free_ports(len(announced))

@@ -12,4 +12,8 @@
 
 Most lies change what an honest machine sends. Where its own next steps have to follow from the lie, a stage of the
 round that deviates takes the honest one's place.
+
+An advert is the statement with which a member offers to take part, and a deal has the shares of its secrets. Each chunk
+of the vectors is summed by one member, its aggregator. The next member is that chunk's deputy, who checks or replaces
+the sum. Masked payloads are arrays of uint8, and those in the clear of float32.
 """

@@ -92,16 +92,16 @@ class _SelectsFew(Agree):
         session = self.enrolled.id
         members = self.enrolled.members
         terms = context.terms
-        lists = acknowledged(context.statements, session)
-        if self.holdings.is_closed or len(lists) < threshold(len(members)) - 1:
+        acknowledgements = acknowledged(context.statements, session)
+        if self.holdings.is_closed or len(acknowledgements) < threshold(len(members)) - 1:
             return super().acknowledge()
         super().acknowledge()  # It closes the uploads, and sets the deadlines. What it would say is not sent.
         context.statements.forget(Acknowledged, session, terms.me)
-        chosen = tuple(sorted([terms.me, *sorted(lists.keys() - {terms.me})[: terms.min_survivors - 1]]))
+        chosen = tuple(sorted([terms.me, *sorted(acknowledgements.keys() - {terms.me})[: terms.min_survivors - 1]]))
         self.holdings.is_closed = True
-        live = tuple(sorted([*sorted(lists.keys() - {terms.me})[: threshold(len(members)) - 1], terms.me]))
-        named = {who: set(chosen) if who == terms.me else lists[who] for who in live}
-        survivors = shared(named, members, self.enrolled.aggregators)
+        live = tuple(sorted([*sorted(acknowledgements.keys() - {terms.me})[: threshold(len(members)) - 1], terms.me]))
+        with_own = {who: set(chosen) if who == terms.me else acknowledgements[who] for who in live}
+        survivors = shared(with_own, members, self.enrolled.aggregators)
         said = context.state(Acknowledged(terms.round, session, chosen))
         return [*said, *context.state(Proposal(terms.round, session, live, survivors))]
 
@@ -115,18 +115,18 @@ class _LeavesOutDeputy(Agree):
         session = self.enrolled.id
         members = self.enrolled.members
         terms = context.terms
-        lists = acknowledged(context.statements, session)
-        if self.holdings.is_closed or len(lists) < len(members) - 2:  # One of the others may be dead.
+        acknowledgements = acknowledged(context.statements, session)
+        if self.holdings.is_closed or len(acknowledgements) < len(members) - 2:  # One of the others may be dead.
             return []
         super().acknowledge()
         if not self.holdings.is_closed:
             return []
         context.statements.forget(Acknowledged, session, terms.me)
         _, deputy = self.enrolled.holders(self.enrolled.own_chunks[0])
-        lists[terms.me] = set(members) - {deputy}
-        live = tuple(sorted(lists))
-        survivors = shared(lists, members, self.enrolled.aggregators)
-        said = context.state(Acknowledged(terms.round, session, tuple(sorted(lists[terms.me]))))
+        acknowledgements[terms.me] = set(members) - {deputy}
+        live = tuple(sorted(acknowledgements))
+        survivors = shared(acknowledgements, members, self.enrolled.aggregators)
+        said = context.state(Acknowledged(terms.round, session, tuple(sorted(acknowledgements[terms.me]))))
         return [*said, *context.state(Proposal(terms.round, session, live, survivors))]
 
 
@@ -165,4 +165,5 @@ class Shunning(WithoutDeputy):
         members = self.enrolled
         if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
             return [effect]
-        return [] if members[message.chunk - 1] == self.terms.me else [effect]
+        is_summed_by_deputy = members[message.chunk - 1] == self.terms.me  # The deputy is the next member.
+        return [] if is_summed_by_deputy else [effect]

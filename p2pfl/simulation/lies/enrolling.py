@@ -81,8 +81,8 @@ class _ProposesFew(Enroll):
         is_early = self.enrolled is None and terms.me in adverts and not has_proposed
         if not is_early or not terms.may_begin(members):
             return super().propose(expected, lagging)
-        named = tuple(adverts[member].digest() for member in members)
-        proposed = Enrollment(terms.round, self.attempt, members, named, self._common_base(members))
+        digests = tuple(adverts[member].digest() for member in members)
+        proposed = Enrollment(terms.round, self.attempt, members, digests, self._common_base(members))
         return [*context.state(proposed), *super().propose(expected, lagging)]
 
 
@@ -231,6 +231,7 @@ class OutOfTurn(Session):
     """Adverts last, and only to one member, with an enrollment that the first leader would not propose."""
 
     _proposed_in = -1
+    """The last attempt in which it has proposed; -1 before the first."""
 
     def answer_have(self, sender: int, have: Have, now: float) -> list[Effect]:
         """See `Session`."""
@@ -247,11 +248,14 @@ class OutOfTurn(Session):
         enroll._follow_attempts()
         effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]
         adverts = context.statements.signed(Advert, self.attempt)
-        if self._proposed_in == self.attempt or not adverts.keys() >= {terms.me, *expected} or len(adverts) < 4:
+        has_all_adverts = adverts.keys() >= {terms.me, *expected}
+        can_spare_one = len(adverts) >= 4
+        if self._proposed_in == self.attempt or not has_all_adverts or not can_spare_one:
             return effects
         self._proposed_in = self.attempt
-        *_, left_out, told = sorted(adverts.keys() - {terms.me}, key=lambda who: context.rank(self.attempt, who))
+        # Of the two members whose turn to lead comes last, one is left out, and only the other hears of it.
+        *_, left_out, receiver = sorted(adverts.keys() - {terms.me}, key=lambda who: context.rank(self.attempt, who))
         members = tuple(sorted(adverts.keys() - {left_out}))
-        named = tuple(adverts[who].digest() for who in members)
-        proposed = context.sign(Enrollment(terms.round, self.attempt, members, named, enroll._common_base(members)))
-        return effects + context.pass_on([proposed, *adverts.values()], [told])
+        digests = tuple(adverts[who].digest() for who in members)
+        proposed = context.sign(Enrollment(terms.round, self.attempt, members, digests, enroll._common_base(members)))
+        return effects + context.pass_on([proposed, *adverts.values()], [receiver])

@@ -52,8 +52,9 @@ def _change_computed(
         made = work()
         if not isinstance(made, tuple):
             return made
-        payload = change(made[0])
-        liar.right[digest(payload)] = made[0]
+        right, *_ = made  # a payload and its digest
+        payload = change(right)
+        liar.right[digest(payload)] = right
         return payload, digest(payload)
 
     def changed(effect: Effect) -> Effect:
@@ -74,7 +75,7 @@ def break_header(liar: Liar, effects: list[Effect]) -> list[Effect]:
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
         if payload.dtype == np.uint8:
-            wrong[_COUNT] += 85
+            wrong[_COUNT] += 85  # any change will do
         return wrong
 
     return _change_computed(liar, effects, ("cut", "again"), change)
@@ -86,18 +87,19 @@ def overflow(liar: Liar, effects: list[Effect]) -> list[Effect]:
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
         if payload.dtype == np.uint8:
-            wrong[HEADER_BYTES + 3 :: 4] += 128
+            wrong[HEADER_BYTES + 3 :: 4] += 128  # flips the highest bit of each word
         return wrong
 
     return _change_computed(liar, effects, ("cut", "again"), change)
 
 
 def _chunk(liar: Liar, offset: int = 0) -> int | None:
-    """Return the number of the chunk that the peer sums, or that of a later member; None without a session."""
+    """Return the chunk that the member `offset` places after the peer sums; None if there is no such chunk."""
     if liar.session is not None and liar.session.terms.center is not None:
         # A star has one chunk. It is the center's own, and for a leaf that of another member.
         is_center = liar.place == liar.session.terms.center
-        return 0 if is_center == (offset == 0) else None
+        asks_for_own = offset == 0
+        return 0 if is_center == asks_for_own else None
     if liar.place not in liar.members:
         return None
     return (liar.members.index(liar.place) + offset) % len(liar.members)
@@ -160,6 +162,7 @@ def abandon(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def _off(payload: Payload) -> Payload:
+    """Return a copy of a sum, with a wrong last word if it is masked."""
     wrong = payload.copy()
     if payload.dtype == np.uint8:
         wrong[-1:] += 1  # The highest byte of a word: far from the right sum, but valid.
@@ -304,17 +307,17 @@ def _confirm_nothing(content: Content) -> Content:
 
 def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """As a deputy, claim to lack the aggregator's upload, and neither confirm nor replace its sum."""
-    before = _chunk(liar, -1)
+    deputized = _chunk(liar, -1)  # the chunk whose deputy the peer is
 
     def change(content: Content) -> Content | None:
         match content:
-            case Acknowledged() if before is not None:
+            case Acknowledged() if deputized is not None:
                 return replace(
-                    content, uploaders=tuple(who for who in content.uploaders if who != liar.members[before])
+                    content, uploaders=tuple(who for who in content.uploaders if who != liar.members[deputized])
                 )
             case Products():
                 return replace(content, witnessed=())
-            case Result() if content.chunk == before:
+            case Result() if content.chunk == deputized:
                 return None
         return _confirm_nothing(content)
 

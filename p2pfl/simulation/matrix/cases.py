@@ -183,8 +183,8 @@ def draw_plan(seed: int, members: int) -> Plan:
         )
     # In round 0, peers send adverts while links are still being made. A member that is lost before all are linked to it
     # would keep the others from beginning.
-    first = 1 if any(strike.stage == "Advert" for strike in strikes) else 0
-    return Plan(seed, members, draw.choice((first, 1)), tuple(strikes))
+    earliest_round = 1 if any(strike.stage == "Advert" for strike in strikes) else 0
+    return Plan(seed, members, draw.choice((earliest_round, 1)), tuple(strikes))
 
 
 def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
@@ -193,6 +193,7 @@ def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
     # In the first round, a member that dies before it adverts would keep the others from beginning.
     stages = [stage for stage in STAGES if stage not in ("Advert", "Enrollment")]
     stage = stages[(seed + draw.randrange(len(stages))) % len(stages)]
+    # A strike's role is seen from the liar: if the liar is the dead member's deputy, that one is the liar's charge.
     victim = {"deputy": "charge", "charge": "deputy"}.get(role, "anybody")
     dies = Strike(stage, draw.choice(MOMENTS), victim, draw.randrange(members), "killed", 0.0, 0.0, silent=False)
     return Plan(seed, members, 0, (dies,), lie=lie, role=role)

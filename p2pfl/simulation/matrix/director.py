@@ -40,8 +40,9 @@ class MatrixDirector:
         self.witness = Witness(case)
         self.victims: list[Victim] = []
         self._effects_seen = 0
-        """How many effects in the plan's round the member has produced that `Plan.kill` names."""
+        """How many effects the member of `Plan.kill` has produced in the plan's round."""
         self._waiting = list(plan.strikes)
+        """The strikes that have not begun."""
 
     def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
         """Return the faults that begin at this step, as `Director.step` says."""
@@ -49,7 +50,7 @@ class MatrixDirector:
         faults = self._kill(network.now, peer.place, effects)
         for strike in list(self._waiting):
             first, last = _find_stage(strike.stage, peer.place, self.plan.round, effects)
-            if last == 0:
+            if first == last:  # No effect of this step belongs to the stage.
                 continue
             victim = self._victim(strike)
             if victim is None or (strike.stage not in BY_LEADERS and victim != peer.place):
@@ -62,16 +63,20 @@ class MatrixDirector:
         return sorted(faults, key=lambda each: each[0])
 
     def _kill(self, now: float, place: int, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
+        """Return the crash of `Plan.kill` if it is due among these effects, as `step` does; else nothing."""
         kill = self.plan.kill
         if kill is None or place != kill.place or self.victims:
             return []
         for index, effect in enumerate(effects):
             stage = stage_of(effect, place)
-            if stage is None or stage[1] != self.plan.round:
+            if stage is None:
+                continue
+            name, round = stage
+            if round != self.plan.round:
                 continue
             self._effects_seen += 1
             if self._effects_seen == kill.effects:
-                strike = Strike(stage[0], "after", "anybody", 0, "back", 0.0, RESTART, silent=False)
+                strike = Strike(name, "after", "anybody", 0, "back", 0.0, RESTART, silent=False)
                 self.victims.append(Victim(place, strike, now))
                 return [(index + 1, Crash(now, place, RESTART, kept=int(kill.kept)))]
         return []
@@ -92,20 +97,22 @@ class MatrixDirector:
             return min(left, key=lambda place: leader_rank(self.case, round, 0, place))
         if not sessions:
             return None
-        session = sessions[0][0]
-        members = sessions[0][1].members
+        session, enrollment = sessions[0]
+        members = enrollment.members
         present = [place for place in members if place not in hit] or left
         if strike.role == "proposer":
             return min(present, key=lambda place: leader_rank(self.case, round, session, place))
         if strike.role == "last" or not hit or hit[0] not in members:
             return present[-1]
+        # The roles deputy and charge: the member after, or before, the one that was hit first.
         step = 1 if strike.role == "deputy" else -1
         return members[(members.index(hit[0]) + step) % len(members)]
 
 
 def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> bytes:
     """Return what orders leaders, the lowest first. The context is the enrollment's attempt, or the session."""
-    plan = plans_of(case)[0][0]
+    plans, _, _ = plans_of(case)
+    plan = plans[0]
     lot = plan.beacon if plan.guards.draws_lots else plan.charter
     return hashlib.sha256(canonical([lot, round, context, place])).digest()
 

@@ -1,4 +1,8 @@
-"""Checks that a case of the fault matrix went as the protocol promises."""
+"""Checks that a case of the fault matrix went as the protocol promises.
+
+The survivors of a session are the members whose updates are in its sum, and a certificate is enough votes for them.
+Victims are the members that a fault has hit. The other honest members are spared, and most promises are about them.
+"""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -101,7 +105,8 @@ class Judge:
     @property
     def min_survivors(self) -> int:
         """The smallest number of members in a sum."""
-        return plans_of(self.case)[0][0].min_survivors
+        plans, _, _ = plans_of(self.case)
+        return plans[0].min_survivors
 
     def run(self) -> None:
         """Run the network, and check everything.
@@ -120,7 +125,7 @@ class Judge:
             InvariantViolated: something went wrong.
         """
         for session in self.witness.votes:
-            self.witness.certificate(session)
+            self.witness.certificate(session)  # raises if two sets of survivors are certified
         for place in range(self.plan.members):
             if place not in self.network.faults.liars:
                 for record, base in self.witness.records.get(place, []):
@@ -143,11 +148,9 @@ class Judge:
         session = bytes.fromhex(record.evidence)
         survivors = self.witness.certificate(session)
         who = f"{self._name(place)} in round {record.round}"
-        if (
-            session not in self.witness.enrollments
-            and record.settling
-            and guards_of(self.case.protection).ends_together
-        ):
+        # After training, members may end with a base that enough of them have, without a session for another sum.
+        ends_without_sum = session not in self.witness.enrollments and record.settling
+        if ends_without_sum and guards_of(self.case.protection).ends_together:
             if len(record.heard) + 1 < votes_needed(self.plan.members):
                 raise InvariantViolated(f"{who}: only {len(record.heard) + 1} members have the base that it ends with")
             return
@@ -167,7 +170,8 @@ class Judge:
         session = bytes.fromhex(record.evidence)
         members = self.witness.enrollments[session].members
         liars = self.network.faults.liars
-        added = 2**31 if self.plan.lie == "overflow" and not liars.isdisjoint(survivors) else 0
+        is_liar_in_sum = not liars.isdisjoint(survivors)
+        added = 2**31 if self.plan.lie == "overflow" and is_liar_in_sum else 0  # That lie flips each highest bit.
         right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members), added)
         lost = {victim.place for victim in self.victims} | liars
         too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
@@ -248,6 +252,7 @@ class Judge:
             outcomes.add("late")  # `_verify_absent` allows that for one member
         if self._is_unprovable(survivors):
             outcomes |= {"partial", "void"}
+        # Each combination of how far the victims may have got allows some outcomes.
         for levels in product(*(self._levels(session, victim) for victim in self.victims)):
             lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
             state = members, survivors, self.min_survivors, self.plan.members, lost

@@ -109,15 +109,17 @@ def possible_outcomes(
     Returns:
         names of outcomes; "waits" if too few members are left to go on.
     """
-    absent = [who for who, level in levels.items() if level == 0]
+    absent = [who for who, level in levels.items() if level == 0]  # lost before the session began
     if group - len(absent) < min_survivors:
         return {"waits", "skip"}
     began = group - len(absent)
     needed = votes_needed(began)
-    voted = began - sum(0 < level < LEVELS.index("Vote") + 1 for level in levels.values())
+    level_after_vote = LEVELS.index("Vote") + 1
+    voted = began - sum(0 < level < level_after_vote for level in levels.values())
     if voted < needed:
         return {"void"}
     lost = {who for who, level in levels.items() if level > 0}
+    # Survivors that were lost before they revealed their seeds: the others must recover these from shares.
     silent = {who for who in lost if levels[who] < len(LEVELS) and who in survivors}
     if silent and began - len(lost) < max(2, needed):
         # There are too few shares to recover the masks, so no chunk can be unmasked. But a lost member that revealed

@@ -61,9 +61,11 @@ def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False)
         drawn = stream(plan.seed, "liar").sample(range(plan.members), plan.members)
         liar = _place_of(plan, drawn[0])
         others = [place for place in drawn if place != liar]
-        told = plan.members // 2 if plan.lie in TO_HALF else int(plan.lie in TO_ONE)
+        # How many members it lies to: half, one, or 0, which stands for all.
+        deceived = plan.members // 2 if plan.lie in TO_HALF else int(plan.lie in TO_ONE)
+        against = tuple(sorted(others[:deceived]))
         stage = stream(plan.seed, plan.role).choice(LAST_WORDS) if plan.lie == "mute" and plan.role else ""
-        case = replace(case, faults=Schedule((Lie(0.0, liar, plan.lie, tuple(sorted(others[:told])), stage),)))
+        case = replace(case, faults=Schedule((Lie(0.0, liar, plan.lie, against, stage),)))
     director = MatrixDirector(plan, case)
     checks = [RevealedOnce(director.witness)]
     network = standard_network(case, strict=strict, log=log, director=director, checks=checks)

@@ -61,7 +61,8 @@ class Witness:
     def _record_statement(self, statement: Statement) -> None:
         content = statement.content
         if isinstance(content, Enrollment):
-            terms = plans_of(self.case)[0][0].terms(content.round)
+            plans, _, _ = plans_of(self.case)
+            terms = plans[0].terms(content.round)
             self.enrollments.setdefault(session_id(terms, content), content)
         elif isinstance(content, Vote):
             votes = self.second_votes if isinstance(content, SecondVote) else self.votes
@@ -94,8 +95,8 @@ class Witness:
         """Return how many of LEVELS a member had reached in a session, as far as the receivers `by` knew at `until`."""
         others = set(by)
         for level in range(len(LEVELS), 0, -1):
-            is_again = level == len(LEVELS) and self.certificate(session, is_second=True) is not None
-            heard = self.heard.get((session, who, "SecondReveal" if is_again else LEVELS[level - 1]), {})
+            needs_second_reveal = level == len(LEVELS) and self.certificate(session, is_second=True) is not None
+            heard = self.heard.get((session, who, "SecondReveal" if needs_second_reveal else LEVELS[level - 1]), {})
             if any(at <= until for place, at in heard.items() if place in others):
                 return level
         return 0
