@@ -57,7 +57,8 @@ def parse_any_charter(text: str, where: str) -> Charter | ConsortiumCharter:
     """
     values = parse_toml(text, where)
     charter: Charter | ConsortiumCharter
-    if "name" in values and values.keys() <= ConsortiumCharter.model_fields.keys():
+    has_no_training = values.keys() <= ConsortiumCharter.model_fields.keys()
+    if "name" in values and has_no_training:
         charter = validate(ConsortiumCharter, values, where)
     else:
         charter = validate(Charter, values, where)
@@ -128,5 +129,8 @@ def files_of(draft: BaseCharter) -> dict[str, str]:
     """Return the files that a draft refers to, with their SHA-256: the initial model, and the task's own file."""
     if not isinstance(draft, Charter):
         return {}
-    own = {} if draft.task.source in BUILT_IN else {draft.task.source.rpartition(":")[0]: draft.task.sha256}
-    return {draft.model.file: draft.model.sha256, **own}
+    files = {draft.model.file: draft.model.sha256}
+    if draft.task.source not in BUILT_IN:
+        task_file, _, _ = draft.task.source.rpartition(":")
+        files[task_file] = draft.task.sha256
+    return files

@@ -18,7 +18,8 @@ A checkpoint's file has this form:
 
     magic | length of the head (4 bytes) | head, JSON | base | update | results | trainer | SHA-256 of all before
 
-Vectors are float32 in little endian. Nothing is unpickled, so a file from elsewhere cannot run code.
+`p2pfl.core.upload_log.Checkpoint` explains base, update and results. Vectors are float32 in little endian. Nothing is
+unpickled, so a file from elsewhere cannot run code.
 """
 
 import fcntl
@@ -70,6 +71,7 @@ HEAD_BYTES = 1 << 12
 SLICE = 1 << 20
 """Bytes that are hashed and written at a time: few enough to stay in the processor's cache between the two."""
 _PREFIX = len(CHECKPOINT_MAGIC) + 4
+"""Bytes before the head: the magic line, and the head's length."""
 _ALIGNMENT = 64
 """Offset of the vectors is a multiple of this: the size of a cache line, and enough for any vector instruction."""
 
@@ -172,10 +174,10 @@ def map_checkpoint(path: Path, checkpoint: Checkpoint) -> MappedCheckpoint:
     except OSError as error:
         raise store_failed(path, error) from error
     base, update = checkpoint.base, checkpoint.update
-    end = _PREFIX + length + base.nbytes
-    begin = end + (0 if update is None else update.nbytes)
-    results = whole[begin : begin + sum(result.nbytes for result in checkpoint.results)]
-    values = whole[_PREFIX + length : begin].view("<f4")
+    base_at = _PREFIX + length
+    results_at = base_at + base.nbytes + (0 if update is None else update.nbytes)
+    results = whole[results_at : results_at + sum(result.nbytes for result in checkpoint.results)]
+    values = whole[base_at:results_at].view("<f4")
     return MappedCheckpoint(values[: base.size], results, None if update is None else values[base.size :])
 
 
@@ -244,6 +246,7 @@ class _HashingReader:
 
 
 def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tuple[Checkpoint, bytes | None, int]:
+    """Read a file of `size` bytes; return what `read_checkpoint` does."""
     if file.read(len(CHECKPOINT_MAGIC)) != CHECKPOINT_MAGIC:
         raise Unusable("is not a checkpoint, or its first bytes are damaged")
     (length,) = struct.unpack("<I", file.read(4))
@@ -264,7 +267,8 @@ def _read(file: _HashingReader, size: int, owner: Owner, parameters: int) -> tup
     except INVALID_JSON_VALUE as error:
         raise Unusable("is damaged in its head") from error
     # Checked before memory is allocated: a damaged head may name any size.
-    expected = _PREFIX + length + 4 * values * (1 + has_update) + results_bytes + (trainer_bytes or 0) + 32
+    vectors = 2 if has_update else 1
+    expected = _PREFIX + length + 4 * values * vectors + results_bytes + (trainer_bytes or 0) + file.digest.digest_size
     if expected != size or min(values, results_bytes, trainer_bytes or 0) < 0:
         raise Unusable(f"has {size} bytes instead of {expected}: it was cut short, or is damaged")
     base = file.vector(values)
@@ -311,9 +315,12 @@ class Checkpoints:
     def __init__(self, lock: int, log: UploadLog, newest: "_Newest", parameters: int, keep: int) -> None:
         self._folder = log.path.parent
         self._lock = lock
+        """The descriptor that locks the folder; -1 after `close`."""
         self._log = log
         self._rounds = newest.rounds
+        """The rounds of the checkpoints in the folder, the oldest first."""
         self._damaged = newest.damaged
+        """Unusable files, which are deleted once a new checkpoint is written."""
         self._parameters = parameters
         self._keep = keep
         self._writing = threading.Lock()
@@ -364,6 +371,7 @@ class Checkpoints:
             resumed = None
             if newest.checkpoint is not None or contents.records:
                 resumed = resume(newest.checkpoint or Checkpoint(Round(0), initial, None), contents.records)
+                # The newest checkpoint may be lost, but the rounds before it are over all the same.
                 resumed = replace(resumed, above=max(resumed.above, contents.newest - 1))
             # Left by crashes during a write. One more than `keep` stays: the log may not refer to the newest yet.
             surplus = [checkpoint_path(folder, number) for number in newest.rounds[: -keep - 1]]
@@ -513,7 +521,8 @@ def _find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogC
             faults.append(f"{folder}: the checkpoint of round {contents.newest} is missing")
         rounds = sorted(number for number, _ in paths[position:])
         return _Newest(checkpoint, trainer, rounds, damaged, [f"{fault}; using {path.name}" for fault in faults])
-    if contents.newest >= 0 and not paths:
+    had_checkpoint = contents.newest >= 0
+    if had_checkpoint and not paths:
         faults.append(f"{folder}: the checkpoint of round {contents.newest} is missing")
     if faults:
         raise InvalidConfig(f"{', and '.join(faults[:KEEP])}: no checkpoint can be used; {recovery_advice(folder)}")

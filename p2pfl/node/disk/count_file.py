@@ -32,7 +32,8 @@ def kept_count(run: Path, charter: bytes) -> int | None:
             line = file.read(_MAX_BYTES)
     except OSError:
         line = b""
-    if not (line.endswith(b"\n") and line[:-1].isdigit() and int(line) > 0):
+    is_whole_number = line.endswith(b"\n") and line[:-1].isdigit()
+    if not is_whole_number or int(line) == 0:
         raise InvalidConfig(
             f"{folder / COUNT_FILE}: the noisy number of examples is missing or damaged, and a second one would exceed "
             f"the privacy budget; {recovery_advice(folder)}"

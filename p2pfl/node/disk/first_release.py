@@ -47,8 +47,10 @@ def needs_new_release(charter: BaseCharter) -> str:
     if not isinstance(charter, Charter):
         return "it has no task"
     source = charter.task.source
-    if source in BUILT_IN and (source not in _TASKS.split() or charter.task.sha256 != next(iter(BUILT_IN[source]))):
-        return f"it has a new version of the task {source}"
+    if source in BUILT_IN:
+        first_version = next(iter(BUILT_IN[source]))
+        if source not in _TASKS.split() or charter.task.sha256 != first_version:
+            return f"it has a new version of the task {source}"
     return next((f"it has {key}" for key in _unknown("", charter.terms(), "")), "")
 
 

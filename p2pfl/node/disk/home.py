@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
 CONFIG_FILE = "peer.toml"
 REVEALED_FILE = "revealed-salts"
-"""The file in a member's folder with a line for each version that it has signed: federation, version, commitments."""
+"""The file in a member's folder with a line for each version that it has signed: federation, version, commitments.
+
+A member's entry in a charter commits to a secret salt, which its signature reveals; see `p2pfl.crypto.charter`."""
 TABLE_KEYS = ("path", "test_path", "reading")
 """The keys of a data set that p2pfl's own reader of tables takes."""
 LIKE_A_LIMIT = 0.85
@@ -150,14 +152,14 @@ class Home:
             InvalidConfig: `peer.toml` has no such data set, or one of its limits is wrong.
         """
         where = str(self.path / self.file)
-        known = self.config.datasets
-        if name != DEFAULT_DATASET and name not in known:
-            others = f", or choose one of {', '.join(known)}" if known else ""
+        datasets = self.config.datasets
+        if name != DEFAULT_DATASET and name not in datasets:
+            others = f", or choose one of {', '.join(datasets)}" if datasets else ""
             raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
-        values = {**(self.config.data if name == DEFAULT_DATASET else {}), **known.get(name, {})}
+        values = {**(self.config.data if name == DEFAULT_DATASET else {}), **datasets.get(name, {})}
         limits = {key: values.pop(key) for key in DatasetLimits.model_fields if key in values}
         checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
-        if slip := next(_misspelled_limits(known.get(name, {})), None):
+        if slip := next(_misspelled_limits(datasets.get(name, {})), None):
             key, limit = slip
             raise InvalidConfig(f"{where}: datasets.{name}: {key} would limit nothing; write {limit} beside path")
         return Dataset(name, self._with_absolute_paths(values), checked)
@@ -366,7 +368,8 @@ def is_binding(home: Home, path: Path) -> bool:
         following = load_any_charter(path)
         if charter_faults(following):
             return False
-        if revealed(home).get((following.name, following.version)) == drawn_from(following):
+        has_signed_here = revealed(home).get((following.name, following.version)) == drawn_from(following)
+        if has_signed_here:
             return True  # also with a new key, which the present charter does not have
         present = load_any_charter(home.charter_path)
     except InvalidConfig:

@@ -1,7 +1,8 @@
 """Keeps in a member's folder how its tables are read, so that a job guesses nothing from their rows.
 
-The answers about a table are guessed when they are first needed, and again only if the operator asks for it or changes
-`reading`. There is a file for each table and each `reading`.
+The *answers* about a table are all that a reader would otherwise decide from many rows (`p2pfl.tables.answers`). They
+are guessed when they are first needed, and again only if the operator asks for it or changes `reading`, the data set's
+options in `peer.toml`. There is a file for each table and each `reading`.
 """
 
 import hashlib

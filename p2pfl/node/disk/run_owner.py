@@ -38,7 +38,8 @@ def run_folder(base: Path, charter: BaseCharter) -> Path:
     owners = [owner_of(name) for name in names]
     if digest in owners:
         return names[owners.index(digest)]
-    return names[owners.index("")] if "" in owners else names[-1]
+    free = [name for name, owner in zip(names, owners, strict=True) if not owner]
+    return free[0] if free else names[-1]
 
 
 def has_finished(run: Path, charter: BaseCharter) -> bool:

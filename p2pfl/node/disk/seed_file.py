@@ -27,8 +27,12 @@ def seed_for(run: Path, configured: int) -> int:
         InvalidConfig: the file with the seed is damaged.
     """
     path = run / STATE_FOLDER / SEED_FILE
-    if not path.exists():  # Trainings of release 0.1 have no such file, and began with the configured seed.
-        return configured if configured or path.with_name(UPLOAD_LOG_FILE).exists() else secrets.randbits(63)
+    if not path.exists():
+        if configured:
+            return configured
+        # Trainings of release 0.1 have an upload log and no such file, and began with the configured seed, even with 0.
+        has_begun = path.with_name(UPLOAD_LOG_FILE).exists()
+        return configured if has_begun else secrets.randbits(63)
     text = read_text(path, "the seed of this training").strip()
     if not (text.isascii() and text.isdecimal()):
         raise InvalidConfig(f"{path}: is not a number; remove it, which changes only what is drawn at random")

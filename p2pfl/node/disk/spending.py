@@ -81,6 +81,7 @@ def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget
     Versions with equal noise are composed exactly. The epsilons of several kinds add up, each with a part of the
     present delta. The result is infinite if a version has no noise.
     """
+    # A kind is a budget's noise and sampling, whatever its limits: those are set to the present ones.
     steps_by_kind: dict[ExampleBudget, list[int]] = {}
     for budget, steps in versions:
         if budget is None:
@@ -113,16 +114,19 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:
     """Return the costs in an upload log as parts of a charter's budgets."""
     budget, examples = charter.budget, charter.example_budget
-    member = example = rho = of_any = None
+    parts = Spendings()
     if budget is not None:
         uploads = round(spent.rho / budget.rho)
         left = max(0, charter.rounds - uploads)
-        member = Spending(budget.epsilon, budget.delta, budget.spent(spent.rho), uploads, left, budget.spent(spent.rho))
-        rho = spent.rho
-        of_any = budget.spent(spent.rho, 4.0)  # replacing data moves a sum twice as far as removing it
+        epsilon = budget.spent(spent.rho)
+        member = Spending(budget.epsilon, budget.delta, epsilon, uploads, left, total=epsilon)
+        # Replacing data moves a sum twice as far as removing it, and the cost grows with the square of that.
+        any_member = budget.spent(spent.rho, 4.0)
+        parts = Spendings(member, spent.rho, any_member)
     if examples is not None:
-        rounds = -(-spent.steps // examples.steps)
+        rounds = -(-spent.steps // examples.steps)  # rounded up
         left = max(0, charter.rounds - rounds)
         epsilon = examples.spent(spent.steps)
-        example = Spending(examples.epsilon, examples.delta, epsilon, spent.steps, left, epsilon)
-    return Spendings(member, rho, of_any, example)
+        example = Spending(examples.epsilon, examples.delta, epsilon, spent.steps, left, total=epsilon)
+        parts = replace(parts, example=example)
+    return parts

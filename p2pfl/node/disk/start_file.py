@@ -47,8 +47,10 @@ class Start:
 
 def start_in(path: Path | None) -> Start:
     """Return what a file with an average holds; `Start()` if there is no such file."""
-    rounds = "" if path is None else metadata_in(path).get("rounds", "")
-    return Start(int(rounds), sha256_of(path, "the average")) if path and rounds.isdecimal() else Start()
+    if path is None:
+        return Start()
+    rounds = metadata_in(path).get("rounds", "")
+    return Start(int(rounds), sha256_of(path, "the average")) if rounds.isdecimal() else Start()
 
 
 def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
@@ -67,7 +69,7 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
         link(own, following / CARRIED_FILE)
     if (previous / BEST_FILE).exists():
         link(previous / BEST_FILE, following / BEST_FILE)
-    with suppress(OSError, ValueError):  # Their data is in the model before the first round.
+    with suppress(OSError, ValueError):  # The data of earlier contributors is in the model since "round -1".
         names = json.loads((previous / CONTRIBUTORS_FILE).read_bytes())
         replace_durably(following / CONTRIBUTORS_FILE, [json.dumps(dict.fromkeys(names, -1)).encode()])
     (following / START_FILE).unlink(missing_ok=True)
@@ -118,9 +120,12 @@ def write_over(
         for name in theirs.keys() if only is None else theirs.keys() & only:
             tensor = theirs[name]
             # The tensors of `only` are personal, and a member's head may have a size of its own.
-            if name not in own or own[name].dtype != tensor.dtype or (only is None and own[name].shape != tensor.shape):
+            has_same_type = name in own and own[name].dtype == tensor.dtype
+            fits = has_same_type and (only is not None or own[name].shape == tensor.shape)
+            if not fits:
                 raise InvalidConfig(f"{average}: has other tensors than {model}")
             sources[name] = average_file, tensor
+        # The format of safetensors: the header's length in 8 bytes, the header as padded JSON, the tensors' bytes.
         header: dict[str, Any] = {"__metadata__": metadata}
         end = 0
         for name, (_, tensor) in sources.items():

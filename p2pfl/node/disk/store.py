@@ -27,6 +27,8 @@ from p2pfl.crypto.sm2 import PRIVATE_BYTES, Sm2SigningKey
 
 KEY_MODE = 0o600
 FOLDER_MODE = 0o700
+_GROUP_AND_OTHERS, _OTHERS = 0o077, 0o007
+"""The bits of a file's mode that give these users access."""
 LOCK_FILE = ".lock"
 LOCK_SECONDS = 5.0
 """How long `exclusive` waits for processes that only look at the lock. A guess: each takes microseconds."""
@@ -152,6 +154,7 @@ def exclusive(folder: Path, otherwise: str, name: str = LOCK_FILE) -> Iterator[N
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except OSError as error:
+                # A process that only looks at the lock with `is_held` blocks us too, but is gone in a moment.
                 if is_held(folder, name) or time.monotonic() > until:
                     raise InvalidConfig(f"{folder}: {otherwise}") from error
             time.sleep(0.01)
@@ -249,7 +252,7 @@ def _verify_free(path: Path) -> None:
 
 def _read_key(path: Path) -> bytes:
     pem = read_bytes(path, "the private key")
-    if path.stat().st_mode & 0o077:
+    if path.stat().st_mode & _GROUP_AND_OTHERS:
         raise InvalidConfig(f"{path}: others may read this private key; run `chmod 600 {quoted(path)}`")
     return pem
 
@@ -264,15 +267,15 @@ def ask_passphrase(file: Path | None, path: Path, environment: Mapping[str, str]
         InvalidConfig: there is no source of the passphrase, or its file is readable for others.
     """
     if file is not None:
-        return _read_passphrase(file, 0o077)
+        return _read_passphrase(file, _GROUP_AND_OTHERS)
     if named := environment.get(PASSPHRASE_FILE_VARIABLE):
-        return _read_passphrase(Path(named), 0o077)
+        return _read_passphrase(Path(named), _GROUP_AND_OTHERS)
     if PASSPHRASE_VARIABLE in environment:
         return environment[PASSPHRASE_VARIABLE].encode()
     credentials = environment.get(CREDENTIALS_VARIABLE)
     if credentials and Path(credentials, CREDENTIAL).exists():
         # systemd grants the unit's user access by an ACL, which shows in the group's bits of the mode.
-        return _read_passphrase(Path(credentials, CREDENTIAL), 0o007)
+        return _read_passphrase(Path(credentials, CREDENTIAL), _OTHERS)
     if sys.stdin.isatty():
         return getpass.getpass(f"passphrase of {path}: ").encode()
     raise InvalidConfig(
@@ -310,7 +313,7 @@ def store_failed(path: Path, error: OSError) -> StoreFailed:
 @contextmanager
 def privately() -> Iterator[None]:
     """Create all files and folders so that only their owner can read them, while the context lasts."""
-    before = os.umask(0o077)
+    before = os.umask(_GROUP_AND_OTHERS)
     try:
         yield
     finally:

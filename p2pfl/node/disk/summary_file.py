@@ -53,4 +53,5 @@ def save_summary(path: Path, summary: TableSummary) -> None:
 
 
 def _tells(value: object) -> bool:
+    """Return whether a value is worth writing. A 0 is, so its truth would not do."""
     return value is not None and value is not False and value != []

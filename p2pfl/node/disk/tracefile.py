@@ -90,6 +90,7 @@ class TraceReader:
         self._inode: int | None = None
         """The inode of the file that was read last; a renamed file keeps it."""
         self._is_first = not skip
+        """Whether the next read is the first, and so begins with the older file."""
         if skip and path.exists():
             status = path.stat()
             self._offset, self._inode = status.st_size, status.st_ino
@@ -147,7 +148,7 @@ def first_round(events: Iterable[Event]) -> int:
     first = None
     for event in events:
         if isinstance(event, PeerStarted) and not event.resumed_at:
-            first = 0
+            first = 0  # The run began anew, whatever came before.
         elif first is None and isinstance(event, PeerStarted | RoundEnded):
             first = event.resumed_at if isinstance(event, PeerStarted) else event.round
     return first or 0

@@ -52,6 +52,9 @@ UPLOAD_LOG_BYTES = 16 << 20
 HEAD_BYTES = 1 << 12
 """More bytes than the first frame of an upload log has."""
 
+_FRAME_HEAD = 8
+"""Bytes of a frame before its body: the length and its CRC-32."""
+
 LogRecord = Uploading | Stepped | Voted
 
 
@@ -221,13 +224,13 @@ def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
     at = len(UPLOAD_LOG_MAGIC)
     digest = hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     while at < len(content):
-        head = content[at : at + 8]
-        if len(head) < 8 or not any(content[at:]):
+        head = content[at : at + _FRAME_HEAD]
+        if len(head) < _FRAME_HEAD or not any(content[at:]):  # A crash has left a part of a head, or only zeros.
             return bodies, True
         length, check = struct.unpack("<II", head)
         if zlib.crc32(head[:4]) != check:
             raise Unusable(f"is damaged at byte {at}, in the head of record {len(bodies)}")
-        body_at = at + 8
+        body_at = at + _FRAME_HEAD
         if len(content) < body_at + length + len(digest):
             return bodies, True
         body = content[body_at : body_at + length]
@@ -254,18 +257,20 @@ def make_frame(previous: bytes, body: bytes) -> tuple[bytes, bytes]:
 def _encode(record: LogRecord) -> bytes:
     if isinstance(record, Stepped):
         return json.dumps(["stepped", record.round, record.steps]).encode()
-    values: list[Any] = ["uploading", record.round, record.session.hex()]
     if isinstance(record, Voted):
-        values = ["voted", *values[1:], list(record.survivors)]
-    elif record.rho:
+        return json.dumps(["voted", record.round, record.session.hex(), list(record.survivors)]).encode()
+    values: list[Any] = ["uploading", record.round, record.session.hex()]
+    if record.rho:
         values.append(record.rho)
     return json.dumps(values).encode()
 
 
 def _decode(body: bytes) -> LogRecord:
-    kind, number, session, *further = json.loads(body)
-    if kind == "stepped" and not further:
-        return Stepped(Round(int(number)), int(session))
+    kind, number, *values = json.loads(body)
+    if kind == "stepped":
+        (steps,) = values
+        return Stepped(Round(int(number)), int(steps))
+    session, *further = values
     if kind == "voted":
         (places,) = further
         return Voted(Round(int(number)), bytes.fromhex(session), tuple(map(int, places)))
@@ -306,8 +311,10 @@ class UploadLog:
         self._guard = threading.Lock()
         self._failure: StoreFailed | None = None
         self._file = -1
+        """The file's descriptor; -1 while it is not open."""
         self._size = 0
         self._digest = b""
+        """The SHA-256 of the last frame, to which the next one is chained."""
         self._rewrite(contents)
 
     def append(self, record: LogRecord) -> None:

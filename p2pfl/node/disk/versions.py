@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl.core.charter import Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import CHARTER_FILE, files_of, load_any_charter
 from p2pfl.node.disk.home import Home
@@ -22,7 +22,8 @@ def keep_charter(home: Home) -> None:
     """
     charter = load_any_charter(home.charter_path)
     source = home.charter_path.parent
-    if source.resolve().parent != home.path.resolve():
+    is_in_member_folder = source.resolve().parent == home.path.resolve()
+    if not is_in_member_folder:
         folder = home.path / f"charter-{charter.version}-{charter.hash().hex()[:8]}"
         make_folder(folder)
         for name in files_of(charter):
@@ -54,12 +55,17 @@ def home_of_run(home: Home, run: Path) -> Home | None:
 
 def runs_before(home: Home, charter: Charter) -> list[tuple[Path, Home | None]]:
     """Return the runs whose model a charter goes on with, the oldest first, each with its `home_of_run`."""
+    # A charter goes on with a model if it says so, or if its initial model has been trained for some rounds.
     if charter.continues is None and "rounds" not in metadata_in(home.charter_path.parent / charter.model.file):
         return []
     runs = []
     for run in earlier_runs(home):
         before = home_of_run(home, run)
-        earlier = None if before is None else load_any_charter(before.charter_path)
-        if earlier is None or (getattr(earlier, "task", None) == charter.task and earlier.version < charter.version):
+        if before is None or _is_earlier_version(load_any_charter(before.charter_path), charter):
             runs.append((run, before))
     return runs
+
+
+def _is_earlier_version(other: BaseCharter, charter: Charter) -> bool:
+    """Return whether another charter has the same task and a lower version."""
+    return isinstance(other, Charter) and other.task == charter.task and other.version < charter.version

@@ -1,7 +1,7 @@
 """`p2pfl doctor`: checks everything that a member needs to take part, and reports one line for each check.
 
 It changes nothing, and sends no data. First come the checks of this member (`own_checks`), then visits to the others
-(`visits`, `member_checks`), if there is a key and a charter or a draft.
+(`probes`, `member_checks`), if there is a key and a charter or a draft.
 """
 
 from collections.abc import Callable

@@ -84,27 +84,17 @@ def _way_out_finding(in_force: bool) -> Finding:
 
 
 def _reach_findings(name: str, visit: Visit, in_force: bool) -> list[Finding]:
+    """Return the findings on how far a visit got: refused, not connected, connected without answers, or answered."""
     objections = [error for error in visit.failures.values() if isinstance(error, RemoteError)]
     for error in objections:
         if isinstance(error, WrongCharter):
             return [Finding("charter", Level.FAIL, printable(error.reason), _COMPARE_CHARTERS, name)]
     failures = [f"{address}: {printable(_reason(error))}" for address, error in visit.failures.items()]
     if visit.answers is None and visit.fault is None:
-        ask = "ask that member to run p2pfl peer, or p2pfl doctor --wait 600"
-        if any(isinstance(error, ProxyRefused) for error in visit.failures.values()):
-            ask = "ask those who run your proxy"
-        elif _all_are(NoRoute, visit):
-            ask = "that member needs an address of the other kind too, or you both need a relay that has both"
-        elif visit.failures and all(str(error).startswith(NO_WAY) for error in visit.failures.values()):
-            ask = "that member needs an address that can be reached from outside, or you both need a relay"
-        elif _all_are(NameNotFound, visit):
-            ask = "compare the name with that member's"
-        elif _is_silent(visit):
-            ask = f"a firewall may block the connection: have its port opened, and {ask}"
         what = f"does not answer: {'; '.join(failures)}"
         if objections:
             return [Finding("reach", Level.FAIL, what, "compare its address and its key with the charter", name)]
-        return [Finding("reach", Level.FAIL if in_force else Level.WARN, what, ask, name)]
+        return [Finding("reach", Level.FAIL if in_force else Level.WARN, what, _advice_to_reach(visit), name)]
     warnings = [
         Finding("reach", Level.WARN, f"does not answer at {line}", "another of its addresses works", name)
         for line in failures
@@ -115,6 +105,23 @@ def _reach_findings(name: str, visit: Visit, in_force: bool) -> list[Finding]:
         return [*warnings, Finding("reach", Level.WARN, what, todo, name)]
     serves = "its peer runs" if visit.answers and visit.answers.info.serves == "peer" else "its doctor waits"
     return [*warnings, Finding("reach", Level.OK, f"answers: {serves}", member=name)]
+
+
+def _advice_to_reach(visit: Visit) -> str:
+    """Return what to do about a member that could not be dialed at any address."""
+    errors = visit.failures.values()
+    if any(isinstance(error, ProxyRefused) for error in errors):
+        return "ask those who run your proxy"
+    if _all_are(NoRoute, visit):
+        return "that member needs an address of the other kind too, or you both need a relay that has both"
+    if errors and all(str(error).startswith(NO_WAY) for error in errors):
+        return "that member needs an address that can be reached from outside, or you both need a relay"
+    if _all_are(NameNotFound, visit):
+        return "compare the name with that member's"
+    ask = "ask that member to run p2pfl peer, or p2pfl doctor --wait 600"
+    if _is_silent(visit):
+        return f"a firewall may block the connection: have its port opened, and {ask}"
+    return ask
 
 
 def _reason(error: Exception) -> str:
@@ -158,8 +165,8 @@ def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environ
     return [*findings, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
 
 
-def _update(theirs: bool, name: str) -> str:
-    return f"update p2pfl on {name if theirs else 'this member'}"
+def _update(is_theirs_older: bool, name: str) -> str:
+    return f"update p2pfl on {name if is_theirs_older else 'this member'}"
 
 
 def _numbers(release: str) -> list[int]:
@@ -202,6 +209,7 @@ def _clock_findings(visits: Mapping[str, Visit]) -> list[Finding]:
     answers = {name: visit.answers for name, visit in visits.items() if visit.answers is not None}
     if not answers:
         return []
+    # Offsets are in seconds ahead of this machine's clock, whose own is 0. With only two clocks, it is the reference.
     median = statistics.median([0.0, *(answer.ahead for answer in answers.values())]) if len(answers) > 1 else 0.0
     lines = []
     if (level := _clock_level(median)) is not Level.OK:
@@ -209,7 +217,8 @@ def _clock_findings(visits: Mapping[str, Visit]) -> list[Finding]:
         lines.append(Finding("clock", level, what, _SET_CLOCK))
     for name, answer in sorted(answers.items()):
         off = answer.ahead - median
-        if (level := _clock_level(max(0.0, abs(off) - answer.within))) is not Level.OK:
+        certainly_off = max(0.0, abs(off) - answer.within)
+        if (level := _clock_level(certainly_off)) is not Level.OK:
             what = f"{_offset(off)} the median of all {len(answers) + 1} clocks"
             if len(answers) == 1:
                 what = f"{_offset(off)} this machine's clock: one of the two is wrong"

@@ -79,6 +79,7 @@ def version_findings(environment: Environment) -> Iterator[Finding]:
 
 def extras_findings(home: Home, charter: BaseCharter | None, environment: Environment) -> Iterator[Finding]:
     """Check that the optional libraries are installed that the charter or this member's data need."""
+    # By module: what it is needed for, and how to install it.
     needed: dict[str, tuple[str, str]] = {}
     if charter is not None and SUITES[charter.security.suite].sm2_signatures:
         how = "pip install 'p2pfl-mesh[gm]'"
@@ -154,12 +155,12 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
 
 
 def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
+    """Check who has signed. A draft with invitations gets one finding, with the next step; others one per fault."""
     name = home.config.name
     if charter_faults(charter) and (todo := invited_step(home.charter_path, home.path)):
-        level = Level.WARN if charter.awaited() or name in charter.signatures else Level.FAIL
-        yield Finding(
-            "signatures", level, ", ".join(problem_and_advice(fault)[0] for fault in charter_faults(charter)), todo
-        )
+        waits_for_others = charter.awaited() or name in charter.signatures
+        problems = [problem for problem, _ in map(problem_and_advice, charter_faults(charter))]
+        yield Finding("signatures", Level.WARN if waits_for_others else Level.FAIL, ", ".join(problems), todo)
         return
     if len(charter.members) < 2:
         yield Finding("signatures", Level.WARN, "nobody else has joined", "pass the charter's folder on")
@@ -212,12 +213,14 @@ def port_findings(home: Home) -> Iterator[Finding]:
     for address in home.config.listen:
         fault = bind_fault(address)
         # Without a status file, as on a full disk, a running peer is assumed to hold its own port.
-        if fault is not None and runs and (progress is None or address in progress.listen):
-            yield Finding("port", Level.OK, f"{address}: this member's own peer listens there")
-        elif fault is None:
+        peer_listens = runs and (progress is None or address in progress.listen)
+        if fault is None:
             yield Finding("port", Level.OK, f"{address}: free")
+        elif peer_listens:
+            yield Finding("port", Level.OK, f"{address}: this member's own peer listens there")
         else:
-            yield Finding("port", Level.FAIL, f"{address}: {fault[0]}", fault[1])
+            what, todo = fault
+            yield Finding("port", Level.FAIL, f"{address}: {what}", todo)
 
 
 def bind_fault(address: str) -> tuple[str, str] | None:
@@ -311,7 +314,7 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
     findings = list(trainer_findings(home, charter, task, data))
     yield from findings
     if any(finding.check == "training" for finding in findings):
-        return
+        return  # The trainer could not be made.
     if isinstance(task, LoopTask):  # a round may take hours
         what = f"the task's own loop is set up; each round of it must end within {charter.deadlines.round:g} s"
         yield Finding("training", Level.OK, what)
@@ -363,6 +366,7 @@ def _step_finding(home: Home, charter: Charter, task: Task, data: Data, environm
     threads = home.config.threads
     chosen = str(device_of(home.config.device))
     torch.set_num_threads(threads)
+    # Seconds by device: for all local steps of a round, and for one of them.
     times, steps = {}, {}
     for name in dict.fromkeys(("cpu", *accelerators(), chosen)):
         steps[name], times[name], loss = _time_steps(home, charter, task, data, environment, torch.device(name))

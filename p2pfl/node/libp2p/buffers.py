@@ -61,7 +61,9 @@ class ReceiveBuffer:
         self._connection = connection
         stream = getattr(connection, "stream", None)
         self._socket = stream if isinstance(stream, SocketConnection) else None
+        """The plain TCP socket, which can receive into our memory; None over a WebSocket, TLS or a relay."""
         self._view = memoryview(bytearray(IDLE_BUFFER))
+        # The unprocessed data is `_view[_start:_end]`.
         self._start = self._end = 0
         self._last_large_at = 0.0
         self._unyielded = 0
@@ -94,6 +96,7 @@ class ReceiveBuffer:
             self._start = self._end = 0
 
     async def _receive(self, wanted: int) -> int:
+        """Receive after the held data, which lacks `wanted` bytes; return how many came, or 0 at the end."""
         if self._socket is not None:
             if wanted <= IDLE_BUFFER:
                 return await self._socket.receive_into(self._view[self._end : self._end + wanted + READ_AHEAD])
@@ -119,18 +122,23 @@ class ReceiveBuffer:
         held = self._end - self._start
         if size > IDLE_BUFFER:
             self._last_large_at = trio.current_time()
-            if size + READ_AHEAD > capacity and 2 * held >= capacity:
+            is_too_small = size + READ_AHEAD > capacity
+            is_half_full = 2 * held >= capacity
+            if is_too_small and is_half_full:
                 self._move(min(2 * capacity, size + 2 * READ_AHEAD))
-        elif (
-            capacity > IDLE_BUFFER
-            and self._end <= IDLE_BUFFER
-            and trio.current_time() > self._last_large_at + IDLE_AFTER
-        ):
+        elif self._may_shrink():
             self._move(IDLE_BUFFER)
         if self._start and self._start + size > len(self._view):
             self._move(len(self._view))
 
+    def _may_shrink(self) -> bool:
+        """Return whether the buffer has grown, holds little, and has seen no large record for a while."""
+        if len(self._view) <= IDLE_BUFFER or self._end > IDLE_BUFFER:
+            return False
+        return trio.current_time() > self._last_large_at + IDLE_AFTER
+
     def _move(self, capacity: int) -> None:
+        """Move the held data to the beginning of a buffer of `capacity` bytes."""
         held = self._end - self._start
         view = self._view if capacity == len(self._view) else memoryview(bytearray(capacity))
         view[:held] = self._view[self._start : self._end]

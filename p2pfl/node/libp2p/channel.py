@@ -159,6 +159,7 @@ class ChannelTransport(ISecureTransport):
         return channel
 
     async def _shake_hands(self, conn: IRawConnection, expected: PeerId | None) -> Channel:
+        """Run the handshake with `expected`, whom this peer dialed; with None, answer a peer that dialed us."""
         received = ReceiveBuffer(conn)
         # A new key each time: the signature of it never expires, so the key must not be used again.
         static = self._entropy(KEY_BYTES)
@@ -182,7 +183,7 @@ class ChannelTransport(ISecureTransport):
             handshake.read(await _message(received))
             await conn.write(_framed(handshake.write(ours)))
             payload = handshake.read(await _message(received))
-            if len(payload) == 1:
+            if len(payload) == 1:  # only a verdict: the dialing peer refuses us, and does not say who it is
                 raise _objection_of(None, payload[0])
             hello = _verify_hello(payload, handshake.remote_static)
         channel = Channel(
@@ -251,11 +252,11 @@ def _verify_hello(payload: bytes, static: bytes) -> _Hello:
     try:
         parsed = NoiseHandshakePayload.deserialize(payload[CHARTER_BYTES:])
         key = parsed.id_pubkey
-        is_ours = key.get_type() == KeyType.Ed25519
+        is_ed25519 = key.get_type() == KeyType.Ed25519
         peer = PeerId(str(ID.from_pubkey(key)))
     except Exception as error:  # whatever the parsers raise
         raise Malformed("sent a handshake without an identity") from error
-    if not is_ours:
+    if not is_ed25519:
         raise Malformed("has an identity that is not an Ed25519 key")
     # The error must not name the claimed peer as the cause: anybody can claim to be it.
     unsigned = f"sent a handshake key without a valid signature, and claims to be {peer}"

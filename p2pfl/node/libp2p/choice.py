@@ -138,6 +138,7 @@ class _Lines(IMultiselectCommunicator):
     @property
     def proposals(self) -> list[str]:
         """The protocols that the other end proposed, shortened and printable."""
+        # The first line names multistream-select itself. `ascii` escapes a line, and adds quotes that are cut off.
         return [ascii(line[:MAX_NAME])[1:-1] for line in self._heard[1:] if line != "ls"]
 
     @property
@@ -165,6 +166,7 @@ class _Lines(IMultiselectCommunicator):
         return self._heard[-1]
 
     async def _length(self) -> int:
+        """Read a varint of one or two bytes: 7 bits each, the low ones first, and a high bit if more follows."""
         low = (await self._bytes(1))[0]
         if low < 0x80:
             return low

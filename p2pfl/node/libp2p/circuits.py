@@ -113,6 +113,7 @@ def widen(stream: NetStream) -> None:
 
 
 def _raw(stream: NetStream, relay: ID, other: ID, *, is_initiator: bool) -> tuple[RawConnection, Multiaddr]:
+    """Return a stream through `relay` as a connection to `other`, and that connection's address."""
     # Identify tells the other end this address, and js-libp2p expects it to begin with the relay's IP address.
     place = stream.get_remote_address()
     start = ""
@@ -142,7 +143,8 @@ async def open_circuit(host: BasicHost, relay: PeerId, peer: PeerId, needs: Need
     except Unreachable:
         await stream.reset()
         raise
-    return _raw(stream, via, target, is_initiator=True)[0]
+    connection, _ = _raw(stream, via, target, is_initiator=True)
+    return connection
 
 
 async def reserve(host: BasicHost, relay: PeerId, needs: Needs = Needs()) -> None:

@@ -11,7 +11,9 @@ from typing import NamedTuple
 HEADER = struct.Struct("!BBHII")
 """Version, kind, flags, stream number, length (spec, "Framing")."""
 
+# The kinds of frame.
 DATA, WINDOW, PING, GO_AWAY = range(4)
+# The flags: they open a stream, accept it, close one side, and reset it. On a ping, SYN asks and ACK answers.
 SYN = 1
 ACK = 2
 FIN = 4
@@ -109,11 +111,13 @@ def decode(header: bytes | bytearray | memoryview) -> Frame:
     version, kind, flags, stream, length = HEADER.unpack(header)
     if version != 0 or kind > GO_AWAY:
         raise Violation(f"sent a frame of version {version} and kind {kind}")
-    if flags > SYN | ACK | FIN | RST or flags & (SYN | ACK) == SYN | ACK:
+    has_unknown_flag = flags > SYN | ACK | FIN | RST
+    if has_unknown_flag or (flags & SYN and flags & ACK):
         raise Violation(f"sent the flags {flags:#x}")
     if kind == PING and flags not in (SYN, ACK):
         raise Violation(f"sent a ping with the flags {flags:#x}")
-    if (stream == 0) != (kind in (PING, GO_AWAY)):
+    is_about_connection = kind in (PING, GO_AWAY)
+    if (stream == 0) != is_about_connection:  # Number 0 stands for the connection, and for nothing else.
         raise Violation(f"sent a frame of kind {kind} on stream {stream}")
     return Frame(kind, flags, stream, length)
 
@@ -194,6 +198,7 @@ class Pace:
         """Ask for so many times `RATE`."""
         self._rate = times * self.RATE
         self._ahead = 0.0
+        """By how many bytes the writes are ahead of the rate."""
 
     @property
     def is_fast(self) -> bool:
@@ -251,7 +256,9 @@ class StreamNumbers:
 
     def __init__(self, is_initiator: bool) -> None:
         self._next = 1 if is_initiator else 2
+        """The number of the next stream that we open."""
         self._highest = 0 if is_initiator else -1
+        """The highest number that the peer has used; at first, two below its first one."""
         self._skipped: set[int] = set()
 
     def is_ours(self, number: int) -> bool:
@@ -302,7 +309,9 @@ class Pulse:
     answer: float
     """Silence after a ping that makes it dead."""
     heard: float
+    """When something was last received."""
     asked: float | None = None
+    """When the peer was pinged, if nothing has come since."""
 
     @property
     def deadline(self) -> float:

@@ -262,6 +262,7 @@ def _contained(handler: Any) -> Any:
 
 
 def _outgoing(stream: NetStream) -> int:
+    """Return how many streams of this stream's connection we opened. The end that dialed has the odd numbers."""
     ours = 1 if stream.muxed_conn.is_initiator else 0
     return sum(s.muxed_stream.stream_id % 2 == ours for s in stream.swarm_conn.streams)
 

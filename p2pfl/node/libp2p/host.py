@@ -141,12 +141,16 @@ class Libp2pTransport:
         self._site = site
         self._relay: Relay | None = None
         self._announced: Sequence[str] = ()
+        """This peer's own addresses, as `keep_reachable` got them."""
         self._count = ByteCount()
+        # The host and the dialer exist only while `run` lasts.
         self._host: BasicHost | None = None
         self._tcp = TcpTransport(self._count)
         self._dialer: Dialer | None = None
         self._incoming: dict[tuple[PeerId, LaneKind], StreamIncomingLane] = {}
+        """Each member's newest lane of each kind. A newer one resets it."""
         self._streams: dict[tuple[PeerId, str], list[MuxedDuplexStream]] = {}
+        """The two-way streams being served, by peer and protocol, the oldest first."""
 
     @classmethod
     def under(
@@ -267,6 +271,7 @@ class Libp2pTransport:
         return [each for each in self._announced or bound if not parse(each).relay]
 
     async def _listen(self, host: BasicHost, listen: list[Address]) -> Sequence[str]:
+        """Listen, and return the bound addresses. One of an IP version that the machine lacks is left out."""
         missing: list[str] = []
         for address in listen:
             if not address.is_ip or address.relay:

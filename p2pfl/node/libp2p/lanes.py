@@ -41,10 +41,13 @@ class _Lane:
         self._peer = peer
         self._stream = stream
         self._raw = stream.muxed_stream
-        self._own = self._raw if isinstance(self._raw, YamuxStream) else None
+        self._yamux = self._raw if isinstance(self._raw, YamuxStream) else None
+        """The stream if it is of our own multiplexer, which can do more; None if it is of libp2p's."""
         self._muxer: Muxer = stream.muxed_conn
         self._over = False
+        """Whether the lane was closed or reset, and cannot be used any more."""
         self._ended = False
+        """Whether it is over because the reader came to a clean end."""
 
     @property
     def peer(self) -> PeerId:
@@ -75,7 +78,7 @@ class StreamOutgoingLane(_Lane):
 
     def write_now(self, data: bytes) -> bool:
         """Send all of `data` or nothing. libp2p's own multiplexer cannot write without waiting."""
-        return self._own is not None and not self._over and self._own.send_now(data)
+        return self._yamux is not None and not self._over and self._yamux.send_now(data)
 
     async def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send all of `data`, without copying it first. Cancelling resets the lane, not the connection.
@@ -118,8 +121,8 @@ class StreamIncomingLane(_Lane):
 
     def divert(self, taker: Taker) -> None:
         """Show arriving data to `taker` first, if the multiplexer is ours."""
-        if self._own is not None:
-            self._own.taker = taker
+        if self._yamux is not None:
+            self._yamux.taker = taker
 
     async def read_into(self, view: memoryview) -> bool:
         """Fill `view`. Cancelling after the first byte breaks the lane.
@@ -176,10 +179,10 @@ class MuxedDuplexStream(StreamIncomingLane, StreamOutgoingLane):
         Raises:
             StreamReset: the stream broke.
         """
-        if self._over or self._own is None:
+        if self._over or self._yamux is None:
             raise self._broken()
         try:
-            size = await self._own.receive_into(view, takes_any=True)
+            size = await self._yamux.receive_into(view, takes_any=True)
         except Exception as error:
             await self.reset()
             raise self._broken() from error
@@ -189,5 +192,5 @@ class MuxedDuplexStream(StreamIncomingLane, StreamOutgoingLane):
 
     def widen(self) -> None:
         """Let the other end send as fast as a long link allows; see `p2pfl.node.libp2p.frames.Limits.is_shared`."""
-        if self._own is not None:
-            self._own.muxed_conn.share(self._own)
+        if self._yamux is not None:
+            self._yamux.muxed_conn.share(self._yamux)

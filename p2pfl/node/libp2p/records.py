@@ -33,6 +33,7 @@ from p2pfl.node.libp2p.buffers import HEADER_BYTES, IDLE_BUFFER, OVERHEAD, UNYIE
 from p2pfl.node.libp2p.write_lock import Turn
 
 REKEY = 1 << 31
+"""The rekey bit of a header."""
 
 MAX_PLAINTEXT = 1 << 20
 """Largest plaintext of a record, in bytes. A guess: a frame of the stream multiplexer fits in, and buffers stay
@@ -110,6 +111,7 @@ class Channel(BaseSession):
         )
         self._connection = connection
         self._socket = received._socket
+        """The plain TCP socket, which can send without waiting; None over a WebSocket, TLS or a relay."""
         self._received = received
         self._sending: CipherState = session.sending
         self._receiving: CipherState = session.receiving
@@ -120,11 +122,14 @@ class Channel(BaseSession):
         self._sealed = WorkBuffer()
         self._opened = WorkBuffer()
         self._unyielded = 0
+        """Bytes that were sent since other tasks last had a turn."""
         self.unsent = b""
         """What the socket has not taken of a record from `write_now`. The next write begins with it."""
         self._held = bytearray()
+        """Plaintext that `read` has decrypted and not returned yet."""
         self._peer = PeerId(str(remote_peer))
         self._broken: str | None = None
+        """Why the connection has ended; None while it is open."""
 
     def __repr__(self) -> str:
         return f"Channel({self._peer}, {self._broken or 'open'})"
@@ -196,14 +201,17 @@ class Channel(BaseSession):
         room = self._sealed.take(min(sum(map(len, plaintexts)) + len(plaintexts) * OVERHEAD, MAX_WRITE))
         end = 0
         for plaintext in plaintexts:
-            if end + len(plaintext) + OVERHEAD > len(room):
+            size = len(plaintext) + OVERHEAD
+            if end + size > len(room):
                 await self._send(room[:end])
                 end = 0
-            self._seal(plaintext, room[end : (end := end + len(plaintext) + OVERHEAD)], now)
+            self._seal(plaintext, room[end : end + size], now)
+            end += size
         if end:
             await self._send(room[:end])
 
     def _seal(self, plaintext: Buffer, record: memoryview, now: float) -> None:
+        """Encrypt `plaintext` into `record`. If the key has served long enough, this is the last record under it."""
         size = len(plaintext) + TAG_BYTES
         last = (
             self._sending.used + size >= self._rekey.after_bytes or now >= self._rekeyed_at + self._rekey.after_seconds
@@ -227,8 +235,9 @@ class Channel(BaseSession):
                 while sent := self._socket.send_now(rest):
                     rest = rest[sent:]
                     if not rest:
-                        self._unyielded += total if total > IDLE_BUFFER else UNYIELDED
-                        if self._unyielded >= UNYIELDED:
+                        # Other tasks get a turn after each small write, and after `UNYIELDED` bytes of large ones.
+                        self._unyielded += total
+                        if total <= IDLE_BUFFER or self._unyielded >= UNYIELDED:
                             self._unyielded = 0
                             await trio.lowlevel.cancel_shielded_checkpoint()
                         return
@@ -280,6 +289,7 @@ class Channel(BaseSession):
         return data
 
     async def _open_next(self, place: Place = anywhere) -> memoryview:
+        """Wait for the next record, and return its plaintext. Any fault ends the connection."""
         self._verify_open()
         received = self._received
         try:

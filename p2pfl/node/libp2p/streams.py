@@ -1,4 +1,8 @@
-"""One stream of a yamux connection: its received data, its two flow-control windows, and how it ends."""
+"""One stream of a yamux connection: its received data, its two flow-control windows, and how it ends.
+
+Received data takes the shortest way that is open: to the `taker`, which handles small messages without waking the
+reader; into the memory of a reader that waits; or into a queue of chunks, for a later read.
+"""
 
 from collections import deque
 from typing import Any, Protocol
@@ -51,13 +55,19 @@ class YamuxStream(IMuxedStream):
         self._carrier = connection
         self._credit = SendWindow()
         self._chunks: deque[memoryview | bytearray] = deque()
+        """Received data that nobody has read yet."""
         self._offset = 0
+        """How many bytes of the first chunk were read."""
         self._target: memoryview | None = None
+        """The unfilled part of a waiting reader's memory: empty once it is full, None outside `receive_into`."""
         self._takes_any = False
+        """Whether that reader is content with less than it asked for."""
+        # What the reader waits on for data, and the writers for a larger window; None if nobody waits.
         self._reader: trio.Event | None = None
         self._writers: trio.Event | None = None
         self._sent_end = self._received_end = False
         self._broken = ""
+        """Why the stream broke; empty if it has not."""
 
     @property
     def is_over(self) -> bool:
@@ -116,11 +126,13 @@ class YamuxStream(IMuxedStream):
                 self._wake_reader()
 
     def _advance(self, target: memoryview, size: int) -> None:
+        """Count `size` bytes of the reader's memory as filled. What follows them is not for the taker."""
         self._target = target[size:]
         self.taker = None
         self._release(size)
 
     def _keep(self, piece: memoryview) -> None:
+        """Queue received data for a later read."""
         if len(piece) > SMALL and isinstance(piece.obj, bytes) and 2 * len(piece) >= len(piece.obj):
             self._chunks.append(piece)  # not copied: this keeps the whole record in memory, but is most of it
         elif self._chunks and isinstance(last := self._chunks[-1], bytearray) and len(last) + len(piece) <= MERGED:
@@ -195,9 +207,11 @@ class YamuxStream(IMuxedStream):
             finally:
                 left = self._target
                 self._target = None
-        if left and not self._received_end and not (takes_any and len(left) < len(view)):
+        filled = len(view) - len(left)
+        has_enough = not left or (takes_any and filled > 0)
+        if not has_enough and not self._received_end:
             raise MuxedStreamReset(self._broken)
-        return len(view) - len(left)
+        return filled
 
     async def read(self, n: int | None = None) -> bytes:
         """Wait for data, and return at most `n` bytes.
@@ -234,6 +248,7 @@ class YamuxStream(IMuxedStream):
             self._reader = None
 
     def _take(self, view: memoryview) -> int:
+        """Move queued data into `view`; return how many bytes."""
         filled = 0
         while self._chunks and filled < len(view):
             chunk = self._chunks[0]
@@ -252,6 +267,7 @@ class YamuxStream(IMuxedStream):
         return filled
 
     def _release(self, size: int) -> None:
+        """Count bytes as read, and tell the peer when it may send more."""
         credit = self.window.release(size)
         if credit and not self._received_end and not self._broken:
             self._carrier.post(encode(WINDOW, 0, self.stream_id, credit))
@@ -266,11 +282,12 @@ class YamuxStream(IMuxedStream):
             MuxedStreamReset: the stream broke.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        self.claim(0)
+        self._verify_writable()
         while data:
             if not self._credit.left:
                 await self._await_credit()
-            data = data[await self._carrier.write_data(self, data) :]
+            sent = await self._carrier.write_data(self, data)
+            data = data[sent:]
 
     def send_now(self, data: bytes) -> bool:
         """Send all of `data`, or nothing if that means waiting or the stream has ended; return whether it was sent."""
@@ -292,15 +309,18 @@ class YamuxStream(IMuxedStream):
             MuxedStreamError: this end is closed.
             MuxedStreamReset: the stream broke.
         """
+        self._verify_writable()
+        return self._credit.take(size)
+
+    def _verify_writable(self) -> None:
         if self._broken:
             raise MuxedStreamReset(self._broken)
         if self._sent_end:
             raise MuxedStreamError("the stream is closed for writing")
-        return self._credit.take(size)
 
     async def _await_credit(self) -> None:
         while not self._credit.left:
-            self.claim(0)
+            self._verify_writable()
             if self._writers is None:
                 self._writers = trio.Event()
             await self._writers.wait()

@@ -37,7 +37,7 @@ BACKLOG = 128
 """Connections that the kernel may queue before we accept them; libp2p's number."""
 
 STRANGER_READ_SIZE = 2 * 1024
-"""The same for an unidentified peer, so that all of them together take little memory."""
+"""Bytes to read per system call from an unidentified peer, so that all of them together take little memory."""
 
 CONNECTIONS_PER_PEER = 3
 """Most connections to one peer; with more, the oldest is closed. Two peers that dial each other at the same time have
@@ -71,10 +71,14 @@ class SocketConnection(ReadWriteCloser):
         self._stream = stream
         self._transport = transport
         self._leftover = bytearray()
+        """Data that was received and not returned yet."""
         self._is_drained = False
+        """Whether the last read into a caller's memory took all that the kernel had."""
         self._low_water = 1
+        """With how many bytes the socket counts as readable; see `_wake_at`."""
         self.closed = trio.Event()
         self.peer: PeerId | None = None
+        """The other end, once a handshake has proved who it is."""
 
     def admit(self, peer: PeerId) -> None:
         """Record the identity of the other end, after its handshake.
@@ -280,8 +284,7 @@ class TcpListener(IListener):
 
         Raises:
             OpenConnectionError: the address cannot be bound. libp2p ignores this exception, so the reason is also
-            stored
-                in `TcpTransport.bind_error`.
+                stored in `TcpTransport.bind_error`.
         """
         try:
             self._address = parse(str(maddr))
@@ -397,18 +400,20 @@ class TcpTransport(ITransport):
         address = connection.get_remote_address()
         self.strangers.enter(connection, address[0] if address else "0.0.0.0")  # noqa: S104 - closed already
         while (surplus := self.strangers.surplus()) is not None:
-            self._on_refused(surplus[1], "holds too many connections without a handshake; the oldest was closed")
-            surplus[0].abort()
+            oldest, source = surplus
+            self._on_refused(source, "holds too many connections without a handshake; the oldest was closed")
+            oldest.abort()
         return connection
 
     def make_room(self, error: OSError) -> bool:
         """Close an unidentified connection, after the system refused a new one; return False if there is none."""
-        is_ours = error.errno == errno.EMFILE
-        self._on_refused("incoming connections", f"{error.strerror}{ALLOW_MORE_FILES if is_ours else ''}")
+        is_process_limit = error.errno == errno.EMFILE
+        self._on_refused("incoming connections", f"{error.strerror}{ALLOW_MORE_FILES if is_process_limit else ''}")
         largest = self.strangers.largest()
         if largest is None:
             return False
-        largest[0].abort()
+        oldest, _ = largest
+        oldest.abort()
         return True
 
     def admitted(self, connection: SocketConnection) -> None:

@@ -69,8 +69,10 @@ class WebSocketStream(trio.abc.Stream):
         self._protocol = WSConnection(side)
         self._turn = trio.Lock()
         self._answers = b""
+        """The answer to a ping or to a close, which goes out with the next write."""
         self._received = bytearray()
         self._ended = False
+        """Whether the other end has closed the WebSocket."""
 
     async def open(self, host: str) -> None:
         """Ask for a WebSocket.
@@ -254,8 +256,9 @@ async def connect(tcp: TcpTransport, site: Site, address: Address) -> IRawConnec
 
 
 async def _wrapped(socket: SocketConnection, address: Address, proxy: Proxy | None) -> ReadWriteCloser:
+    """Return the connection inside the layers that it needs, in this order: the proxy's tunnel, TLS, WebSocket."""
     stream: trio.abc.Stream = SocketStream(socket)
-    rest = b""
+    rest = b""  # what arrives behind the proxy's answer, and is the member's already
     if proxy is not None:
         if proxy.secure:
             stream = _tls(stream, proxy.host)

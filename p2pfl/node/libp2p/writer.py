@@ -69,10 +69,13 @@ class FrameWriter:
         self._top_pace = Pace(limits.fastest_frame / limits.fast_frame)
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
+        """The frames without data that wait to be written."""
         self._posted = trio.Event()
         self._turn = Turn()
         self._frame = trio.CancelScope()
+        """The scope of the latest write to a channel that is no `RecordChannel`, for `abort`."""
         self._began: float | None = None
+        """When the current write began; None between writes."""
         self._closed = False
         self.said_all = trio.Event()
         """Set when all frames posted before `close` are written."""
@@ -131,13 +134,20 @@ class FrameWriter:
         """
         await self._turn.take()
         try:
-            most = self._limits.fast_frame if self._pace.is_fast else self._frame_size
-            size = stream.claim(min(len(data), self._limits.fastest_frame if self._top_pace.is_fast else most))
+            size = stream.claim(min(len(data), self._largest_frame()))
             if size:
                 await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
             return size
         finally:
             self._turn.release()
+
+    def _largest_frame(self) -> int:
+        """Return how many bytes of data the next frame may have: the faster the connection, the more."""
+        if self._top_pace.is_fast:
+            return self._limits.fastest_frame
+        if self._pace.is_fast:
+            return self._limits.fast_frame
+        return self._frame_size
 
     async def _write(self, frame: bytes = b"", body: memoryview = _NOTHING) -> None:
         """Write the queued frames and then `frame`, in one write that cannot be cancelled.
@@ -157,7 +167,8 @@ class FrameWriter:
                 await self._records.write_vec((b"".join((head, body)),))
             else:
                 await self._records.write_vec((head, body))
-                was_fast, seconds = self._pace.is_fast, trio.current_time() - self._began
+                was_fast = self._pace.is_fast
+                seconds = trio.current_time() - self._began
                 self._pace.note(len(body), seconds)
                 self._top_pace.note(len(body), seconds)
                 if self._pace.is_fast != was_fast:

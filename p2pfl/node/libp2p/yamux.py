@@ -3,6 +3,10 @@
 In contrast to libp2p's implementation it enforces flow control, never polls, uses large frames, and detects dead peers.
 The format is in `frames`, the state of a stream in `streams`, and writing in `writer`. This file reads the frames of a
 connection, passes them to the streams, and ends all streams together with the connection.
+
+Each received piece is read in one of three ways. `_feed` can read anything. Two shortcuts save time: `_feed_whole` for
+a piece that is exactly one frame, and `_place` for the data of a large frame, which our own encrypted channel then
+decrypts straight into the memory of the stream's reader.
 """
 
 import logging
@@ -40,8 +44,10 @@ class YamuxConnection(IMuxedConn):
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self._limits = limits
         self._records = records_of(secured_conn)
+        """The connection below if it is our own encrypted channel; None over standard Noise."""
         self._streams: dict[int, YamuxStream] = {}
         self._numbers = StreamNumbers(secured_conn.is_initiator)
+        # Bytes by which windows may still be enlarged: of ordinary streams, and of those through a relay.
         self._spare = limits.spare
         self._spare_for_circuits = limits.circuits
         self._accept, self._accepted = trio.open_memory_channel[YamuxStream](limits.incoming)
@@ -49,13 +55,17 @@ class YamuxConnection(IMuxedConn):
         self._deframer = Deframer()
         self._allowance = Allowance(CONNECTION_RATE, CONNECTION_BURST)
         self._sink: YamuxStream | None = None
+        """The stream that gets the data of the current frame; None discards it."""
         self._sink_ends = False
+        """Whether the peer closes its side of that stream with this frame."""
         self._placed = False
+        """Whether the last record was decrypted into the memory of that stream's reader."""
         self._reading = trio.CancelScope()
         self._pulse = Pulse(limits.idle, limits.answer, heard=0.0)
         self._writer = FrameWriter(secured_conn, limits, self._fail)
         # Ending
         self._leaving = False
+        """Whether the connection has begun to end; `_reason` says why."""
         self._reason = "the connection was closed"
 
     # The interface for libp2p
@@ -302,6 +312,7 @@ class YamuxConnection(IMuxedConn):
             self.post(encode(frames.PING, frames.ACK, 0, frame.length))
 
     def _on_stream_frame(self, frame: Frame) -> None:
+        """Handle the header of a frame with data or with a larger window, and choose `_sink` for the data."""
         self._sink = None
         stream = self._on_open(frame.stream) if frame.flags & frames.SYN else self._streams.get(frame.stream)
         if stream is None and not self._numbers.is_used(frame.stream):
@@ -312,10 +323,10 @@ class YamuxConnection(IMuxedConn):
             elif frame.length > self._limits.window:  # the stream has ended, so its data is discarded
                 raise Violation(f"sent {frame.length} bytes, more than any window")
             elif stream is not None:
-                stream.abort()
+                stream.abort()  # The peer sends data after it has closed its side.
                 stream = None
         elif stream is not None:
-            stream.grant(frame.length)
+            stream.grant(frame.length)  # In a WINDOW frame, the length is what the window grows by.
         if stream is None:
             return
         if frame.flags & frames.RST:
@@ -391,4 +402,5 @@ class YamuxConnection(IMuxedConn):
 
 
 def _cost(frame: Frame) -> float:
-    return OPEN_COST if frame.flags & frames.SYN and frame.kind != frames.PING else FRAME_COST
+    opens_stream = frame.flags & frames.SYN and frame.kind != frames.PING
+    return OPEN_COST if opens_stream else FRAME_COST

@@ -182,13 +182,16 @@ async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers
     trip = trio.current_time() - started
     ahead = info.clock - (asked + trip / 2)
     dialed_back = (await _ask(stream, DialBack(), DialResults)).results
-    size, seconds = FIRST_TRANSFER, await _measure_transfer(stream, FIRST_TRANSFER)
+    size = FIRST_TRANSFER
+    seconds = await _measure_transfer(stream, size)
     if seconds < SHORT:
-        size, seconds = MAX_TRANSFER, await _measure_transfer(stream, MAX_TRANSFER)
+        size = MAX_TRANSFER
+        seconds = await _measure_transfer(stream, size)
     await stream.close()
     fastest = min(trips)
     # Half a round trip is the answer's way back.
-    return Answers(info, ahead, trip / 2, fastest, size / max(seconds - fastest / 2, 1e-6), dialed_back)
+    speed = size / max(seconds - fastest / 2, 1e-6)
+    return Answers(info, ahead, within=trip / 2, round_trip=fastest, bytes_per_second=speed, dialed_back=dialed_back)
 
 
 async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:

@@ -67,6 +67,7 @@ def is_own_host(host: str, bound: str, names: Sequence[str] = ()) -> bool:
             Else all are allowed, because a forwarded port has another address outside.
         names: host names that the operator allows.
     """
+    # Cut the port off. An IPv6 address without a port ends with its bracket, and has colons of its own.
     name = host if host.endswith("]") else host.rpartition(":")[0] or host
     if name.lower() in {"localhost", *(each.lower() for each in names)}:
         return True

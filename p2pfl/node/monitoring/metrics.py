@@ -80,9 +80,10 @@ class Metrics(Collector):
         self._seconds = 0.0
         self._ended_at: float | None = None
         self._clipped: int | None = None
-        self._unlinked = 0
-        self._spent = 0.0, 0.0
-        """The last cost, in zCDP, and its epsilon."""
+        """How many values were clipped before masking in the last round, if it says so."""
+        self._links_lost = 0
+        self._last_rho = 0.0
+        self._last_epsilon = 0.0
         self._registry = CollectorRegistry()
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
@@ -96,7 +97,7 @@ class Metrics(Collector):
                 self._ended_at = at
                 self._clipped = ended.clipped
             case LinkChanged(_, False, _):
-                self._unlinked += 1
+                self._links_lost += 1
 
     def refused(self, reason: str) -> None:
         """Count a refused connection or message."""
@@ -200,7 +201,7 @@ class Metrics(Collector):
         received, sent = facts.traffic()
         yield _counter("p2pfl_received_bytes", "Bytes received, including everything above TCP.", received)
         yield _counter("p2pfl_sent_bytes", "Bytes sent, including everything above TCP.", sent)
-        yield _counter("p2pfl_links_lost", "Number of lost connections to members.", self._unlinked)
+        yield _counter("p2pfl_links_lost", "Number of lost connections to members.", self._links_lost)
         refusals = CounterMetricFamily(
             "p2pfl_refusals", "Refused connections and messages, by reason.", labels=["reason"]
         )
@@ -217,9 +218,10 @@ class Metrics(Collector):
 
     def _epsilon(self, budget: Budget, rho: float) -> float:
         """Return the epsilon for a cost. Cached, because it takes 10 ms and changes once per round."""
-        if rho != self._spent[0]:
-            self._spent = rho, budget.spent(rho)
-        return self._spent[1]
+        if rho != self._last_rho:
+            self._last_epsilon = budget.spent(rho)
+            self._last_rho = rho
+        return self._last_epsilon
 
 
 def pages(metrics: Metrics) -> Mapping[str, Callable[[], Page]]:

@@ -164,7 +164,9 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
     except InvalidConfig as error:
         fault = str(error)
     training = charter if isinstance(charter, Charter) else None
-    running = is_held(run) or (charter is not None and training is None and has_peer(home))
+    # Under a charter without a training, the peer holds no run folder, but only the port.
+    has_only_jobs = charter is not None and training is None
+    running = is_held(run) or (has_only_jobs and has_peer(home))
     changes = () if charter is None else tuple(Drafts(home, charter).all())
     finished = charter is not None and is_finished(home, charter)
     peer = None
@@ -213,7 +215,8 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
     away = tuple(sorted(name for name, presence in peer.members.items() if presence == "away"))
     averaging = charter.averaging
     is_in_round = peer.state in (State.TRAINING, State.AVERAGING, State.SETTLING)
-    if peer.waiting or not is_in_round or averaging.masks == "off" or averaging.topology != "groups":
+    has_masked_groups = averaging.masks != "off" and averaging.topology == "groups"
+    if peer.waiting or not is_in_round or not has_masked_groups:
         return peer
     is_short = len(charter.members) - len(away) < min_survivors(charter)
     return peer.model_copy(update={"waiting": away, "waits_until": None}) if is_short else peer
@@ -222,8 +225,8 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
 def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:
     """Return the draft that `next` names, unless it is closed or void; or else an open one with this member."""
     path = home.path / home.config.next
-    named = next((change for change in changes if change.store.path == path), None)
-    if home.config.next and (named is None or named.state == "open" or is_binding(home, path)):
+    of_next = next((change for change in changes if change.store.path == path), None)
+    if home.config.next and (of_next is None or of_next.state == "open" or is_binding(home, path)):
         with suppress(InvalidConfig):  # whoever deleted the draft wants no other charter
             return charter_status(shortest(path), load_any_charter(path))
     for change in changes:
@@ -290,6 +293,7 @@ def next_step(status: Status, absent: float | None = None) -> str:
     if charter is None:
         return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
     start = f"p2pfl peer --config {folder}" if charter.has_task else f"p2pfl serve {folder}"
+    # The next charter comes first once the present one has ended, or while it waits for this member's signature.
     if following is not None and (status.finished or status.member in following.unsigned):
         return f"p2pfl sign {folder}" if following.unsigned else start
     if status.running:

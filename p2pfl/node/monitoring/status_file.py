@@ -109,6 +109,7 @@ def fold(progress: Progress, event: Event) -> Progress:
             return progress.model_copy(update={"state": str(state), "waiting": waiting})
         case MemberChanged(member, presence):
             return _with_member(progress, member, PRESENCES.get(presence, presence))
+        # A member that has left stays "left" when its link goes down.
         case LinkChanged(neighbor, up, _) if up or progress.members.get(neighbor) != "left":
             return _with_member(progress, neighbor, "reachable" if up else "away")
         case MemberConvicted(member, lie, round):

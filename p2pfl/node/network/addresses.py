@@ -20,7 +20,9 @@ HOSTS = ("ip4", "ip6", "dns", "dns4", "dns6")
 """Multiaddress protocols for a host that has a port. `dns` stands for both address families."""
 
 _ZONED = re.compile(r"/ip6zone/([A-Za-z0-9._-]+)(/ip6/.*)", re.DOTALL)
-_HOST_PORT = re.compile(r"(?:\[([0-9A-Fa-f:.]+)(?:%([A-Za-z0-9._-]+))?\]|([A-Za-z0-9._-]+)):([0-9]{1,5})")
+_HOST_PORT = re.compile(
+    r"(?:\[(?P<ip6>[0-9A-Fa-f:.]+)(?:%(?P<zone>[A-Za-z0-9._-]+))?\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,5})"
+)
 _NUMERIC = re.compile(r"(.*\.)?[0-9]+")
 _LAYERS = (["ws"], ["wss"], ["tls", "ws"], ["tls", "sni", "ws"])
 """The protocols that may follow the port."""
@@ -115,6 +117,8 @@ def _parse_multiaddress(text: str) -> Address:
         raise InvalidConfig(f"{text!r} is not an address; {EXAMPLES}") from error
     kind, host = parts[0] if parts else ("", "")
     protocols = [name for name, _ in parts]
+    values = [value for _, value in parts]
+    # The protocols come in this order: the host's kind, tcp, one of `_LAYERS` or none, and one of `_ENDINGS`.
     has_port = kind in HOSTS and protocols[1:2] == ["tcp"]
     if has_port:
         layers = next((each for each in _LAYERS if protocols[2 : 2 + len(each)] == each), [])
@@ -127,24 +131,24 @@ def _parse_multiaddress(text: str) -> Address:
     return Address(
         kind,
         host,
-        int(parts[1][1]) if has_port else 0,
+        int(values[1]) if has_port else 0,
         zone,
-        peer=PeerId(parts[-len(ending)][1]) if ending else None,
+        peer=PeerId(values[-len(ending)]) if ending else None,
         relay="p2p-circuit" in ending,
         web=bool(layers),
         tls="tls" in layers or "wss" in layers,
-        name=parts[3][1] if "sni" in layers else "",
+        name=values[protocols.index("sni")] if "sni" in layers else "",
     )
 
 
 def _parse_host_and_port(text: str) -> Address:
     match = _HOST_PORT.fullmatch(text)
-    if match is None or int(match[4]) > 65535:
+    if match is None or int(match["port"]) > 65535:
         raise InvalidConfig(f"{text!r} is not an address; {EXAMPLES}")
-    ip6 = match[1]
-    zone = match[2] or ""
-    host = match[3]
-    port = int(match[4])
+    ip6 = match["ip6"]
+    zone = match["zone"] or ""
+    host = match["host"]
+    port = int(match["port"])
     try:
         if ip6:
             return Address("ip6", str(ipaddress.IPv6Address(ip6)), port, zone)

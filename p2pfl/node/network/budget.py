@@ -55,6 +55,9 @@ def receive_seconds(message: Message) -> float:
 class Allowance:
     """A token bucket for the cost that a neighbor or a connection causes.
 
+    Costs are first added up, without a look at the clock. When they reach `SLICE`, the reader rests: the sum is taken
+    from the bucket, other tasks run, and if the bucket is overdrawn the reader sleeps until it has refilled.
+
     Args:
         rate: the allowed cost per second, on average.
         burst: the allowed cost at once.
@@ -64,8 +67,10 @@ class Allowance:
         self._rate = rate
         self._burst = burst
         self._left = burst
+        """What the bucket held at the time `_at`; negative if it was overdrawn."""
         self._at = 0.0
         self._slice = 0.0
+        """The cost since then, which is not yet taken from the bucket."""
 
     def has_room(self, cost: float) -> bool:
         """Return whether a cost can be added without a rest."""

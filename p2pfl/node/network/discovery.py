@@ -85,7 +85,7 @@ class Directory:
     ) -> None:
         self._me = me
         self._charter = charter
-        self._known = addresses
+        self._in_charter = addresses
         self._sign = sign
         self._records: dict[PeerId, Whereabouts] = {}
         self._learned_at: dict[PeerId, Seconds] = {}
@@ -96,13 +96,13 @@ class Directory:
     @property
     def members(self) -> Iterable[PeerId]:
         """The other members."""
-        return self._known
+        return self._in_charter
 
     def addresses(self, peer: PeerId) -> tuple[str, ...]:
         """Return the addresses of a member, the most likely one first."""
         record = self._records.get(peer)
         current = () if record is None else record.addresses
-        return tuple(dict.fromkeys((*current, *self._known[peer], *self._hints.get(peer, ()))))
+        return tuple(dict.fromkeys((*current, *self._in_charter[peer], *self._hints.get(peer, ()))))
 
     def records(self) -> list[Whereabouts]:
         """Return the records to send on a new link: this peer's own first, then the newest of others."""
@@ -118,7 +118,7 @@ class Directory:
         member = PeerId(record.member)
         if record.charter != self._charter:
             raise WrongCharter("sent an address record under another charter", sender)
-        if member != self._me and member not in self._known:
+        if member != self._me and member not in self._in_charter:
             raise NotAMember("sent an address record of somebody who is not a member", sender)
         if not self._is_newer(record) or self._is_too_soon(member, now):
             return None
@@ -136,7 +136,7 @@ class Directory:
     def hint(self, peer: PeerId, address: str) -> bool:
         """Store a member's address from the local network; return whether it is new."""
         held = self._hints.get(peer, ())
-        if peer not in self._known or address in self.addresses(peer):
+        if peer not in self._in_charter or address in self.addresses(peer):
             return False
         self._hints[peer] = (address, *held)[:MAX_HINTS]
         return True
@@ -149,6 +149,7 @@ class Directory:
         return member in self._learned_at and now - self._learned_at[member] < MIN_INTERVAL
 
     def _supersede(self, record: Whereabouts) -> Whereabouts | None:
+        """Sign this peer's addresses with a higher number than `record` has; None if the charter has them."""
         if self._sign is None:
             return None
         own = self._records[self._me] = self._sign(record.sequence + 1)

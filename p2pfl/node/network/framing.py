@@ -29,6 +29,8 @@ WRITE_BYTES = 256 * 1024
 copy. It is the size of a frame of the stream multiplexer."""
 SMALL_PAYLOAD = 64 * 1024
 """Payloads up to this size, in bytes, may be sent and received without a task of their lane. A guess."""
+_VERSION_AT = 1
+"""The position in a header of the one byte that holds the protocol version."""
 
 
 def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
@@ -36,8 +38,9 @@ def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: 
     return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer, version)))
 
 
-def _trailer(message: Message, payload: memoryview, known: bytes, version: int) -> bytes:
-    return (known or digest(payload)) if has_digest(message, version) else b""
+def _trailer(message: Message, payload: memoryview, computed: bytes, version: int) -> bytes:
+    """Return what follows the payload: its digest, which may be `computed` already, or nothing in newer versions."""
+    return (computed or digest(payload)) if has_digest(message, version) else b""
 
 
 def first_frame(
@@ -63,7 +66,7 @@ def first_frame(
     end = begin + size
     if size > SMALL_PAYLOAD or end > len(data):
         return None
-    if size and has_digest(message, data[LENGTH_BYTES + 1]):
+    if size and has_digest(message, data[LENGTH_BYTES + _VERSION_AT]):
         if not hmac.compare_digest(data[end : end + DIGEST_BYTES], digest(payload)):
             return None
         end += DIGEST_BYTES
@@ -143,7 +146,7 @@ async def read_bulk_header(
     if allowance is not None:
         await allowance.spend(1 + len(header) / HEADER_BYTES)
     message = decode_header(header, versions)
-    return message, has_digest(message, header[1])  # the version takes one byte
+    return message, has_digest(message, header[_VERSION_AT])
 
 
 async def read_payload(lane: IncomingLane, message: Message, *, is_hashed: bool = True) -> Block:

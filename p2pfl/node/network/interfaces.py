@@ -10,9 +10,8 @@ def own_addresses(version: int) -> list[str]:
     addresses = []
     for adapter in ifaddr.get_adapters():
         for entry in adapter.ips:
-            text = (
-                entry.ip if isinstance(entry.ip, str) else entry.ip[0]
-            )  # An IPv6 address comes with its flow and scope.
+            # An IPv6 address comes as a tuple, followed by its flow and scope.
+            text = entry.ip if isinstance(entry.ip, str) else entry.ip[0]
             ip = ipaddress.ip_address(text.partition("%")[0])
             if ip.version == version and not ip.is_loopback and not ip.is_link_local:
                 addresses.append(str(ip))

@@ -91,6 +91,8 @@ def _reachable(bound: Sequence[str]) -> dict[int, list[str]]:
 def _browse(
     zeroconf: Zeroconf, members: frozenset[PeerId], send: trio.MemorySendChannel[str], token: trio.lowlevel.TrioToken
 ) -> None:
+    """Put the names of members' services into `send`. zeroconf reports them in a thread of its own."""
+
     def put(name: str) -> None:
         try:
             send.send_nowait(name)

@@ -8,6 +8,11 @@ never blocks a neighbor that sends.
 This peer keeps links to the members that the protocol seeks. Another member may also open a link, and keeps it as long
 as it wants. Address records are stored and passed on here; the protocol does not see them.
 
+A lane is a one-way stream (see `transport`): the control lane carries messages without a payload, the bulk lane those
+with one. Each lane has a task that writes or reads it. Waking a task costs more than a small message does, so small
+messages have a shortcut in each direction, `LinkWriter.flush` and `LinkReader._take`, which leaves to the lane's task
+whatever it cannot finish at once.
+
 `Link` has the state of one link, `LinkWriter` sends, `LinkReader` receives, and `Links` opens and closes them all.
 """
 
@@ -56,6 +61,10 @@ MAX_CONTROL, MAX_BULK = 256, 4
 replace them."""
 
 
+Queued = tuple[Message, memoryview | None, bytes]
+"""A message that waits to be sent, its payload if it has one, and the payload's digest if that is computed already."""
+
+
 class LinkEvents(Protocol):
     """The receiver of link events."""
 
@@ -79,7 +88,27 @@ class LinkEvents(Protocol):
 
 
 class Link:
-    """The state of the link to one neighbor."""
+    """The state of the link to one neighbor.
+
+    Attributes:
+        peer: the neighbor.
+        version: the protocol version to write in: the lowest until the neighbor's `Hello` names its own.
+        sought: whether this peer wants the link. If not, it only follows when the neighbor opens one.
+        up: whether the protocol was told that the link is up. Messages are queued only then.
+        greeted: whether the neighbor's `Hello` has arrived on its current control lane.
+        came_up: whether the current attempt to open the link got it up, even if it has broken since.
+        retry: set to end the pause before the next attempt.
+        banned_until: until when the neighbor is ignored, by trio's clock; 0 if it never was.
+        allowance: how much work the neighbor may still cause.
+        incoming: for each incoming lane that is being read, the scope whose cancellation ends the reading.
+        outgoing: the scope whose cancellation ends both outgoing lanes; None while they are not open.
+        lanes: the outgoing lanes; empty while they are not open.
+        queues: what waits to be written to each outgoing lane.
+        idle: where the task of each outgoing lane waits for messages, so that a message wakes no other task.
+        writing: how many outgoing lanes are in the middle of a write.
+        sending: bytes of the payload that is being written.
+        changed: set, and replaced, by `notify`.
+    """
 
     def __init__(self, peer: PeerId, sought: bool, version: int, events: LinkEvents) -> None:
         self.peer = peer
@@ -94,16 +123,14 @@ class Link:
         self.up = False
         self.came_up = False
         self.banned_until = Seconds(0.0)
-        self.queues: dict[LaneKind, deque[tuple[Message, memoryview | None, bytes]]] = {
+        self.queues: dict[LaneKind, deque[Queued]] = {
             LaneKind.CONTROL: deque(maxlen=MAX_CONTROL),
             LaneKind.BULK: deque(maxlen=MAX_BULK),
         }
         self.idle = {kind: trio.lowlevel.ParkingLot() for kind in LaneKind}
-        """Where the writer of each lane waits for messages, so that a message wakes no other task."""
         self.lanes: dict[LaneKind, OutgoingLane] = {}
         self.writing = 0
         self.sending = 0
-        """Bytes of the payload that is being written."""
         self.changed = trio.Event()
 
     @property
@@ -148,6 +175,34 @@ STALLED, FEW_BYTES = Seconds(0.25), 64 * 1024
 """If fewer bytes leave this peer in this time, the receivers of waiting payloads read nothing. Guesses."""
 
 
+_Frames = dict[tuple[int, int], tuple[Message, bytes]]
+"""Encoded messages by their `id` and the protocol version, because most go to several neighbors. The message is kept
+with its bytes, so that no other object can get its `id`."""
+
+
+def _write_messages_now(lane: OutgoingLane, queue: deque[Queued], version: int, frames: _Frames) -> None:
+    """Write the whole queue of a control lane in one piece, or nothing if that means waiting."""
+    parts = []
+    for message, _, _ in queue:
+        key = (id(message), version)
+        if key not in frames:
+            frames[key] = message, encode_header(message, version)
+        _, frame = frames[key]
+        parts.append(frame)
+    if lane.write_now(b"".join(parts)):
+        queue.clear()
+
+
+def _write_payloads_now(lane: OutgoingLane, queue: deque[Queued], version: int) -> None:
+    """Write the queue of a bulk lane up to the first payload that is large, or that would have to wait."""
+    for message, payload, trailer in tuple(queue):
+        if payload is None or len(payload) > SMALL_PAYLOAD:
+            return
+        if not lane.write_now(whole_frame(message, payload, trailer, version)):
+            return
+        queue.popleft()
+
+
 class LinkWriter:
     """Sends messages on a peer's links."""
 
@@ -155,6 +210,7 @@ class LinkWriter:
         self._links = links
         self._transport = transport
         self._payload_left = trio.Event()
+        """Set, and replaced, whenever the write of a payload has ended."""
         self._held: dict[tuple[Link, LaneKind], None] | None = None
         """Between `hold` and `flush`, the lanes that got messages, in order."""
 
@@ -168,7 +224,7 @@ class LinkWriter:
         for peer in peers:
             self._queue(peer, LaneKind.BULK, (message, payload, trailer))
 
-    def _queue(self, peer: PeerId, kind: LaneKind, item: tuple[Message, memoryview | None, bytes]) -> None:
+    def _queue(self, peer: PeerId, kind: LaneKind, item: Queued) -> None:
         link = self._links.get(peer)
         if link is not None and link.up:
             link.queues[kind].append(item)
@@ -182,28 +238,23 @@ class LinkWriter:
         self._held = {}
 
     def flush(self) -> None:
-        """Write small messages at once, which takes half the time of waking their lane's task; leave it the others."""
+        """Write the small messages collected since `hold` at once, and wake their lane's task for the others.
+
+        Writing here takes half the time of waking the task.
+        """
         held = self._held
         self._held = None
-        frames: dict[tuple[int, int], tuple[Message, bytes]] = {}  # Most messages go to several neighbors.
+        frames: _Frames = {}
         for link, kind in held or ():
             queue = link.queues[kind]
-            version = link.version
-            parts = []
-            if not queue or not link.idle[kind]:
-                continue
-            lane = link.lanes[kind]
-            for message, payload, trailer in tuple(queue) if len(queue) <= MAX_JOINED else ():
-                if payload is None:
-                    if (key := (id(message), version)) not in frames:
-                        frames[key] = message, encode_header(message, version)
-                    parts.append(frames[key][1])
-                elif len(payload) <= SMALL_PAYLOAD and lane.write_now(whole_frame(message, payload, trailer, version)):
-                    queue.popleft()
+            is_task_idle = bool(link.idle[kind])
+            if not queue or not is_task_idle:
+                continue  # A busy task empties the queue itself.
+            if len(queue) <= MAX_JOINED:
+                if kind is LaneKind.CONTROL:
+                    _write_messages_now(link.lanes[kind], queue, link.version, frames)
                 else:
-                    break
-            if parts and lane.write_now(b"".join(parts)):
-                queue.clear()
+                    _write_payloads_now(link.lanes[kind], queue, link.version)
             if queue:
                 link.idle[kind].unpark_all()
 
@@ -218,32 +269,38 @@ class LinkWriter:
 
     async def write(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> None:
         """Write what is queued for a lane, until the link goes down."""
-        queue = link.queues[kind]
         try:
-            is_writing = False
-            while not is_writing:  # The deadline of the last message may pass while there is nothing to write.
-                with trio.CancelScope() as progress:
-                    while True:
-                        while not queue:
-                            await link.idle[kind].park()
-                        if progress.cancel_called:
-                            break
-                        is_writing = True
-                        await self._write_queued(link, queue, lane, progress)
-                        is_writing = False
-                        link.notify()
+            is_stuck = False
+            while not is_stuck:
+                is_stuck = await self._write_until_deadline(link, kind, lane)
             link.take_down("reads nothing")
         except StreamReset as error:
             # Not raised: both writers of a broken connection fail, and the first failure cancels the other writer.
             link.take_down(str(error))
 
+    async def _write_until_deadline(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> bool:
+        """Write messages as they come, until the deadline of the latest passes; return whether it cut a write off.
+
+        The deadline stays set after its message has left, so it may also pass harmlessly, while the lane is idle.
+        """
+        queue = link.queues[kind]
+        is_writing = False
+        with trio.CancelScope() as progress:
+            while True:
+                while not queue:
+                    await link.idle[kind].park()
+                if progress.cancel_called:
+                    break
+                is_writing = True
+                await self._write_queued(link, queue, lane, progress)
+                is_writing = False
+                link.notify()
+        return is_writing
+
     async def _write_queued(
-        self,
-        link: Link,
-        queue: deque[tuple[Message, memoryview | None, bytes]],
-        lane: OutgoingLane,
-        progress: trio.CancelScope,
+        self, link: Link, queue: deque[Queued], lane: OutgoingLane, progress: trio.CancelScope
     ) -> None:
+        """Write until the queue is empty, and move the deadline of `progress` along with each message."""
         while queue:
             message, payload, trailer = queue.popleft()
             link.writing += 1
@@ -254,7 +311,8 @@ class LinkWriter:
             try:
                 if payload is None:
                     # What the protocol says at once goes out in one record, with one system call.
-                    further = [queue.popleft()[0] for _ in range(min(len(queue), MAX_JOINED - 1))]
+                    joined = [queue.popleft() for _ in range(min(len(queue), MAX_JOINED - 1))]
+                    further = [each for each, _, _ in joined]
                     await write_message(lane, message, *further, version=link.version)
                 else:
                     link.sending = len(payload)
@@ -301,7 +359,7 @@ class LinkReader:
             link.incoming[kind].cancel()
         link.incoming[kind] = reading
         link.retry_now()
-        reason = "sent an announced payload too slowly"
+        reason = "sent an announced payload too slowly"  # It stays if `reading` is cancelled, as by its deadline.
         is_closed_cleanly = False
         with reading:
             try:
@@ -325,11 +383,13 @@ class LinkReader:
             link.take_down(reason)
 
     async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
+        """Pass on the messages of a lane until it is closed or the neighbor is banned."""
         if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
             return
         max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
         take = partial(self._take, link, kind is LaneKind.BULK, max_header, reading)
         while not link.is_banned:
+            # While we wait for a header, `_take` handles the small messages that arrive, without waking this task.
             lane.divert(take)
             header = await read_bulk_header(lane, max_header, link.allowance, self._versions)
             if header is None:
@@ -353,7 +413,10 @@ class LinkReader:
                 await skip_payload(lane, message, link.allowance, is_hashed=is_hashed)
 
     def _take(self, link: Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview) -> int:
-        """Pass on the ordinary messages at the start of `data`, and return their length; `_read` gets the rest."""
+        """Pass on the small, whole messages at the start of `data`, and return their length in bytes.
+
+        `_read` gets the rest: from the first message that is large, incomplete, invalid or an address record.
+        """
         taken = 0
         while taken < len(data) and not reading.cancel_called and not link.is_banned:
             frame = first_frame(data[taken:], max_header, link.allowance, self._versions)
@@ -406,7 +469,8 @@ class LinkReader:
         if news is None:
             return
         for other in self._links.values():
-            if other.up and (other is not link or news is not record):
+            has_sent_it = other is link and news is record
+            if other.up and not has_sent_it:
                 self._writer.send(other.peer, news)
         moved = self._links.get(PeerId(news.member))
         if moved is not None and not moved.up:
@@ -457,6 +521,7 @@ class Links:
         self._nursery: trio.Nursery | None = None
         self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
         self._dials = trio.Semaphore(max(2, len(self._links) // LARGE))
+        """Limits how many members of a large consortium are dialed at the same time."""
         # Only to spread attempts in time; the protocol does not depend on it.
         self._jitter = random.Random(transport.identity)  # noqa: S311
         self.writer = LinkWriter(self._links, transport)
@@ -533,6 +598,7 @@ class Links:
     # Outgoing lanes
 
     async def _keep_up(self, link: Link) -> None:
+        """Open a link whenever either end wants it, with growing pauses after attempts that fail."""
         pause = FIRST_PAUSE
         while True:
             await trio.sleep_until(link.banned_until)
@@ -558,7 +624,11 @@ class Links:
             if not link.sought:
                 return
             await self._await_dial(link)
-            await (self._dial if len(self._links) < LARGE - 1 else self._dial_in_turn)(link)
+            members = len(self._links) + 1
+            if members < LARGE:
+                await self._dial(link)
+            else:
+                await self._dial_in_turn(link)
         lanes: dict[LaneKind, OutgoingLane] = {}
         taken_down = True
         try:
@@ -580,6 +650,7 @@ class Links:
             await _end(lanes.values(), reset=taken_down and not self._leaving)
 
     async def _open(self, link: Link, lanes: dict[LaneKind, OutgoingLane]) -> None:
+        """Open both lanes and greet. They are put into `lanes`, so that the caller can end them after an error too."""
         try:
             for kind in LaneKind:
                 lanes[kind] = await self._transport.open(link.peer, kind)
@@ -595,6 +666,7 @@ class Links:
         They may lead to a program that has ended since, and only a write shows that. A link that came up on such lanes
         would fall at once, and a round would begin without the neighbor.
         """
+        # The loop ends only after a write that began when the neighbor had greeted already.
         was_greeted = False
         while not (was_greeted and link.greeted):
             with trio.move_on_after(HELLO_PAUSE):
@@ -631,6 +703,7 @@ class Links:
                 self._dials.release()
 
     async def _await_dial(self, link: Link) -> None:
+        """Give a neighbor with a smaller id the time to dial this peer first."""
         if self._transport.identity >= link.peer:
             with trio.move_on_after(PATIENCE):
                 await self._await_connection(link)

@@ -49,7 +49,14 @@ class Ways(Protocol[Opened, Connection]):
 
 
 class _Runner:
-    """One of the addresses in a race."""
+    """One of the addresses in a race. Its name may stand for several IP addresses, each of which gets an attempt.
+
+    Attributes:
+        text: the multiaddress.
+        lookup: resolves it. It is true while it has results that were not dialed yet.
+        running: how many of its attempts have begun and not failed.
+        failures: the errors of the lookup and of the attempts.
+    """
 
     def __init__(self, text: str, lookup: Lookup) -> None:
         self.text = text
@@ -63,17 +70,20 @@ class _Runner:
         self.failures = [error for error in self.failures if not isinstance(error, ProxyRefused)]
         if refusal is None:
             return self._direct_reason(seconds)
-        if not self.failures and not self.running and self.lookup.is_over:
+        is_only_reason = not self.failures and not self.running and self.lookup.is_over
+        if is_only_reason:
             return refusal
         return Unreachable(f"{self._direct_reason(seconds)}; {refusal}")
 
     def _direct_reason(self, seconds: float) -> Exception:
+        """Return the most telling reason, leaving aside what a proxy said."""
         for error in self.failures:
             if isinstance(error, RemoteError):
                 return error
         if not self.lookup.is_over:
             return NameNotFound(f"its name was not resolved in {seconds:.3g} s: does the name server answer?")
-        if self.running or self.lookup or not self.failures:
+        has_untried_results = bool(self.lookup)
+        if self.running or has_untried_results or not self.failures:
             return Unreachable(f"{NO_ANSWER} in {seconds:.3g} s")
         others = [error for error in self.failures if not isinstance(error, NoRoute)]
         return (others or self.failures)[-1]
@@ -95,7 +105,9 @@ class Race(Generic[Opened, Connection]):
         self._ways = ways
         self._runners = [_Runner(text, Lookup(peer, self._notify, proxy)) for text in addresses]
         self._changed = trio.Event()
-        self._next_attempt = self._next_handshake = 0.0
+        # The earliest times for the next attempt and the next handshake. A failure sets them back to 0: at once.
+        self._next_attempt = 0.0
+        self._next_handshake = 0.0
         self._winner: Connection | None = None
 
     async def run(self, timeout: Seconds) -> Connection | None:

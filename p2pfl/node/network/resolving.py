@@ -42,28 +42,32 @@ class Lookup:
         self._peer = peer
         self._proxy = proxy
         self._on_change = on_change
-        self._found: dict[str, deque[Address]] = {"ip6": deque(), "ip4": deque()}
+        self._direct: dict[str, deque[Address]] = {"ip6": deque(), "ip4": deque()}
+        """The results that were not taken yet, by family, but for those through the proxy."""
         self._proxied: deque[Address] = deque()
-        self._next = "ip6"
+        self._next_kind = "ip6"
         self._count = 0
+        """How many results there were, taken or not."""
         self._objections: list[str] = []
         self._error = Unreachable
+        """What `run` raises, with `_objections` as its text, if there is no result."""
         self.is_over = False
         """Whether there will be no further results."""
 
     def __bool__(self) -> bool:
-        return any(self._found.values()) or bool(self._proxied)
+        """Return whether there is a result to `take`."""
+        return any(self._direct.values()) or bool(self._proxied)
 
     def take(self) -> Address:
         """Remove and return the next result.
 
         IPv6 comes first, and the families take turns (RFC 8305, section 4). Ways through a proxy are last.
         """
-        if not any(self._found.values()):
+        if not any(self._direct.values()):
             return self._proxied.popleft()
-        kind = self._next if self._found[self._next] else _OTHER[self._next]
-        self._next = _OTHER[kind]
-        return self._found[kind].popleft()
+        kind = self._next_kind if self._direct[self._next_kind] else _OTHER[self._next_kind]
+        self._next_kind = _OTHER[kind]
+        return self._direct[kind].popleft()
 
     async def run(self, text: str) -> None:
         """Resolve an address.
@@ -83,12 +87,13 @@ class Lookup:
     def _add(self, address: Address) -> None:
         if self._count < MAX_RESOLVED:
             self._count += 1
-            queue = self._found["ip4" if address.kind == "ip4" else "ip6"]
+            queue = self._direct["ip4" if address.kind == "ip4" else "ip6"]
             (self._proxied if address.proxied else queue).append(address)
             self._on_change()
 
     async def _resolve(self, address: Address, depth: int) -> None:
         proxy = self._proxy
+        # The proxy needs a host and a port of the member itself, which a relay's address and `dnsaddr` do not give.
         if proxy is None or address.relay or not address.port or not proxy.serves(address):
             await self._resolve_direct(address, depth)
         elif proxy.only:
@@ -112,6 +117,7 @@ class Lookup:
                     nursery.start_soon(self._resolve_name, address, family, first_done, position == 0)
 
     async def _resolve_name(self, address: Address, family: int, first_done: trio.Event, is_first: bool) -> None:
+        """Add a name's IP addresses of one family. The second family waits a little for `first_done`."""
         try:
             answers = await trio.socket.getaddrinfo(address.host, address.port, family, socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # the latter for a name that DNS cannot have

@@ -34,7 +34,7 @@ class Certificate:
 
 @lru_cache(maxsize=4)
 def _server_context(certificate: Certificate, *renewed: int) -> ssl.SSLContext:
-    del renewed
+    del renewed  # The files' times of change are only part of the cache's key.
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(certificate.chain, certificate.key)
     context.set_alpn_protocols(["http/1.1"])
@@ -75,5 +75,5 @@ class Site:
             certificate = Certificate(
                 folder / config.certificate, folder / (config.certificate_key or config.certificate)
             )
-            certificate.context()
+            certificate.context()  # so that unusable files are reported now, and not at the first connection
         return cls(proxy, certificate)
