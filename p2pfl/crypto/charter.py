@@ -1,4 +1,8 @@
-"""Signing, comparing and merging charters, and the values that are derived from one."""
+"""Signing, comparing and merging charters, and the values that are derived from one.
+
+The sections, in order: the beacon, the code to compare by telephone, the keys of invited members, signing, comparing
+two copies, merging copies, and drafts of the next charter. Each begins with a comment that explains it.
+"""
 
 import base64
 import hashlib
@@ -223,6 +227,7 @@ def _salt_fault(charter: BaseCharter, member: Member) -> str:
 
 
 def _signature_fault(suite: str, member: Member, digest: bytes, text: str | None) -> str:
+    """Return what is wrong with a member's keys or with its signature `text`, in base64; empty if nothing is."""
     try:
         verify_member_keys(suite, member)
         if text is None:
@@ -368,8 +373,11 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
         for member in copy.members:
             known = members.get(member.peer_id)
             if known is not None and known != member:
-                if member.salt_commitment is None or (owner not in ("", member.peer_id) and known.salt_commitment):
-                    continue  # an entry from before that member joined; or somebody else's word about it
+                is_from_before_joining = member.salt_commitment is None
+                is_sent_by_another = owner not in ("", member.peer_id)
+                # An entry has a commitment once its member has joined. From then on no other owner may change it.
+                if is_from_before_joining or (is_sent_by_another and known.salt_commitment):
+                    continue
                 if known.salt_commitment:
                     changed.add(member.name)
             members[member.peer_id] = member
@@ -387,6 +395,7 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
         signed |= copy.signatures.keys()
         valid = set(copy.signatures) - set(member_faults(copy)) if copy.hash() == merged.hash() else set()
         # SM2 signatures differ each time. With the smallest, everybody ends up with the same copy.
+        # "~" sorts after every text in base64, and so stands for no signature yet.
         signatures |= {each: min(copy.signatures[each], signatures.get(each, "~")) for each in valid}
     update = {"signatures": dict(sorted(signatures.items())), "salts": dict(sorted(salts.items()))}
     merged = merged.model_copy(update=update)
@@ -431,6 +440,7 @@ def _verify_salts(name: str, copy: BaseCharter, merged: BaseCharter) -> None:
 
 
 def _committed_later(copy: BaseCharter, merged: BaseCharter) -> Iterator[str]:
+    """Yield the members of `merged` whom this copy lacks, or has with another commitment."""
     known = {member.peer_id: member.salt_commitment for member in copy.members}
     return (member.name for member in merged.members if known.get(member.peer_id, "") != member.salt_commitment)
 

@@ -13,9 +13,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer
 
 POINT = 256
+"""The bits of a real behind the point."""
 LIMBS = 8
+"""The words of 64 bits in a real, the lowest first."""
 REAL_BYTES = 64
 SHIFT = 1 << 504
+"""What each member adds to the integer of a real, so that it is not negative."""
 LARGEST_REAL, LARGEST_COUNT = 2.0**247, 2**56
 """So that the parts of 128 members cannot overflow."""
 
@@ -40,21 +43,31 @@ def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
     # Without them, the total's zeros would show the size of the smallest member.
     words = np.frombuffer(entropy(REAL_BYTES * values.size), "<i8").reshape(-1, LIMBS)
     flat = values.ravel()
-    place = np.maximum(np.frexp(flat)[1].astype(np.int64) + (POINT - 54), 0) * (flat != 0)
-    head = np.ldexp(flat, POINT - place).astype(np.int64) - (place > 0) * (words[:, -1] >> 63 & 1)
+    _, exponent = np.frexp(flat)
+    # `head` gets the 53 bits of a float64 and one more. 0 and tiny values have place 0, and so no random bits.
+    place = np.maximum(exponent.astype(np.int64) + (POINT - 54), 0) * (flat != 0)
+    # The random bits only add, up to one unit of `head`. So a coin decides whether `head` is lowered by one first.
+    coin = words[:, -1] >> 63 & 1
+    head = np.ldexp(flat, POINT - place).astype(np.int64) - (place > 0) * coin
+    # `head` begins at bit `shift` of word `limb`, and may reach into the next word.
     limb = place >> 6
     shift = place & 63
     rows = np.arange(len(flat))
-    out = np.where(np.arange(LIMBS + 1) < limb[:, None], np.concatenate([words, words[:, :1]], 1), head[:, None] >> 63)
-    out[rows, limb] = head << shift | words[rows, limb] & ~(-1 << shift)
-    out[rows, limb + 1] = head >> 1 >> 63 - shift
+    # Below `head` the words are random, and above it they repeat its sign. A spare word on top is cut off at the end.
+    is_below_head = np.arange(LIMBS + 1) < limb[:, None]
+    sign_words = head[:, None] >> 63
+    out = np.where(is_below_head, np.concatenate([words, words[:, :1]], 1), sign_words)
+    random_low_bits = words[rows, limb] & ~(-1 << shift)
+    out[rows, limb] = head << shift | random_low_bits
+    out[rows, limb + 1] = head >> 1 >> 63 - shift  # By 64 - shift, in two steps, because one must be below 64.
     out[:, LIMBS - 1] += SHIFT >> 64 * (LIMBS - 1)
     return out[:, :LIMBS].astype("<u8", order="C")
 
 
 def add_words(first: Array, plus: Iterable[Array], minus: Iterable[Array] = ()) -> Array:
     """Return `first` plus and minus other words of its shape. All are contiguous, and stay as they are."""
-    if first.shape[1] == 1:
+    are_counts = first.shape[1] == 1
+    if are_counts:
         total = first.copy()
         for part in plus:
             total += part
@@ -62,7 +75,8 @@ def add_words(first: Array, plus: Iterable[Array], minus: Iterable[Array] = ()) 
             total -= part
         return total
     whole = _integer(first) + sum(map(_integer, plus)) - sum(map(_integer, minus))
-    wrapped = whole & (1 << 8 * first.nbytes) - 1
+    all_bits = (1 << 8 * first.nbytes) - 1
+    wrapped = whole & all_bits
     return np.frombuffer(wrapped.to_bytes(first.nbytes, "little"), "<u8").reshape(first.shape)
 
 

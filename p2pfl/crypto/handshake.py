@@ -129,6 +129,7 @@ class Handshake:
         self._suite = suite
         self._is_initiator = is_initiator
         self._next = 0
+        """The number of the next message, from 0; -1 after an error."""
         protocol = NoiseProtocol(NAMES[suite.name].encode(), _Backend(suite, _key_pair(suite, ephemeral)))
         protocol.initiator = is_initiator
         protocol.prologue = prologue
@@ -136,6 +137,7 @@ class Handshake:
         protocol.initialise_handshake_state()
         self._state = protocol.handshake_state
         self._split: tuple[Any, Any] | None = None
+        """After the last message, the library's cipher states: for what the initiator sends, and the responder."""
 
     def __repr__(self) -> str:
         return f"Handshake({NAMES[self._suite.name]}, is_initiator={self._is_initiator}, next={self._next})"
@@ -190,8 +192,8 @@ class Handshake:
         """
         if self._split is None:
             raise OutOfTurn("the handshake is not complete")
-        begun, answered = (CipherState(self._suite, bytes(state.k)) for state in self._split)
-        sending, receiving = (begun, answered) if self._is_initiator else (answered, begun)
+        of_initiator, of_responder = (CipherState(self._suite, bytes(state.k)) for state in self._split)
+        sending, receiving = (of_initiator, of_responder) if self._is_initiator else (of_responder, of_initiator)
         return ChannelKeys(sending, receiving, self.remote_static)
 
     def _take_turn(self, writing: bool) -> int:
@@ -204,6 +206,7 @@ class Handshake:
         return number
 
     def _shortest(self, number: int) -> int:
+        """Return the length of a message with an empty payload: its public keys, and a tag for each encrypted part."""
         public = self._suite.agreement.public_bytes
         return (public, 2 * public + 2 * TAG_BYTES, public + 2 * TAG_BYTES)[number]
 
@@ -216,6 +219,9 @@ def _nonce(number: int) -> bytes:
 def _key_pair(suite: Suite, private: bytes) -> Any:
     public = suite.agreement.public_key(private)
     return _Keys(private, public, public)
+
+
+# The rest of this file gives the suite's algorithms the interfaces that the package `noise` expects.
 
 
 class _Keys(KeyPair):  # type: ignore[misc]  # the package has no types

@@ -30,6 +30,7 @@ NONCE_BYTES = 12
 TAG_BYTES = 16
 ENTROPY_BYTES = SALT_BYTES + NONCE_BYTES
 _HEADER_BYTES = 2 + ENTROPY_BYTES
+"""The header has a byte for the kind of key, one for the logarithm of scrypt's cost, the salt and the nonce."""
 _BODY = re.compile(rb"\s*-----BEGIN " + LABEL + rb"-----\s+([A-Za-z0-9+/=\s]{1,400})-----END " + LABEL + rb"-----\s*")
 
 
@@ -104,7 +105,8 @@ def _open(kind: int, pem: bytes, passphrase: bytes, where: str) -> bytes:
         what = "an SM2 key" if kind == SM2 else "an Ed25519 key"
         raise InvalidConfig(f"{where}: not a key file of this version for {what}; restore it from your backup")
     header, box = content[:_HEADER_BYTES], content[_HEADER_BYTES:]
-    if not 1 <= header[1] <= MAX_LOG2_COST:
+    log2_cost = header[1]
+    if not 1 <= log2_cost <= MAX_LOG2_COST:
         raise InvalidConfig(
             f"{where}: needs more memory to open than any key file of p2pfl; restore it from your backup"
         )
@@ -115,4 +117,6 @@ def _open(kind: int, pem: bytes, passphrase: bytes, where: str) -> bytes:
 
 
 def _derive(passphrase: bytes, header: bytes) -> bytes:
-    return Scrypt(salt=header[2 : 2 + SALT_BYTES], length=32, n=1 << header[1], r=8, p=1).derive(passphrase)
+    log2_cost = header[1]
+    salt = header[2 : 2 + SALT_BYTES]
+    return Scrypt(salt=salt, length=32, n=1 << log2_cost, r=8, p=1).derive(passphrase)

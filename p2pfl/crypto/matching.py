@@ -1,6 +1,7 @@
 """The parts of private set intersection: tags of ids, and tables that tags open.
 
-docs/design/matching.md has the protocol and the argument.
+Members find the ids that they all have. The member with the labels, the *label holder*, asks; the others are its
+*partners*. docs/design/matching.md has the protocol and the argument.
 """
 
 from collections.abc import Callable, Sequence
@@ -139,6 +140,7 @@ class Key:
         return self._tags(self._of_ids(ids), words)
 
     def _of_ids(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Return the point of each id times this key. Its x is the first of the id's hashes that lies on the curve."""
         times = self._curve.times(self._scalar)
         products = []
         for name in ids:
@@ -160,6 +162,7 @@ class Key:
         raise Malformed("a point is not on the curve")
 
     def _tags(self, points: list[bytes], words: int) -> Array:
+        """Return the words of `tags` for these points. Each hash gives four words."""
         prefixes = [b"p2pfl/tag/1" + part.to_bytes(2) for part in range(1 + -(-words // 4))]
         hashes = b"".join([self._hash(prefix + point) for point in points for prefix in prefixes])
         return np.frombuffer(hashes, "<u8").reshape(len(points), 4 * len(prefixes))[:, : 4 + words].copy()
@@ -208,7 +211,7 @@ def write_table(suite: Suite, tags: Array, values: Array, entropy: Entropy) -> A
     size = table_cells(len(tags))
     where = _cells(tags, size)
     left = np.arange(len(tags))
-    rounds = []
+    rounds = []  # For each round of peeling: the tags that it took, and the cell that each had to itself.
     while len(left):  # Peel: a tag with a cell of its own can be solved after all others.
         cells = where[left]
         alone = (np.bincount(cells.ravel(), minlength=size) == 1)[cells]

@@ -8,6 +8,9 @@ Each member can take its own rows off a total. So a cell is small if, for any me
 3. If x is none of the j, then no u is 0, and the reader can compute each secret as v / u. It must show the sum of the
    secrets to open the cell.
 
+The functions are steps of a study: each `yield SumRequest(...)` gives this member's part of a masked sum, and returns
+the total of all members.
+
 The method is our own, and no outsider has reviewed it. docs/design/studies.md says what it reveals.
 """
 

@@ -239,6 +239,7 @@ def _suite(name: str, providers: tuple[Provider, ...], clock: Clock | None) -> C
 def _all_right(
     is_right: Callable[[Provider, Cipher], bool], cipher: Cipher, order: Sequence[str], providers: Sequence[Provider]
 ) -> tuple[Provider, ...]:
+    """Return the providers that pass the known-answer test `is_right`, in the `order` of their names."""
     named = (provider for name in order for provider in providers if provider.name == name)
     return tuple(provider for provider in named if is_right(provider, cipher))
 

@@ -130,6 +130,7 @@ class MatrixHolder:
         """
         n = self._key.n
         size = self._key.size
+        # Each value less its mask, modulo n, as a number between -n / 2 and n / 2.
         results = [
             (int.from_bytes(values[at * size : (at + 1) * size]) - mask + n // 2) % n - n // 2
             for at, mask in enumerate(masks)

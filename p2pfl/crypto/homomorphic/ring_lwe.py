@@ -1,6 +1,12 @@
 """The encrypted product by ring-LWE: one member holds a matrix M, the other holds vectors v, and the result is M v.
 
 docs/design/encrypted-product.md has the steps, the parameters and the argument, with the letters that are used here.
+
+1. Once, the matrix's holder sends a *hint*: M and its secret r, times the public polynomials a and a0, plus an error.
+2. For each vector, its holder draws a secret s and sends a *query*: the key b0, and the encrypted vector c.
+3. The *answer* is M c, plus r b0 and a *flood* of noise that hides what the smaller errors would show of M.
+4. The vector's holder subtracts the hint times s, which leaves M v, up to a small error.
+
 The ring is Z[X] / (X^4096 + 1) modulo 2^96. A coefficient is three limbs of 32 bits, the lowest first, on the first
 axis. Every array of 32-bit words is a valid message, so only shapes have to be checked, which the caller does.
 """
@@ -27,6 +33,7 @@ LONGEST_ROW = 2**16
 FLOOD_TERMS, FLOOD_UNITS = 4, 16
 """A flood adds so many uniform numbers, each below so many units of a result: below 2^68."""
 _TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
+"""The factors with which an ordinary FFT of half the length multiplies modulo X^N + 1."""
 
 
 class _Random:
@@ -106,6 +113,7 @@ class MatrixHolder:
     def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:
         self._random = _Random(suite, entropy)
         self._is_sparse = scipy.sparse.issparse(matrix)
+        # M, stored for taking some of its outputs; and, if it is sparse, again for the product with all of them.
         self._by_output = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
         self._by_row = scipy.sparse.csc_array(matrix).astype(np.uint32) if self._is_sparse else None
         self._pieces = [slice(at, at + PIECE) for at in range(0, matrix.shape[0], PIECE)]
@@ -115,6 +123,7 @@ class MatrixHolder:
         # Conjugated, because the hint needs the transpose of the multiplication by a.
         self._a = _forward(public_polynomials(suite, salt, matrix.shape[1])).conj().transpose(2, 1, 0).copy()
         self._hinted: set[int] = set()
+        """The first output of each piece whose hint was made."""
 
     def hint(self, limbs: int) -> list[Callable[[], Array]]:
         """Return the work that makes the hint M a + r a0 + e, in pieces uint32 [limbs, up to `PIECE`, N].
@@ -132,13 +141,15 @@ class MatrixHolder:
         blocks = self._a.shape[1]
         total = np.zeros((3, len(r), N), np.int64)
         for first in range(0, blocks, 32):  # Sums over 32 blocks stay exact in 53 bits.
+            # `x` is a part of [r | M], in blocks of N columns: block 0 is r, for a0, and block k is block k - 1 of M.
             a = self._a[:, first : first + 32]
             part = some[:, max(first - 1, 0) * N : (first + 31) * N]
             x = np.zeros((len(r), a.shape[1] * N))
             begin = 0 if first else N
             x[:, :begin] = r[:, :begin]
             x[:, begin : begin + part.shape[1]] = part.toarray() if self._is_sparse else part
-            total += _backward((_forward(x.reshape(len(r), -1, N)).transpose(2, 0, 1).copy() @ a).T.copy())
+            transformed = _forward(x.reshape(len(r), -1, N)).transpose(2, 0, 1).copy()  # [N / 2, outputs, blocks]
+            total += _backward((transformed @ a).T.copy())
         total[0] += self._random.error(len(r), N)
         if limbs == 1:
             total[1] += WORD // 2  # Round, and do not cut off.
@@ -146,13 +157,13 @@ class MatrixHolder:
 
     def answer(self, queries: Array) -> Array:
         """Return M c + top(r b0 + flood) as uint32 [outputs, k], for queries uint32 [k, KEY_WORDS + rows]."""
-        zero = _dots(self._r, queries[:, :KEY_WORDS].reshape(-1, N)).reshape(len(self._r), -1, 3)
+        r_b0 = _dots(self._r, queries[:, :KEY_WORDS].reshape(-1, N)).reshape(len(self._r), -1, 3)
         c = np.ascontiguousarray(queries[:, KEY_WORDS:].T)
         if self._by_row is not None:
             product = self._by_row @ c
         else:
             product = np.concatenate([self._by_output[piece].astype(np.uint32) @ c for piece in self._pieces])
-        return np.asarray(product + self._random.flooded(zero.transpose(2, 0, 1)))
+        return np.asarray(product + self._random.flooded(r_b0.transpose(2, 0, 1)))
 
 
 class VectorHolder:
@@ -175,6 +186,7 @@ class VectorHolder:
         blocks = self._a.shape[1]
         s = _forward(secret)
         query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
+        # Block 0 encrypts zeros, and becomes b0. The blocks after it encrypt the vector, and become c.
         plain = np.zeros(blocks * N, np.int64)
         plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2
         for first in range(0, blocks, 4):  # Pieces that stay in the cache.
@@ -182,6 +194,7 @@ class VectorHolder:
             b[0] += self._random.error(b.shape[1])
             b[1] += plain[first * N : (first + 4) * N]
             b = _carried(b)
+            # c has only the top limb. b0 takes the room of three blocks, so block k lands at k + 2.
             query[(first + 2) * N : (first + 6) * N] = b[2]
             if first == 0:
                 query[:KEY_WORDS] = b[:, :N].ravel()

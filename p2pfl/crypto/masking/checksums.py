@@ -3,18 +3,18 @@
 **Method.** The words x of a chunk, modulo 2^b, are padded with zeros and arranged as a matrix X with rows of W words.
 They are multiplied by two random matrices, modulo 2^b:
 
-    Y = A X            A: PRODUCTS x rows, entries of 8 bits
-    P = B vec(Y)       B: PRODUCTS x (PRODUCTS W), entries of 32 bits
+    Y = A X            A: CHECKSUMS x rows, entries of 8 bits
+    P = B vec(Y)       B: CHECKSUMS x (CHECKSUMS W), entries of 32 bits
 
 P is linear in x. So the sum of the members' checksums must equal the checksum of the sum.
 
 **Probability of missing an error.** Let E be the difference between the claimed and the correct sum, and 2^k the
 highest power of two that divides all its entries. Then E_ij / 2^k is odd for some i, j. If (row E)_j = 0 modulo 2^b for
 a row of A, the other entries of the row determine the lowest min(8, b - k) bits of its entry i. The rows are
-independent, so Y(E) = 0 with probability at most 2^(-PRODUCTS min(8, b - k)). The same argument holds for B. Together
-the probability is at most 2^(1 - PRODUCTS). That is the worst case, an error only in the highest bit of the words,
-which a single row misses half of the time. An odd error in words of 32 bits is missed with a probability of about
-2^-128.
+independent, so Y(E) = 0 with probability at most 2^(-CHECKSUMS min(8, b - k)). The same argument holds for B.
+Together the probability is at most 2^(1 - CHECKSUMS). That is the worst case, an error only in the highest bit of the
+words, which a single row misses half of the time. An odd error in words of 32 bits is missed with a probability of
+about 2^-128.
 
 **Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
 matrices, x is read once and A is small. `p2pfl.crypto.loops` computes Y. Without these loops the linear algebra library
@@ -76,22 +76,24 @@ def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, source
     count = (place.size - HEADER_BYTES) // size
     width = _width(count)
     right_bytes = CHECKSUMS * CHECKSUMS * width * 4
+    # The stream has B first, which is `right`, and then the transpose of A, which is `left`.
     random = np.empty(right_bytes + -(-count // width) * CHECKSUMS, np.uint8)
     suite.keystream(challenge).expand_into(0, random.data)
     right, left = random[:right_bytes].view("<u4").reshape(CHECKSUMS, -1), random[right_bytes:].reshape(-1, CHECKSUMS)
-    mixed = [_mixed(source, left, count, size).astype(np.uint32).reshape(-1) for source in sources]
-    results = np.array([np.einsum("ij,j->i", right, each) for each in mixed], "<u4") & _mask(layout.bits)
+    products = [_mixed(source, left, count, size).astype(np.uint32).reshape(-1) for source in sources]
+    results = np.array([np.einsum("ij,j->i", right, each) for each in products], "<u4") & _mask(layout.bits)
     return [_header(source) + each.tobytes() for source, each in zip(sources, results, strict=True)]
 
 
 def _mixed(source: Source, left: Bytes, count: int, size: int) -> NDArray[Any]:
-    """Return Y, [PRODUCTS, W], for `count` words of `size` bytes. `left` is the transpose of A."""
+    """Return Y, [CHECKSUMS, W], for `count` words of `size` bytes. `left` is the transpose of A."""
     loops = compiled()
     width = _width(count)
-    wide = 4 if loops is None else max(2, size)
+    wide = 4 if loops is None else max(2, size)  # The bytes of a word of Y: the loops have none below 2.
     # Rows that are a power of two apart would compete for the same places in the cache.
     total = aligned(CHECKSUMS, width + LINE_BYTES // wide, np.dtype(f"u{wide}"))
     total.fill(0)
+    # A chunk that lies in memory as the loops take it is multiplied at once; any other is read in pieces.
     if loops is not None and isinstance(source, _Stored) and wide == size:
         loops.multiply(size, total, left, source.chunk[HEADER_BYTES:], width)
         return total[:, :width]
@@ -167,7 +169,7 @@ def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequ
 
     def write(offset: int, out: memoryview) -> None:
         out[:] = chunk[offset : offset + len(out)].data
-        if offset:
+        if offset:  # The header is read by itself, at offset 0, and has words of its own size.
             masker.add(np.frombuffer(out, word), place.position + offset)
         else:
             masker.add_to_header(np.frombuffer(out, HEADER_WORD), place.position)

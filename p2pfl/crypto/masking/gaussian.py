@@ -43,9 +43,12 @@ MAX_DEVIATION = 2.0**26
 """In units of the ring. A larger deviation fits no ring."""
 _BASE = 128
 _DIGIT = 1024
+"""The deviation of X in X + `_BASE` Y; see above."""
 _MAX_TABLE = float(np.sqrt(_DIGIT**2 + (8 * _BASE) ** 2))
+"""The largest deviation with one table. Above it, Y has a deviation of more than 8."""
 _BITS = 576
 _DECIMALS = 200
+"""The digits with which the exponentials are computed: more than the `_BITS` bits of a weight."""
 _FIRST_BITS, _REST = 64, 40
 """The bits of a threshold that are always compared, and the bytes of the rest."""
 _BLOCK = 1 << 15
@@ -79,6 +82,7 @@ def _weights(deviation: float, tail: int) -> list[int]:
     context = Context(prec=_DECIMALS)
     square = context.multiply(Decimal(deviation), Decimal(deviation))
     one = 1 << _BITS
+    # `ratio` is the next weight over the last: exp(-(2 x + 1) / (2 deviation^2)). Each step multiplies it by `change`.
     ratio, change = (int(context.multiply(context.exp(context.divide(Decimal(x), square)), Decimal(one)))
                      for x in (Decimal("-0.5"), Decimal(-1)))  # fmt: skip
     weights = [one]
@@ -102,6 +106,7 @@ def _table(deviation: float) -> _Table:
     alias = list(range(columns))
     small = [column for column, share in enumerate(shares) if share < total]
     large = [column for column, share in enumerate(shares) if share >= total]
+    # A full column holds `total`. Each that has less is filled up from one that has more, which becomes its alias.
     while small and large:
         column = small.pop()
         other = large[-1]
@@ -174,6 +179,10 @@ class Gaussian:
         return values
 
     def _draw(self, table: _Table, count: int) -> NDArray[Any]:
+        """Return values from one table: a random column's own value if a random number is below its threshold.
+
+        Otherwise it is the value of the column's alias.
+        """
         columns = self._bytes(2 * count).view("<u2") & np.uint16(len(table.alias) - 1)
         tried = self._bytes(8 * count).view("<u8")
         threshold = table.high[columns]

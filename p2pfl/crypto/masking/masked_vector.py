@@ -114,6 +114,7 @@ class MaskedVector:
             run([partial(self._part, chunk, offset + a, out[a:b], used) for a, b in _split(len(out), parts)])
 
     def _part(self, chunk: Span, offset: int, out: memoryview, masks: Sequence[Mask]) -> None:
+        """Write the masked bytes of a chunk from `offset` on. At offset 0 they begin with the header."""
         masker = Masker(self.suite, masks)
         data = np.frombuffer(out, np.uint8)
         if not offset:
@@ -127,6 +128,11 @@ class MaskedVector:
             self._words(masker, words, self.values[first : first + words.size], chunk.position + offset)
 
     def _words(self, masker: "Masker", words: NDArray[Any], values: NDArray[Any], position: int) -> None:
+        """Encode `values` into `words`, and add the masks from `position` of their streams on.
+
+        There are three ways to the same words: one compiled loop for both steps; or, piece by piece, encoding by a
+        compiled loop or by numpy, and then masking.
+        """
         loops = compiled(values)
         factor = float(self.ring.factor(self.weight))
         largest = self.ring.largest
@@ -257,7 +263,7 @@ class Masker:
         for first in range(0, len(keys), MASKS):
             some = slice(first, first + MASKS)
             loops.mask(words.itemsize, words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)
-            encoded = ()
+            encoded = ()  # Only the first call writes the words; further ones add their masks to them.
         return True
 
     def _add(self, words: NDArray[Any], position: int, *, is_header: bool) -> None:

@@ -55,6 +55,7 @@ def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequenc
     """
     place = layout.chunk(index)
     random = suite.keystream(key)
+    # `words` is a piece of X, `total` adds up Y, and `mixer` has the bits of B. An entry takes a quarter of a byte.
     count = place.count
     data = np.empty(_ROWS * WIDTH, "<u4")
     total = np.zeros((PROJECTIONS, WIDTH))

@@ -94,7 +94,7 @@ class Ring:
         exact = self.largest_noisy
         if self.noise:
             exact = int(exact * (self.clip / (self.clip + NOISE_ROOM[self.bits] * self.noise)))
-        excess = max(0, exact.bit_length() - 24)
+        excess = max(0, exact.bit_length() - 24)  # A float32 holds 24 bits; the lower ones are cleared.
         return exact >> excess << excess
 
     @property
@@ -245,6 +245,7 @@ def decode_into(
     given = [each for each in (out, own, base, units) if each is not None]
     if own is not None and limit < 2**31 and (loops := compiled(*given)):
         return loops.decode(words.itemsize, out, words, own, limit, ring.step / divisor, base, units)
+    # The same with numpy.
     if cuts_off and _exceeds(words, limit):
         words = np.clip(words, -limit, limit)
     distance = 0.0

@@ -73,8 +73,9 @@ def within(average: Floats, count: int, largest: float) -> Floats:
         count: how many ranges there are, at least 1.
         largest: a change that no honest member exceeds; may be infinite.
     """
+    highest_exponent = min(_HIGH, max(FIRST * UNIT, float(np.log2(largest))))
     # One factor of 2 more, for the rounding of honest sums.
-    low, high = (_LOW - 1) / UNIT, (min(_HIGH, max(FIRST * UNIT, float(np.log2(largest)))) + 1) / UNIT
+    low, high = (_LOW - 1) / UNIT, (highest_exponent + 1) / UNIT
     ranges = np.clip(average[-count:], np.float32(low), np.float32(high))
     return average if np.array_equal(ranges, average[-count:]) else np.concatenate((average[:-count], ranges))
 
@@ -89,6 +90,7 @@ def units(base: Floats, count: int, first: int, last: int) -> Floats:
         last: the index after the last value.
     """
     values = len(base) - count
+    # The model's values come first. The ranges behind them are summed too, and change by at most FASTEST / UNIT.
     if first >= values:
         return np.full(last - first, FASTEST / UNIT, np.float32)
     inside = min(last, values)

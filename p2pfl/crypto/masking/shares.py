@@ -156,7 +156,8 @@ def recover(shares: Sequence[Share], threshold: int, dealer: PeerId) -> bytes:
         raise LocalError(f"{threshold} shares are needed, got {len(shares)}")
     points = [(share.index, share.value) for share in shares[:threshold]]
     secret = _interpolate(points, 0)
-    if secret >= 1 << 8 * SECRET_BYTES or any(_interpolate(points, s.index) != s.value for s in shares[threshold:]):
+    is_too_long = secret >= 1 << 8 * SECRET_BYTES
+    if is_too_long or any(_interpolate(points, s.index) != s.value for s in shares[threshold:]):
         raise RemoteError("dealt shares that contradict each other", dealer)
     return secret.to_bytes(SECRET_BYTES, "big")
 

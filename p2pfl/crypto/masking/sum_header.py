@@ -4,8 +4,7 @@ A header has four 32-bit words, whatever the size of the ring's words:
 
 1. the member's weight alpha, in units of 1 / `WEIGHT_ONE`;
 2. the number 1, so that the sum must be the number of contributors if every mask was removed. The upper half of the
-word
-   counts the members that report a loss;
+   word counts the members that report a loss;
 3. alpha times the loss of the member's local steps;
 4. alpha times the number of its local steps.
 
@@ -119,7 +118,8 @@ def read_header(total: bytes | bytearray | memoryview, contributors: int, member
     with_loss, count = divmod(canary, _HAS_LOSS)
     limit = contributors * _largest(members) if with_loss else 0
     in_range = -limit <= loss <= limit and 0 <= steps <= limit and with_loss <= contributors
-    if count != contributors or not in_range or not contributors * min_weight <= weight <= contributors * WEIGHT_ONE:
+    is_possible_weight = contributors * min_weight <= weight <= contributors * WEIGHT_ONE
+    if count != contributors or not in_range or not is_possible_weight:
         raise RemoteError(
             f"the sum of {contributors} chunks has a wrong header: a mask is left in it, or a member sent a wrong chunk"
         )

@@ -188,6 +188,7 @@ class _Counter:
     def __init__(self, context: _Context) -> None:
         self._context = context
         self._next = -1
+        """The offset at which the handle's counter stands; -1 if that is not known."""
 
     def expand_into(self, offset: int, out: memoryview) -> None:
         target = bytes_of(out)
