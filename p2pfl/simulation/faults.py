@@ -228,7 +228,7 @@ def _end(fault: Fault) -> float:
 
 # Files
 
-_FORMER_STAGES = {"Enrollment": "Enrollment", "Commitments": "Commitments"}
+_FORMER_STAGES = {"Enrolment": "Enrollment", "Roots": "Commitments"}
 """Kinds of statements as cases that release 0.1.0 saved name them."""
 
 

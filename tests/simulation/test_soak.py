@@ -392,3 +392,9 @@ def test_what_is_lost_is_told() -> None:
     assert any("healed Loss" in line for line in tell(lines))
     quiet, all_ = (len(list(tell(lines, everything=everything))) for everything in (False, True))
     assert quiet < all_
+
+
+@pytest.mark.parametrize(("saved", "stage"), [("Enrolment", "Enrollment"), ("Roots", "Commitments")])
+def test_a_case_of_the_first_release_keeps_its_stage(saved: str, stage: str) -> None:
+    schedule = decode_schedule([{"fault": "Lie", "at": 0.0, "peer": 1, "how": "mute", "stage": saved}])
+    assert schedule.faults[0].stage == stage
