@@ -32,6 +32,8 @@ def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
         yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
     if members < study.colluders + 2:
         yield Weakness("study.open_sums", f"with {members} members, the others can work out your own sums")
+    elif study.open_sums:  # It lifts the rules on how many members have rows in a sum.
+        yield Weakness("study.open_sums", "if few members have rows in a sum, the others can work out your own")
     if isinstance(study, MetaAnalysis):
         if study.show_members:
             yield Weakness("study.show_members", "all members see your own estimates, with your name")

@@ -1,0 +1,29 @@
+"""Terms whose sums would show single rows or one member: a rule refuses them, or the verdict says so."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from p2pfl.core.verdict import Verdict
+from p2pfl.studies import HIDDEN, Balance, Describe, NoAnswer, Regression, Survival
+from p2pfl.studies.verdict import judge_study
+from p2pfl.web.language import reword
+from tests.studies.tables import answer_of, shares, totals_of
+
+
+def people():
+    draw = np.random.default_rng(0)
+    columns = {"x": draw.normal(50, 9, 300), "y": draw.normal(size=300), "w": draw.uniform(1, 2, 300)}
+    return pd.DataFrame(columns).assign(group=np.resize(["a", "b"], 300), died=draw.integers(2, size=300))
+
+
+def weaker_settings(study, members):
+    weaker = judge_study(study, members).weaker
+    assert all(reword("zh", each.consequence) != each.consequence for each in weaker)
+    return [each.setting for each in weaker]
+
+
+def test_open_sums_need_a_person_among_many_members_too():
+    study = Describe(columns=["x"], where="age > 90")
+    assert weaker_settings(study, 9) == []
+    assert weaker_settings(study.changed(open_sums=True), 9) == ["study.open_sums"]
