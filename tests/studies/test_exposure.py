@@ -27,3 +27,14 @@ def test_open_sums_need_a_person_among_many_members_too():
     study = Describe(columns=["x"], where="age > 90")
     assert weaker_settings(study, 9) == []
     assert weaker_settings(study.changed(open_sums=True), 9) == ["study.open_sums"]
+
+
+def test_own_intercepts_need_three_members_with_events():
+    first, second, *others = shares(people())
+    parts = [first.assign(died=0), second.assign(died=0), *others]
+    study = Regression("died ~ x", family="logistic", member_intercepts=True)
+    with pytest.raises(NoAnswer, match="fewer than 3 members"):
+        answer_of(study, parts)
+    assert "gram" not in dict(totals_of(study, parts))
+    for advice in ({"member_intercepts": None}, {"open_sums": True}):
+        assert answer_of(study.changed(**advice), parts)["fit"]["rows"] == [300]

@@ -31,6 +31,18 @@ def verify_enough_rows(member: StudyMember, own_rows: int, columns: int) -> Sums
         raise NoAnswer(f"too few rows for {columns} columns: {need}; leave columns out")
 
 
+def verify_many_members(member: StudyMember, colluders: int, *, is_active: bool) -> Sums[None]:
+    """Refuse own intercepts if few members add to the fit, as one without events does not. They would see each other.
+
+    This rule guards members, and so holds also with `min_rows` = 1.
+    """
+    if member.members > 1 and (yield from is_small_count(member, int(is_active), colluders + 1)):
+        raise NoAnswer(
+            f"fewer than {colluders + 2} members have enough rows and events for an intercept, so the others could "
+            "work out one member's sums; remove --member-intercepts, or go on without this rule by --open-sums"
+        )
+
+
 def verify_many_differ(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[None]:
     """Refuse columns in which few rows differ from the others. Products with such a column would be these rows."""
     few_differ = yield from few_rows_differ(member, columns)

@@ -18,6 +18,7 @@ from p2pfl.studies.fitting.design import Design, part_of, values_of
 from p2pfl.studies.fitting.families import FAMILIES
 from p2pfl.studies.fitting.glm import GlmFit, GlmOptions, fit_glm
 from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.own_intercept import has_finite_intercept
 from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.formula import reads_as_in_0_2
@@ -101,6 +102,9 @@ class Regression(WeightedStudy):
         family = FAMILIES[self.family]
         outcome = self._outcome(rows)
         offset = self.offset_of(rows)
+        if self.member_intercepts and not self.open_sums:
+            is_active = len(offset) >= member.min_rows and has_finite_intercept(family, outcome.values)
+            yield from rules.verify_many_members(member, self.colluders, is_active=is_active)
         design = yield from self.design(member, rows)
         weights = yield from self.checked_weights(member, rows)
         if formula.offset:
