@@ -41,7 +41,20 @@ def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
             yield Weakness("min_members", f"with {members} members, the others can work out your own estimates")
     if isinstance(study, Mixed) and study.member_clusters:
         yield Weakness("study.member_clusters", "the others can work out your number of rows and your own means")
-    # Sums within members, beside the pooled ones, are a second equation for the two members that are not colluders.
-    if isinstance(study, Regression) and study.member_intercepts and members == study.colluders + 2:
-        consequence = f"with {members} members, one that knows your number of rows can work out your means"
+    if isinstance(study, Regression) and (consequence := _shown_by_own_intercepts(study, members)):
         yield Weakness("study.member_intercepts", consequence)
+
+
+def _shown_by_own_intercepts(study: Regression, members: int) -> str:
+    """Return which of a member's own figures follow from a fit with own intercepts; empty if none do."""
+    if not study.member_intercepts:
+        return ""
+    # The null deviance depends on two whole numbers of each member, and its digits suffice to search for them.
+    if study.family in ("logistic", "poisson"):
+        return "the others may work out your numbers of rows and events, even small ones, and among three your means"
+    # Sums within members, beside the pooled ones, are a second equation for the two members that are not colluders.
+    if members == study.colluders + 2:
+        return f"with {members} members, one that knows your number of rows can work out your means"
+    if study.where or study.by:
+        return "if few members have rows in the filter or in a group, one of them can work out your means"
+    return ""

@@ -38,3 +38,10 @@ def test_own_intercepts_need_three_members_with_events():
     assert "gram" not in dict(totals_of(study, parts))
     for advice in ({"member_intercepts": None}, {"open_sums": True}):
         assert answer_of(study.changed(**advice), parts)["fit"]["rows"] == [300]
+
+
+@pytest.mark.parametrize("terms", [{"family": "logistic"}, {"family": "poisson"}, {"where": "age > 90"}, {"by": "job"}])
+def test_own_intercepts_that_give_own_figures_away_need_a_person(terms):
+    study = Regression("y ~ x", member_intercepts=True)
+    assert weaker_settings(study, 4) == []
+    assert weaker_settings(study.changed(**terms), 4) == ["study.member_intercepts"]
