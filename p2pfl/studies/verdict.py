@@ -15,7 +15,7 @@ SAFE_MIN_ROWS = 5
 def judge_study(study: Study, members: int) -> Judgment:
     """Return what a study can show of one person, if so few members take part."""
     weaker = tuple(_weaknesses(study, members))
-    if exposure := study.detail() or study.needs_person():
+    if exposure := study.detail() or study.needs_person() or _shown_by_sums(study):
         return Judgment(Verdict.PEOPLE, f"{exposure[0].upper()}{exposure[1:]}.", weaker)
     if study.min_rows == 1:
         return Judgment(Verdict.PEOPLE, "No small cell is hidden, so a total can be one person's value.", weaker)
@@ -25,6 +25,13 @@ def judge_study(study: Study, members: int) -> Judgment:
         "Several studies together, or a member that cheats, can show single rows."
     )
     return Judgment(Verdict.TOTALS, reason, weaker)
+
+
+def _shown_by_sums(study: Study) -> str:
+    """Return what can be worked out about one row although all rules on small cells hold; empty if nothing is known."""
+    if isinstance(study, Regression) and study.family == "negative-binomial":
+        return "the sums can show how often each count occurs, also one that a single person has"
+    return ""
 
 
 def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:

@@ -98,6 +98,7 @@ BOUNDED_IN_STUDIES = {
 }
 """For a setting of all studies: terms just outside its range, and the number of members."""
 SHOWING_PEOPLE = {
+    "regression.family": {"kind": "regression", "formula": "y ~ x", "family": "negative-binomial"},
     "mixed.formula": {"kind": "mixed", "formula": "y ~ x + (1 | ward)"},
     "survival.every_event": {"kind": "survival", "time": "days", "event": "died", "every_event": True},
     "evaluate.model": {"kind": "evaluate", "model": "model.json", "target": "default"},
@@ -111,7 +112,7 @@ HARMLESS_IN_STUDIES = {
     "crosstab": "columns",
     "compare": "columns",
     "correlation": "columns",
-    "regression": "formula positive merge_rare contrasts family robust weights cluster",
+    "regression": "formula positive merge_rare contrasts robust weights cluster",
     "survival": "time event positive times start competing weights",
     "cox": "formula positive merge_rare contrasts ties robust weights cluster zph",
     "meta": "family positive pool method",
