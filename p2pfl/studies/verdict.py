@@ -1,8 +1,10 @@
 """The verdict on the terms of a study."""
 
+from collections import Counter
 from collections.abc import Iterator
 
 from p2pfl.core.verdict import Judgment, Verdict, Weakness
+from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.kinds.meta import MetaAnalysis
 from p2pfl.studies.kinds.mixed import Mixed
 from p2pfl.studies.kinds.regression import Regression
@@ -31,7 +33,22 @@ def _shown_by_sums(study: Study) -> str:
     """Return what can be worked out about one row although all rules on small cells hold; empty if nothing is known."""
     if isinstance(study, Regression) and study.family == "negative-binomial":
         return "the sums can show how often each count occurs, also one that a single person has"
+    if set(study.made_columns()) & _searched_columns(study):
+        return "a quantile of a propensity score is one person's, and can give away all that person's inputs"
     return ""
+
+
+def _searched_columns(study: Study) -> set[str]:
+    """Return the columns of which a study may search quantiles: all but weights, filters and a model's plain terms."""
+    if isinstance(study, MetaAnalysis):  # Its members search only their own rows.
+        return set()
+    needs = study.needs()
+    uses = Counter([*needs.columns, *needs.complete])
+    if weights := getattr(study, "weights", None):
+        uses[weights] -= 1
+    if isinstance(study, FormulaStudy):
+        uses.subtract(factor.column for factor in study.parsed().inputs() if not factor.spline)
+    return {name for name, times in uses.items() if times > 0}
 
 
 def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:

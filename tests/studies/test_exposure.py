@@ -45,3 +45,19 @@ def test_own_intercepts_that_give_own_figures_away_need_a_person(terms):
     study = Regression("y ~ x", member_intercepts=True)
     assert weaker_settings(study, 4) == []
     assert weaker_settings(study.changed(**terms), 4) == ["study.member_intercepts"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "terms", "verdict"),
+    [
+        (Describe, {"columns": ["propensity"]}, Verdict.PEOPLE),
+        (Regression, {"formula": "y ~ propensity + ns(propensity, 3)"}, Verdict.PEOPLE),
+        (Survival, {"time": "ATE", "event": "died", "weights": "ATE"}, Verdict.PEOPLE),
+        (Regression, {"formula": "y ~ propensity", "weights": "ATE", "where": "propensity > 0.1"}, Verdict.TOTALS),
+        (Balance, {"columns": ["x"], "by": "treated", "weights": "ATO"}, Verdict.TOTALS),
+    ],
+)
+def test_a_quantile_of_a_propensity_score_can_show_a_whole_row(kind, terms, verdict):
+    judgment = judge_study(kind(**terms, propensity="a1b2"), 4)
+    assert judgment.verdict is verdict
+    assert reword("zh", judgment.reason) != judgment.reason
