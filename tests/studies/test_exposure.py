@@ -61,3 +61,13 @@ def test_a_quantile_of_a_propensity_score_can_show_a_whole_row(kind, terms, verd
     judgment = judge_study(kind(**terms, propensity="a1b2"), 4)
     assert judgment.verdict is verdict
     assert reword("zh", judgment.reason) != judgment.reason
+
+
+def test_tiny_weights_are_no_cover_for_two_rows_of_a_group():
+    table = people()
+    table.loc[table.group == "b", "w"] *= 1e-9
+    table.loc[[101, 201], "w"] = 1
+    numbers = answer_of(Describe(columns=["x"], by="group", weights="w"), table)["numbers"]
+    usual, of_two_rows = numbers["mean"]
+    assert usual == pytest.approx(np.average(table.x[::2], weights=table.w[::2]))
+    assert of_two_rows == HIDDEN

@@ -15,7 +15,7 @@ from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden, shown
 from p2pfl.studies.differences import differences_table
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, few_rows_differ, parts_hidden
-from p2pfl.studies.fitting.rules import verify_weights
+from p2pfl.studies.fitting.rules import LEAST_WEIGHT, verify_weights
 from p2pfl.studies.fitting.terms import verify_own_weights
 from p2pfl.studies.pooled import emptied_unless, moments, total_weights
 from p2pfl.studies.rows import Column, Rows, count
@@ -57,7 +57,8 @@ class _Weights(NamedTuple):
 
     Attributes:
         of_known: those of this member's rows that have a value.
-        closed: where few rows lack a value. Their weights would be the difference from another column's total.
+        closed: where few rows lack a value, whose weights would be the difference from another column's total; and
+            where few rows have weight.
     """
 
     of_known: dict[Key, Array]
@@ -160,7 +161,8 @@ class Describe(Study):
         categories = {key: column for key, column in columns.items() if column.levels}
         weights = None
         if self.weights:
-            weights = yield from _weights_of(member, columns, {key: groups[key][self.weights] for key in groups})
+            own_weights = {key: groups[key][self.weights] for key in groups}
+            weights = yield from _weights_of(member, columns, own_weights, rare)
         of_numbers = yield from _number_summaries(member, numbers, self._shares(), rare, weights)
         of_categories = yield from _category_summaries(member, categories, rare, weights)
         return {**of_numbers, **of_categories}
@@ -197,11 +199,30 @@ class Describe(Study):
         return tables
 
 
-def _weights_of(member: StudyMember, columns: Mapping[Key, Column], weights: Mapping[Key, Column]) -> Sums[_Weights]:
+def _weights_of(
+    member: StudyMember, columns: Mapping[Key, Column], weights: Mapping[Key, Column], rare: _Rare
+) -> Sums[_Weights]:
     is_known = {key: ~np.isnan(column.values) for key, column in columns.items()}
     few_missing = yield from small_cells(member, np.array([(~each).sum() for each in is_known.values()], np.int64))
     of_known = {key: weights[key].numbers()[is_known[key]] for key in columns}
-    return _Weights(of_known, set(itertools.compress(columns, few_missing)))
+    few_weigh = yield from _few_rows_weigh(member, columns, weights, rare)
+    return _Weights(of_known, set(itertools.compress(columns, few_missing | few_weigh)))
+
+
+def _few_rows_weigh(
+    member: StudyMember, columns: Mapping[Key, Column], weights: Mapping[Key, Column], rare: _Rare
+) -> Sums[Array]:
+    """Return where few rows are left, or few differ, without a group's lightest. Tiny weights would be a filter."""
+    own_weights = [weights[key].numbers() for key in columns]
+    totals, sizes = yield from add_up("weights", [each.sum() for each in own_weights], [*map(len, own_weights)])
+    samples = []
+    for column, own, total, size in zip(columns.values(), own_weights, totals, sizes, strict=True):
+        heavy = column.values[(own * size >= LEAST_WEIGHT * total) & ~np.isnan(column.values)]
+        if column.name in rare.columns | rare.means:  # They are hidden untested.
+            heavy = heavy[:0]
+        # Of a category only the rows are counted here: its small levels are hidden one by one.
+        samples.append(np.zeros(len(heavy)) if column.levels else heavy)
+    return (yield from few_rows_differ(member, samples))
 
 
 def _number_summaries(
