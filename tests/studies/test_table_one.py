@@ -53,7 +53,7 @@ def test_weighted_means_shares_and_differences_are_those_of_the_pooled_rows():
         *(mahalanobis(shares[0][[at]], shares[1][[at]]) for at in range(3)),
     ]
     assert answer["differences"]["SMD"] == pytest.approx(differences, rel=1e-9)
-    assert "w" in WEIGHTED.expressions()
+    assert "weights(w)" in WEIGHTED.expressions()
 
 
 def test_no_weighted_number_is_about_one_row():

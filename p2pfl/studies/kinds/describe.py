@@ -90,7 +90,7 @@ class Describe(Study):
 
     def expressions(self) -> tuple[str, ...]:
         """Return the expressions of any study, and the weights. These select rows, too."""
-        return (*super().expressions(), self.weights) if self.weights else super().expressions()
+        return (*super().expressions(), f"weights({self.weights})") if self.weights else super().expressions()
 
     def check(self, rows: Rows) -> None:
         """Check the weights."""
