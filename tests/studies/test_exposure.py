@@ -1,5 +1,7 @@
 """Terms whose sums would show single rows or one member: a rule refuses them, or the verdict says so."""
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -71,3 +73,16 @@ def test_tiny_weights_are_no_cover_for_two_rows_of_a_group():
     usual, of_two_rows = numbers["mean"]
     assert usual == pytest.approx(np.average(table.x[::2], weights=table.w[::2]))
     assert of_two_rows == HIDDEN
+
+
+def test_a_spline_shows_a_lone_flagged_row_so_a_policy_must_list_it():
+    table = people().assign(x=np.arange(300) * 7 % 300.0, flag=0)
+    table.loc[table.x.isin([17, *range(280, 300)]), "flag"] = 1
+    study = Regression("y ~ flag + bs(x, df = 10, degree = 1)")
+    totals = dict(totals_of(study, shares(table)))
+    means = totals["means"] / 300
+    share_of_way = 300 * (totals["gram"][1] + means[0] * means[1])
+    notes = " ".join(answer_of(study, table).notes)
+    first_knot, boundary = map(float, re.findall(r"knots = c\(([\d.]+)", notes))
+    assert boundary + share_of_way * (first_knot - boundary) == pytest.approx(17)
+    assert study.expressions() == ("bs(x, df = 10, degree = 1)",)

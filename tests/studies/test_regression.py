@@ -221,4 +221,4 @@ def test_terms_that_single_out_rows_are_refused_before_their_sum(formula, terms,
 
 def test_a_policy_must_list_weights_clusters_and_knots():
     study = Regression("y ~ ns(age, knots = 40) + bs(income, df = 5)", weights="w", cluster="id")
-    assert study.expressions() == ("knots(age, 40)", "weights(w)", "cluster(id)")
+    assert study.expressions() == ("knots(age, 40)", "bs(income, df = 5)", "weights(w)", "cluster(id)")

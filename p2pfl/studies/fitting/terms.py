@@ -15,7 +15,7 @@ from p2pfl.studies.fitting.coefficients import INTERCEPT
 from p2pfl.studies.fitting.design import Design, design_of, how_to_leave_out, level_indicators, values_of
 from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.whitening import Weights
-from p2pfl.studies.formula import Factor, Formula, parse_formula, term_name
+from p2pfl.studies.formula import Factor, Formula, SplineTerms, parse_formula, term_name
 from p2pfl.studies.rows import Column, Rows, count, verify_rows, verify_size
 from p2pfl.studies.study import Name, Needs, Positive, Study, Usable
 from p2pfl.studies.sums import add_up
@@ -106,6 +106,9 @@ class FormulaStudy(Study):
             if factor.spline and (given := sorted([*factor.spline.knots, *factor.spline.boundary])):
                 knots = ", ".join(f"{knot:.15g}" for knot in given)
                 expressions.append(f"knots({factor.column}, {knots})")
+            if factor.spline and not factor.spline.knots and factor.spline.inner_knots:
+                # Its products with a flag give the value of each flagged row that is alone between some knots.
+                expressions.append(_spline_expression(factor, factor.spline))
         if formula.offset:
             expressions.append(f"offset({formula.offset})")
         expressions += [f"(1 | {name})" for name in formula.groups]
@@ -215,6 +218,16 @@ def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
     return Weights((weights / mean).clip(1e-200), mean)  # Whitening divides by their roots.
 
 
+def _spline_expression(factor: Factor, spline: SplineTerms) -> str:
+    """Return a spline whose knots are quantiles as a policy lists it: "ns(age, df = 3)"."""
+    degree = "" if spline.degree == 3 else f", degree = {spline.degree}"
+    return f"{factor.function}({factor.column}, df = {_spline_width(factor, spline)}{degree})"
+
+
+def _spline_width(factor: Factor, spline: SplineTerms) -> int:
+    return spline.inner_knots + (spline.degree if factor.function == "bs" else 1)
+
+
 def _separating_levels(changes: Mapping[str, float], design: Design) -> dict[Factor, list[str]]:
     """Return the levels whose rows a step of Newton's method still moves; none if the step is not only about levels.
 
@@ -253,7 +266,7 @@ def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
 
     def width_of(factor: Factor) -> int:
         if factor.spline:
-            return factor.spline.inner_knots + (factor.spline.degree if factor.function == "bs" else 1)
+            return _spline_width(factor, factor.spline)
         if not levels[factor]:
             return 1
         if factor.function == "cut":
