@@ -1,8 +1,11 @@
 """`p2pfl demo --chaos`: peers are killed and restarted, frozen, and disconnected while they train.
 
-A seed determines the faults and their order. The next fault begins after the peer of the last one has adopted the
-average of a round that it began itself, and some rounds without faults have passed. So the order of events does not
-depend on the speed of the machine. This module only reads the peers' traces; it has no influence on what they compute.
+A seed determines the faults and their order, which does not depend on the speed of the machine. A peer counts as faulty
+until it is back: it has adopted the average of a round that it began after its fault ended. Faults may overlap, for up
+to `max_faulty` different peers. The next one waits for room among these, and for its number of calm rounds, in which no
+fault began and no peer came back.
+
+This module only reads the peers' traces; it has no influence on what they compute.
 """
 
 import random
@@ -98,11 +101,11 @@ def max_at_once(charter: Charter) -> int:
     for a certificate, and for the masked sum of the next round.
     """
     plan = GroupPlan.for_peer(charter, charter.roster()[0])
-    drawn = Round(plan.all_member_rounds)
-    smallest = min(map(len, plan.groups(drawn)))
-    spared = smallest - threshold(smallest)
-    allows = plan.terms(drawn).allows
-    return max((lost for lost in range(1, spared + 1) if allows(range(smallest - lost))), default=0)
+    first_round_in_groups = Round(plan.all_member_rounds)
+    smallest = min(map(len, plan.groups(first_round_in_groups)))
+    spare_votes = smallest - threshold(smallest)
+    allows = plan.terms(first_round_in_groups).allows
+    return max((lost for lost in range(1, spare_votes + 1) if allows(range(smallest - lost))), default=0)
 
 
 def verify_chaos(charter: Charter) -> None:
@@ -234,6 +237,7 @@ class Chaos:
         return (self._round if active.fault.kind is Kind.KILL else now) >= active.until
 
     def _may_begin(self) -> bool:
+        """Return whether the next fault may begin now, even if the peers of earlier ones are not back yet."""
         have_all_begun = min(self._rounds.values()) > 0
         was_calm = self._round >= self._calm_since + self._next.calm
         has_room = len(self._active) < self._max_faulty and self._next.peer not in self._active

@@ -295,11 +295,13 @@ class DoneWithLastAverage(Check):
         """See `Check`."""
         for effect in step.effects:
             match effect:
-                case Persist(_, Checkpoint(_, base, update, released)) if released >= self._rounds - 1:
+                case Persist(record=Checkpoint(base=base, update=update, released=round)) if round >= self._rounds - 1:
                     self._averages |= {base.tobytes(), (base if update is None else base + update).tobytes()}
-                case Adopt(_, vector):
+                case Adopt(vector=vector):
                     self._models[step.peer.place] = vector.tobytes()
-                case Emit(PeerFinished("done")) if self._models.get(step.peer.place) not in self._averages:
+                case Emit(event=PeerFinished(outcome="done")) if (
+                    self._models.get(step.peer.place) not in self._averages
+                ):
                     raise InvariantViolated(f"{step.peer.name} ends as done without the last average")
 
 
@@ -351,10 +353,13 @@ class HonestUnharmed(Check):
 class LeastSizes(Check):
     """No session, and no sum, is so small that it shows what single members contributed.
 
+    A sum also needs 3/4 of its session's members, as many as must vote for its survivors; see
+    `p2pfl.gossip.round.rules.threshold`. A member is *late* if it adopted an average that its own update is not in.
+
     Args:
         least: the fewest members of a masked sum.
         has_median: whether members take the median over all groups. Then a member is also late if its own group had no
-            sum.
+            sum, so the size of a late member's sum is not checked.
     """
 
     def __init__(self, least: int, *, has_median: bool = False) -> None:

@@ -176,11 +176,15 @@ class Study(Settings):
         """Raise `InvalidConfig` if a member's own rows do not fit. This runs before it approves."""
 
     def needs_person(self) -> str:
-        """Return why no policy may approve the study; empty if one may."""
+        """Return why no policy may approve the study; empty if one may.
+
+        Showing small cells (`detail`) is one reason. A study that hides them may have another, such as running the
+        proposer's model.
+        """
         return self.detail()
 
     def detail(self) -> str:
-        """Return which small cells the study shows; empty if it hides them."""
+        """Return which small cells the study shows; empty if it hides them, even if it `needs_person`."""
         return ""
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
@@ -313,7 +317,8 @@ class Study(Settings):
         if member.members == 1 or may_show_own_sums:
             return
         # Each member counts as one row here. So nobody learns how many have rows, if they are enough.
-        if (yield from is_small_count(member, int(count(rows) >= member.min_rows), self.colluders + 1)):
+        has_enough_rows = count(rows) >= member.min_rows
+        if (yield from is_small_count(member, count=int(has_enough_rows), min_rows=self.colluders + 1)):
             advice = "widen --where" if self.detail() else "widen --where, or go on without this rule by --open-sums"
             raise NoAnswer(
                 f"fewer than {self.colluders + 2} members have {member.min_rows} rows that meet the filter, "
@@ -366,7 +371,8 @@ class Study(Settings):
         needs = self.needs()
         rare_levels: list[str] = []
         rare_numbers: list[str] = []
-        # A study that a person approves, knowing that it can show single rows, is not held to these rules.
+        # A study that a person approves, knowing that it can show single rows, is not held to these rules. Rare levels
+        # stay only if it shows small cells anyway; rare numbers stay whatever the reason for which it needs a person.
         if not self.detail():
             categories = [name for name in needs.names() if rows[name].levels]
             rows, rare_levels = yield from without_rare_levels(member, rows, categories)

@@ -34,7 +34,7 @@ from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.no_rows import empty_rows_and_headers, scalar_text, units_and_totals
 from p2pfl.tables.notes import Note
 from p2pfl.tables.number_column import COMMAS_NOTE, DATES_NOTE, FileHints, read_numbers
-from p2pfl.tables.numerals import OPEN, PROBE, PROOFS, decimal_mark, has_proof, is_coded, read_decimal_commas
+from p2pfl.tables.numerals import AMBIGUOUS, PROBE, PROOFS, decimal_mark, has_proof, is_coded, read_decimal_commas
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
 from p2pfl.tables.spreadsheet import read_sheet
 from p2pfl.tables.statistics_files import READERS, read_statistics
@@ -216,7 +216,7 @@ class Columns:
             marked = self._notes_on_marks(cells, missing, options.missing)
             cells = pc.if_else(missing, pa.scalar(None, cells.type), cells)
         # The quick ways let any cell decide what 1.234 is. In rows to score, or against the member's answer, none may.
-        needs_slow_way = (self.every_row or options.decimal) and matches(cells, OPEN).any()
+        needs_slow_way = (self.every_row or options.decimal) and matches(cells, AMBIGUOUS).any()
         if not needs_slow_way:
             with suppress(pa.ArrowException):
                 values = floats(cells)

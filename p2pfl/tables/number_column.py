@@ -26,7 +26,7 @@ PERCENT_NOTES = {
     "percent": Note("percent", "12% is read as 12, as the charter counts in percent"),
 }
 """By notation."""
-ANSWERS_NOTE = Note("spelling", "yes is read as 1, and no as 0")
+YES_NO_NOTE = Note("spelling", "yes is read as 1, and no as 0")
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
     if _may_be_flag(values, span):
         answers = _yes_or_no(numerals.bare.to_pylist())
         if not np.isnan(answers).all():
-            return Numbers(np.fmax(values, answers), (ANSWERS_NOTE,))
+            return Numbers(np.fmax(values, answers), (YES_NO_NOTE,))
     has_notation = options.notation is not None or notation is not None
     if options.notation == "date" or (is_mostly_text and not has_notation):
         dates = _dates(numerals.written.to_pylist(), options.dates, every_row=file.every_row)

@@ -33,7 +33,7 @@ def _only(mark: str, other: str) -> str:
 
 PROOFS = {".": _only(r"\.", ","), ",": _only(",", r"\.")}
 """The numbers that prove each decimal mark."""
-OPEN = rf"^{_SIGN}[1-9]\d{{0,2}}[.,]\d{{3}}$"
+AMBIGUOUS = rf"^{_SIGN}[1-9]\d{{0,2}}[.,]\d{{3}}$"
 """1.234, which may be 1234."""
 _PLAIN_COMMAS = rf"^{_SIGN}(?:[1-9]\d{{0,2}}(?:\.\d{{3}})+|\d+)(?:,\d*)?$"
 WHOLE = rf"^{_SIGN}\d+{_EXPONENT}$"
@@ -116,7 +116,7 @@ def read_numerals(texts: Any) -> Numerals:
     proves = {mark: matches(bare, pattern) & has_digit for mark, pattern in PROOFS.items()}
     for mark, chosen in proves.items():
         certain[chosen] = _in_notation(bare.filter(chosen), mark)
-    is_open = matches(bare, OPEN)
+    is_open = matches(bare, AMBIGUOUS)
     rest = np.isnan(certain) & ~is_open
     certain[rest] = [_plain(text) for text in bare.filter(rest).to_pylist()]
 
@@ -129,7 +129,7 @@ def read_numerals(texts: Any) -> Numerals:
 def is_number(text: str) -> bool:
     """Return whether a cell holds a number in any notation."""
     text = re.sub(_AFTER, r"\1", re.sub(_BEFORE, r"\1\2", text.strip())).removesuffix("%").strip()
-    return any(re.match(pattern, text) for pattern in (WHOLE, OPEN, *PROOFS.values()))
+    return any(re.match(pattern, text) for pattern in (WHOLE, AMBIGUOUS, *PROOFS.values()))
 
 
 def decimal_mark(cells: Iterable[str]) -> str | None:

@@ -1,4 +1,7 @@
-"""Translates the cells of a column into numbers, each from its own text, the terms and the kept answers."""
+"""Translates the cells of a column into numbers, each from its own text, the terms and the kept answers.
+
+`answers` always says how a column is written, such as its decimal mark; it never means cells that say yes or no.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -18,15 +21,15 @@ from p2pfl.tables.limits import limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note, NoteKind
 from p2pfl.tables.number_column import (
-    ANSWERS_NOTE,
     COMMAS_NOTE,
     DATES_NOTE,
     PERCENT_NOTES,
+    YES_NO_NOTE,
     currency_notes,
     mark_notes,
     mark_that_fits,
 )
-from p2pfl.tables.numerals import NO, OPEN, YES, Numerals, is_coded, read_numerals
+from p2pfl.tables.numerals import AMBIGUOUS, NO, YES, Numerals, is_coded, read_numerals
 from p2pfl.tables.read_options import setting
 from p2pfl.tables.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit
 
@@ -114,8 +117,8 @@ def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswer
     cells = _Cells.of(np.full(len(texts), np.nan), is_empty)
     # Most cells are plain numbers. `_read_spelled` gives the same for them, and takes many times as long.
     is_plain = matches(texts, _PLAIN) & ~is_empty
-    if answers.decimal != ".":
-        is_plain &= ~matches(texts, OPEN)
+    if answers.decimal != ".":  # Then 1.234 may be 1234.
+        is_plain &= ~matches(texts, AMBIGUOUS)
     cells.values[is_plain] = floats(texts.filter(is_plain))
 
     rest = ~is_plain & ~is_empty
@@ -163,11 +166,13 @@ def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: Co
 
 
 def _read_yes_and_no(cells: _Cells, where: Flags, words: Sequence[str], *, with_letters: bool) -> None:
+    """Read yes as 1 and no as 0 in the cells `where`, whose texts are `words`; y, n and such only `with_letters`."""
+    # A single Latin letter could mean something else. Bytes are counted, because one Chinese character is a whole word.
     meant = {word: float(word in YES) for word in YES | NO if with_letters or len(word.encode()) > 1}
     values = np.array([meant.get(word.lower(), np.nan) for word in words], np.float64)
     if not np.isnan(values).all():
         cells.values[where] = values
-        cells.notes.append(ANSWERS_NOTE)
+        cells.notes.append(YES_NO_NOTE)
 
 
 def _read_dates(

@@ -24,9 +24,20 @@ from p2pfl.gossip.round.session import Outcome, Session
 class Ending:
     """Keeps what is known of the last average, and who holds it.
 
+    `common` and `_own` are about this peer; `_shown` and `_adopted` are what the others have sent. The evidence that a
+    member sends of holding the last average depends on the mode:
+
+        one group          its signature of the adoption (`_own` there, `_adopted` here), else the whole proof
+        committees         the whole proof (`_shown`)
+        the first release  none if it is in the average's sum, else the whole proof
+
+    In every mode, once a member has sent a proof, that alone decides. Only committees use `backed`, `_holders` and
+    `_proven`.
+
     Attributes:
         common: the average of all members after training, once this peer has adopted it. With it the peer leaves.
-        backed: an average of a committee that more members than may collude have proved to hold.
+        backed: an average of a committee that more members than may collude have proved to hold. This peer
+            need not hold it yet.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -36,15 +47,15 @@ class Ending:
         """How many rounds after training are over."""
         self.common: Released | None = None
         self._shown: dict[int, Released | None] = {}
-        """The last average that members have proved to hold; None for a proof that was wrong, or not checked."""
+        """By place, the last average that a member has proved to hold; None if its proof was wrong, or not checked."""
         self._adopted: dict[int, Adopted] = {}
-        """What members have signed that they adopted in a round after training."""
+        """By place, what a member has signed that it adopted in a round after training."""
         self._own: Statement | None = None
-        """What this peer has signed that it adopted, if that is `common`."""
+        """What this peer has signed that it adopted, if that is `common`; None with committees."""
         self._reminded: set[int] = set()
         """The members to which `remind` has sent the proof since this peer last said goodbye to them."""
         self._proven: dict[tuple[Round, bytes, bytes], Released] = {}
-        """What committees have released, by round, session and results."""
+        """Committees' averages whose proof was checked, by round, session and results; `known` looks them up."""
         self._holders: Counter[bytes] = Counter()
         """By session, how many members have proved its average."""
         self.backed: Released | None = None
@@ -122,7 +133,7 @@ class Ending:
         self._reminded |= staying
         return [Send(plan.roster[who], Proof(plan.charter, common.round, common.proof)) for who in sorted(staying)]
 
-    def goodbye(self, place: int, round: Round, released: Round) -> list[Effect]:
+    def goodbye(self, place: int, round: Round, held_round: Round) -> list[Effect]:
         """Say goodbye to a member, and whether this peer holds the average of all.
 
         The goodbye names a round after training only if this peer holds such an average. Evidence of that goes before
@@ -131,12 +142,14 @@ class Ending:
         Args:
             place: the member's place in the roster.
             round: the round that this peer would enter next.
-            released: the round whose average it holds.
+            held_round: the round whose average it holds.
         """
         peer = self._plan.roster[place]
         charter = self._plan.charter
         common = self.common
-        has_last_average = released >= self._plan.rounds
+        has_last_average = held_round >= self._plan.rounds
+        # The goodbye names the round before `round`. Without the last average, it names at most the last round with
+        # training, because a later one would say that this peer holds that average.
         last_round = round - 1 if has_last_average else min(round, self._plan.rounds) - 1
         self._reminded.discard(place)
         bye = Send(peer, Bye(charter, Round(max(0, last_round))))

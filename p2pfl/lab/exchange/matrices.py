@@ -1,4 +1,8 @@
-"""Mixing matrices of several seeds side by side, which are block-diagonal: their blocks, groups and senders."""
+"""Mixing matrices of several seeds side by side, which are block-diagonal: their blocks, groups and senders.
+
+`Rows` is the protocol of a sparse mixing matrix: for each peer, the `indices` of the peers whose vectors it sums and
+their `weights`, both [n, k]. `Blocks` is a `Rows` that simply holds these two arrays.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -33,7 +37,9 @@ class Relabeled:
     def at(self, round: int) -> Rows:
         """Return the matrix of a round."""
         matrix = self.schedule.at(round)
-        return Blocks(np.argsort(self.places)[matrix.indices[self.places]], matrix.weights[self.places])
+        peer_at_place = np.argsort(self.places)  # the inverse of `places`
+        # Each peer takes the row of its place. That row lists places, which are turned into peers.
+        return Blocks(peer_at_place[matrix.indices[self.places]], matrix.weights[self.places])
 
 
 def diagonal(matrix: Rows, n: int) -> Iterator[tuple[slice, NDArray[np.float64]]]:

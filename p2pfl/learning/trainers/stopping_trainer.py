@@ -6,7 +6,10 @@ hide them like the model, all who adopt an average read the same losses in it, a
 them in the next average. An update that enters a later sum than the others' still counts as it should, because sums of
 sums and numbers are sums and numbers.
 
-    model | sum 0, number 0 | sum 1, number 1 | ... | VETO, CAN_LEAVE | END_MARK
+    model | sum 0, number 0 | sum 1, number 1 | ... | last sum, last number | END_MARK
+                                                      = VETO    = CAN_LEAVE
+
+`VETO` and `CAN_LEAVE` have no places of their own. They reuse the last round's, whose loss no decision needs.
 
 Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
 It must not simply train on alone: among vectors that stay as they are, the average would show its update.
@@ -77,6 +80,24 @@ class StoppingTrainer(Trainer):
 
     After a veto nobody reads or writes losses. All go on from where they stopped, and in the last round each member
     contributes the average that was best on its own held-out examples.
+
+    In each round, the first line that fits the vector decides what a member does:
+
+        the vector shows                     the member
+        a veto                               trains, except in the last round (`_after_veto`)
+        the end's mark, or patience is over  stops, or stays stopped (`_best_average`)
+        too few losses to rule the end out   waits: it adds its loss, and makes no steps
+        anything else                        trains, and adds its loss
+
+    Five flags last from round to round. While `_objects` or `_is_vetoed` is set, the member sends a veto.
+
+        flag              is set when                                    is cleared when
+        _has_stopped      the member stops                               a vector shows a veto, or the end no more
+        _objects          the end is suspect or is taken back, or a      never
+                          model is clearly worse than one it has seen
+        _is_vetoed        a vector shows a veto                          never
+        _has_stepped      a round makes steps                            a round makes none
+        _has_contributed  an average follows a round with steps          never
 
     Args:
         task: see `Trainer`.
@@ -151,10 +172,13 @@ class StoppingTrainer(Trainer):
         play_round = self._after_veto if has_veto else self._before_veto
         trained = play_round(vector, round, seconds)
         self._has_stepped = trained.steps > 0
+        # Both are shares of the members, times `_unit`.
+        share_stopped = vector[END_MARK]
+        share_able_to_leave = -vector[CAN_LEAVE]
         if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
             self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
             trained.vector[VETO] = self._sent_veto
-        elif self._has_stopped and -vector[CAN_LEAVE] >= ALL * vector[END_MARK] > LEAST * self._unit:
+        elif self._has_stopped and share_able_to_leave >= ALL * share_stopped > LEAST * self._unit:
             # All members that have marked the end can also pass over the remaining rounds.
             trained = replace(trained, ended_in=max(self.losses(vector), default=0) + 1)
         if self._is_vetoed != was_vetoed:
@@ -184,13 +208,14 @@ class StoppingTrainer(Trainer):
                 # The end is suspect if it comes before patience can have run out, or while the own loss falls.
                 self._objects |= round <= self._stopping.patience or self._own.still_falls(round)
             back = self._best_average(vector, losses)
-            if self._object_to(back.vector[: self.size]) and is_last_round:  # too late for a veto
+            is_worse = self._object_if_worse(back.vector[: self.size])
+            if is_worse and is_last_round:  # too late for a veto
                 back.vector[: self.size] = self._own.best
             return back
         if rounds_after == 1 and len(self._best.model):  # the last chance for a veto
-            self._object_to(self._best.model)
+            self._object_if_worse(self._best.model)
         loss = self.evaluate(model)["loss"]
-        if is_last_round and self._object_to(model):
+        if is_last_round and self._object_if_worse(model):
             model = self._own.best
         waits = self._may_be_over(round, losses)
         if waits:
@@ -209,7 +234,9 @@ class StoppingTrainer(Trainer):
         place = self.size + 2 * round
         sent[place] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
         sent[place + 1] += self._unit
-        if trained.steps and not self._has_contributed:  # Patience begins anew: no earlier model can be the best.
+        if trained.steps and not self._has_contributed:
+            # No model so far has learned from this member's data, so none should be the best, and patience begins anew.
+            # Sums and numbers alternate. Each sum up to this round's is set so that its mean loss is `OUTDATED`.
             counts = sent[self.size + 1 : place + 2 : 2]
             sent[self.size : place + 2 : 2] = OUTDATED * counts
 
@@ -234,8 +261,8 @@ class StoppingTrainer(Trainer):
         with blame(self._task, "loss", RoundFailed):
             self._own.add(round, model, outputs)
 
-    def _object_to(self, model: Vector) -> bool:
-        """Object if a model is clearly worse than one that this member has seen; return whether it is."""
+    def _object_if_worse(self, model: Vector) -> bool:
+        """Set `_objects` if a model is clearly worse than one that this member has seen; return whether it is."""
         if self._has_stopped and np.array_equal(model, self._accepted):
             return False
         outputs = self._outputs(model)

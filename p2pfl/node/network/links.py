@@ -483,7 +483,9 @@ DIAL_TIMEOUT = Seconds(10.0)
 PATIENCE = Seconds(2.0)
 """How long the peer with the larger id waits to be dialed. A guess: several times the duration of a dial."""
 FIRST_PAUSE = Seconds(0.1)
+"""The pause before a link that was up is opened again. Each attempt that fails doubles it."""
 LONGEST_PAUSE = Seconds(30.0)
+"""Where the doubling ends. Each pause is also shortened at random, by up to half."""
 MIN_PAUSE = Seconds(0.05)
 """Shortest pause between two attempts, even if the neighbor has just connected."""
 HELLO_PAUSE = Seconds(0.5)

@@ -40,7 +40,10 @@ MOMENTS = ("before", "amid", "after")
 ROLES = ("anybody", "enroller", "proposer", "last", "deputy", "charge")
 """Which member fails. enroller: the first leader of the enrollment. proposer: the first leader of the session. last:
 the member with the last place in the session. deputy: the deputy for the other victim's chunk. charge: the member whose
-deputy the other victim is."""
+deputy the other victim is.
+
+Each chunk is summed by one member, and has a deputy who checks or replaces that sum. Say m3 is the deputy for the chunk
+that m2 sums. If the other victim is m2, the role deputy hits m3; if it is m3, the role charge hits m2."""
 NEED_SESSION = frozenset({"proposer", "last", "deputy", "charge"})
 """Roles that nobody has before a session begins."""
 FATES = {"killed": 5, "back": 3, "wiped": 1, "frozen": 2, "cut off": 3, "slow": 2}
@@ -53,6 +56,10 @@ MAX_LATE = 0.4
 """The longest delay of a slow member's messages, in seconds. With more, answers come after the stage's deadline."""
 RESTART = 1.0
 """Seconds from a `Kill` to the restart."""
+
+# Lies, by their keys in `liars.LIES`. `runner` sets a liar up with `TO_HALF`, `TO_ONE` and `LAST_WORDS`, and so does
+# `p2pfl.demo.lying_peer` with the first two. From `TO_HALF` and `DISPUTING`, `judge` knows which outcomes to allow.
+
 TO_HALF = frozenset({"equivocate", "fork", "two sets", "split", "twice", "flood"})
 """Lies that are told to half of the members."""
 LAST_WORDS = ("Advert", "Deal", "Ready", "Commitments", "Vote", "Reveal", "Result", "Challenge", "Products")
@@ -194,6 +201,7 @@ def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
     stages = [stage for stage in STAGES if stage not in ("Advert", "Enrollment")]
     stage = stages[(seed + draw.randrange(len(stages))) % len(stages)]
     # A strike's role is seen from the liar: if the liar is the dead member's deputy, that one is the liar's charge.
+    # With m3 as the deputy for m2's chunk: the liar m3 has the role deputy, and the strike hits its charge, m2.
     victim = {"deputy": "charge", "charge": "deputy"}.get(role, "anybody")
     dies = Strike(stage, draw.choice(MOMENTS), victim, draw.randrange(members), "killed", 0.0, 0.0, silent=False)
     return Plan(seed, members, 0, (dies,), lie=lie, role=role)

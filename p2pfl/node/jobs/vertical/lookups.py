@@ -1,6 +1,11 @@
 """The requests of joint scoring, and the label holder's side of them.
 
 On one stream the label holder sends `Open`, fetches the partner's table unless it has it, and has points evaluated.
+
+The *table* holds, in hidden form, what the partner's part of the model gives for each of its people. It consists of
+*cells*, each of the same number of 64-bit *words*. A person's entry can be read only with the *tag* of that person's
+id, which depends on the partner's key. To get tags without showing ids, the label holder sends them as blinded *points*
+of a curve. The partner evaluates these, that is, multiplies them by its key, and the label holder unblinds the results.
 """
 
 from collections.abc import Callable, Sequence
@@ -144,6 +149,7 @@ class Asker:
             return f"{partner} refuses: {answer.reason}"
         words = words_of(self._model, partner)
         cells = await self._table(stream, self._job.folder / f"table-of-{partner}.bin", answer, words)
+        # This key only blinds: ids become points, the partner evaluates them, and unblinding gives the ids' tags.
         key = Key.new(self._suite, answer.salt, self._entropy)
         tags = []
         for piece in pieces(self._suite.name, len(ids)):
