@@ -130,6 +130,8 @@ class Regression(WeightedStudy):
             notes.append(f"The model predicts {outcome.name} = {rows[outcome.name].event(self.positive)}.")
         notes += self._member_notes(member, fit)
         tables = list(answer.tables)
+        if self.family == "gamma":
+            tables = [_with_former_z(table) for table in tables]
         if self.member_intercepts:
             own = [[member.name, fit.intercept]]
             tables.append(Table("intercept", "Own intercept", ["member", "estimate"], own, is_own=True))
@@ -188,3 +190,11 @@ class Regression(WeightedStudy):
             classes = rows[outcome.column].classes(self.positive)
             return Fitted(about("regression", rows, inputs, Part(column=outcome.column), classes=classes), body)
         return Fitted(about("regression", rows, inputs, part_of(outcome)), body)
+
+
+def _with_former_z(table: Table) -> Table:
+    """Repeat the coefficients' column `t` as `z`, under which programs for release 0.2.0 read it in gamma models."""
+    if table.name != "coefficients" or "t" not in table.columns:
+        return table
+    rows = [[*row, statistic] for row, statistic in zip(table.rows, table["t"], strict=True)]
+    return replace(table, columns=[*table.columns, "z"], rows=rows)
