@@ -95,7 +95,7 @@ def test_the_demo_shows_what_each_member_contributed_and_an_auditor_checks_it(br
         stack.callback(demo.terminate)
         browser.goto(next(line for line in demo.stdout if line.startswith("http")).strip())
         browser.get_by_role("link", name="A common default model").click()
-        browser.get_by_text("HOW GOOD YOUR DATA IS").wait_for()
+        browser.get_by_text(re.compile("HOW GOOD YOUR DATA IS")).wait_for()
         browser.get_by_role("button", name="Approve and sign").click()
         browser.get_by_text("4 of 4 members signed this result").wait_for()
         shown, job = browser.inner_text("main"), browser.url.rpartition("/")[2]
