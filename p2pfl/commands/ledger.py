@@ -62,6 +62,8 @@ def ledger(
 
 
 def _confirm(consortium: "Consortium", *, yes: bool) -> None:
+    from p2pfl.web.access import Access
+
     file = consortium.file
     compared = consortium.peer.compared
     if not file.is_restored:
@@ -74,10 +76,16 @@ def _confirm(consortium: "Consortium", *, yes: bool) -> None:
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
     for study in file.open_noisy_studies():
         say(f"job {study.id[:8]} will end as failed: it is a study with noise, and may have run after the backup")
+    access = Access(file.home.path)
+    if access.folder.exists():
+        say("all access to the page will end, since the backup may predate a revocation; p2pfl page gives it anew")
+    for person in access.people():
+        say(f"{person.name} will lose the roles: {', '.join(person.roles)}")
     if not yes and sys.stdin.isatty():
         typer.confirm("sign and run jobs again?", abort=True)
     elif not yes and silent:
         raise InvalidConfig(f"not confirmed: wait with `p2pfl serve` until {silent[0]} has answered, or add --yes")
+    access.remove_everybody()  # first, because the page opens as soon as the folder is confirmed
     file.confirm()
     say(f"confirmed, with {counted(len(file.ledger.entries), 'line')} in the ledger")
 

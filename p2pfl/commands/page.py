@@ -46,6 +46,7 @@ def page(
     elif revoke:
         _revoke(access, user)
     else:
+        _verify_not_restored(folder, access)
         _print_link(access, _person(access, user, role))
 
 
@@ -65,6 +66,15 @@ def _revoke(access: "Access", user: str | None) -> None:
     say(f"links and sessions that have ended: {access.revoke()}")
     if access.place.user_header:
         say("the proxy still lets every listed person in; remove one with --user NAME --revoke")
+
+
+def _verify_not_restored(folder: Path, access: "Access") -> None:
+    """Refuse to give access in a restored folder: it would not work, and confirming the folder would end it."""
+    from p2pfl.node.consortium.client import Consortium
+    from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
+
+    if (access.folder.parent / LEDGER_FOLDER).exists():  # People can get their roles before there is a charter.
+        Consortium(folder).file.verify_not_restored()
 
 
 def _person(access: "Access", user: str | None, roles: list[Role] | None) -> Person:

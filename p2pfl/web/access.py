@@ -10,6 +10,9 @@ to a named *person*, or to nobody in particular. A person's roles are read anew 
 
 So a session outlives the page's process, and the folder has no secret. Browsers send a cookie to all ports of a host.
 Each session therefore has a random path, which other programs on the machine do not know.
+
+A backup has these files as they were, also those that were revoked after it. So `app.py` shows nothing in a restored
+folder, and `p2pfl ledger --confirm` removes them all.
 """
 
 import hashlib
@@ -25,7 +28,7 @@ from pydantic import BaseModel, TypeAdapter
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
-from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, write_atomic
+from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, sync_folder, write_atomic
 from p2pfl.web.roles import UNNAMED, Person, Role
 
 PAGE_FOLDER = "page"
@@ -139,6 +142,14 @@ class Access:
             listing = f"p2pfl page {quoted(self.folder.parent)} --list"
             raise InvalidConfig(f"{name!r} is no person of this page; `{listing}` shows the names") from error
         return self.revoke(name)
+
+    def remove_everybody(self) -> None:
+        """Remove all people, and end all links and sessions."""
+        for file in [*self.folder.glob("person-*")]:
+            file.unlink(missing_ok=True)
+        self.revoke()
+        if self.folder.exists():
+            sync_folder(self.folder)
 
     # Links and sessions
 

@@ -37,6 +37,7 @@ from p2pfl.web.visit import NotAllowed, Visit
 MAX_IDLE = 4
 """How many readers of the ledger are kept for later requests."""
 UNREADABLE = "Your peer's settings or ledger cannot be read; ask whoever runs your peer"
+RESTORED = "Your peer seems to be restored from a backup, so all access has ended; ask whoever runs your peer"
 
 Screen = Callable[[Visit], Response]
 
@@ -113,6 +114,7 @@ def _respond(readers: _Readers, screen: Screen, request: Request) -> Response:
     fields = admission.form if request.method == "POST" else request.scope["query_string"]
     try:
         with readers.lend() as consortium:
+            _verify_not_restored(consortium)
             consortium.act_for(admission.person.name)
             return screen(Visit(request, admission, consortium, language, parse_qs(fields.decode(errors="replace"))))
     except NotAllowed as error:
@@ -124,3 +126,9 @@ def _respond(readers: _Readers, screen: Screen, request: Request) -> Response:
         sys.stderr.write(f"the page: {type(error).__name__}\n{''.join(traceback.format_tb(error.__traceback__))}")
         status, why = 500, missing_extra(error) or f"{type(error).__name__}: {error}"
     return render("error", language, status, {"base": f"{admission.root}/{language}", "error": why})
+
+
+def _verify_not_restored(consortium: Consortium) -> None:
+    """Let nobody into a restored folder: the backup may have people and sessions that were revoked after it."""
+    if consortium.file.is_restored:
+        raise NotAllowed(RESTORED)

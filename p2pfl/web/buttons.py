@@ -110,15 +110,13 @@ class Buttons:
     def _approve(self, visit: Visit, job: JobHandle) -> None:
         dataset = approved_dataset(visit, job)
         fields = option_fields(visit.consortium, content.terms_of(job), dataset) if dataset else ()
-        options = values_of(fields, visit.filled).get("options")
+        options = values_of(fields, visit.filled).get("options", {})
         with self._turn_to_check(visit):
             has_approved = visit.consortium.name in job.approved
             if has_approved and not job.waits_for_you:
-                return  # a double click
+                _verify_same_approval(visit, job, dataset, options)
+                return
             job.approve(dataset or None, options=options, confirm=partial(_confirm_approval, visit))
-        file = visit.consortium.file
-        if has_approved and file.person:  # That changes only the options, so there is no entry to bear the name.
-            JobFolder.of(file.home, job.id).log(f"approved again by {file.person}")
 
     def propose(self, form: Callable[..., Response], arguments: Arguments, visit: Visit) -> Response:
         """Show what a filled form would propose; once that has been read, propose it. See `proposing.py`."""
@@ -163,6 +161,15 @@ def sign_out(visit: Visit) -> Response:
     if visit.admission.sign_out is not None:
         visit.admission.sign_out()
     return visit.go("")
+
+
+def _verify_same_approval(visit: Visit, job: JobHandle, dataset: str, options: dict[str, Any]) -> None:
+    """Let a double click pass. But a person whose colleague was quicker must not think that their choices count."""
+    kept_options = JobFolder.of(visit.consortium.file.home, job.id).options
+    if (dataset, options) != (job.dataset(), kept_options):
+        raise InvalidConfig(
+            "This job has been approved meanwhile, with another data set or other settings; yours were not used"
+        )
 
 
 # These two run just before the signature. They ask for the role again, since the check may have taken minutes.

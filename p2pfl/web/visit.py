@@ -99,7 +99,6 @@ class Visit:
             "waiting": [view for view in views if view.waits_for_you],
             "is_live": is_live,
             "is_paused": is_paused,
-            "is_restored": consortium.file.is_restored,
             "datasets": content.dataset_names(consortium),
         }
         response = render(screen, self.language, status, common | values)

@@ -11,6 +11,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
+from p2pfl.commands.ledger import ledger_app
 from p2pfl.commands.page import page_app
 from p2pfl.commands.text.ledger import audit_lines, entry_lines
 from p2pfl.core.config import PageConfig
@@ -18,6 +19,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs.kind import Checked
 from p2pfl.node.jobs.study import KIND
@@ -242,6 +245,62 @@ def test_the_ledger_names_who_decided_only_on_request_and_in_no_entry(page, tmp_
     report = audit(page.bank.export_ledger(tmp_path / "a.ledger"))
     assert report.people == [{"job": second.id, "type": "approve", "person": "Li Wei"}]
     assert any("by Li Wei" in line for line in audit_lines(report))
+
+
+def test_the_ledger_names_the_person_whose_options_run(page):
+    page.add_settings("[page]\nrecord_names = true\n")
+    job = page.gets(DESCRIBE)
+    address, folder = f"en/jobs/{job.id}", JobFolder.of(page.bank.file.home, job.id)
+
+    def recorded():
+        return [*page.bank.file.people().values()], folder.options
+
+    for _ in range(2):  # a double click
+        assert page.enter_as("li", Role.APPROVER).ask(address, {"do": "approve"}).status == 303
+    page.enter_as("wu", Role.APPROVER)
+    stricter = {"do": "approve", "options.min_rows": "20"}
+    assert "yours were not used" in page.ask(address, stricter).text
+    assert recorded() == (["li"], {})
+
+    page.bank.act_for("wu")
+    job.approve(consent=["bank-c"], tell=str)
+    assert recorded() == (["wu"], {"consent": ["bank-c"]})
+    assert "approved again by wu; this replaces the approval of li" in page.ask(address).text
+    with pytest.raises(InvalidConfig, match="cannot change"):
+        Consortium(folder.path.parents[1]).job(job.id).approve(min_rows=20, tell=str)
+    assert recorded() == (["wu"], {"consent": ["bank-c"]})
+    page.bank.act_for("")  # as a command does
+    job.approve(tell=str)
+    assert recorded() == ([], {})
+
+
+@pytest.mark.parametrize("user_header", ["", "X-User"])
+def test_a_restored_folder_lets_nobody_in_until_the_operator_gives_access_anew(page, user_header):
+    member = page.access.folder.parent
+    page.bank.file.create()
+    unopened = page.link()
+    page.enter_as("li", Role.APPROVER)
+    address, headers = "en/ledger", {}
+    if user_header:
+        move(page, socket="/run/page.sock", url=URL, user_header=user_header)
+        address, headers = "/p2pfl/en/ledger", OUTSIDE | {user_header: "li"}
+    assert page.ask(address, **headers).status == 200
+
+    (member / "ledger" / "not-restored").unlink()
+    refused = page.ask(address, **headers)
+    assert (refused.status, "bank-" in refused.text) == (403, False)
+    too_early = CliRunner().invoke(page_app, [str(member), "--user", "wu", "--role", "reader"])
+    assert "seems to be restored" in str(too_early.exception)
+    confirmed = CliRunner().invoke(ledger_app, ["ledger", str(member), "--confirm", "--yes"])
+    assert "li will lose the roles: approver" in confirmed.output
+    assert page.ask(address, **headers).status in (401, 403)
+    assert page.ask(unopened).status in (401, 403)
+
+    li = page.access.add_person("li", [Role.READER])
+    if not user_header:
+        assert page.ask(address).status == 401, "the old session stays dead"
+        page.enter(li)
+    assert page.ask(address, **headers).status == 200
 
 
 def move(page, **place):

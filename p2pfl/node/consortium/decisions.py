@@ -285,7 +285,7 @@ def approve(
 def _write_approval(
     file: LedgerFile, signer: Signer, job: JobEntries, approval: Approve, options: Mapping[str, Any]
 ) -> None:
-    """Write an approval and its options. If this member has approved the job before, only the options change."""
+    """Write an approval and its options. If this member has approved the job before, no entry is added."""
     folder = JobFolder.of(file.home, job.id)
     with file.locked():
         # Again, because the ledger may have changed during the check and the confirmation.
@@ -299,11 +299,24 @@ def _write_approval(
                     f"{file.me} has approved job {job.id[:8]} with the data set {earlier.dataset}, and that and its "
                     "conditions cannot change; refuse the job, and have it proposed again"
                 )
-        folder.keep_options(options)
-        folder.note_problem("")
-        if earlier is None:
+            _replace_approval(file, job, options)
+        else:
+            folder.keep_options(options)
             remember_datasets(file)
             _write(file, signer, job, approval)
+        folder.note_problem("")
+
+
+def _replace_approval(file: LedgerFile, job: JobEntries, options: Mapping[str, Any]) -> None:
+    """Change the options of this member's approval, and its recorded person: what runs is what that one approved."""
+    folder = JobFolder.of(file.home, job.id)
+    entry = next(entry for entry, _ in job.of(Approve) if entry.author == file.me)
+    # In this order, a crash may leave no name, but never a name beside another person's options.
+    earlier_person = file.remove_person(entry)
+    folder.keep_options(options)
+    file.record_person(entry)
+    line = f"approved again by {file.person}" if file.person else "approved again"
+    folder.log(f"{line}; this replaces the approval of {earlier_person}" if earlier_person else line)
 
 
 def _approval(job: str, signer: Signer, dataset: Dataset, checked: Checked, policy: int | None) -> Approve:

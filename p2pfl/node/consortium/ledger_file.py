@@ -37,7 +37,16 @@ from p2pfl.gossip.consortium.rules import has_other_key
 from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, store_failed, sync_file, write_all, write_atomic
+from p2pfl.node.disk.store import (
+    KEY_MODE,
+    make_folder,
+    read_bytes,
+    store_failed,
+    sync_file,
+    sync_folder,
+    write_all,
+    write_atomic,
+)
 
 LEDGER_FOLDER = "ledger"
 ENTRIES_FILE = "entries"
@@ -247,13 +256,27 @@ class LedgerFile:
             StoreFailed: the file cannot be written.
         """
         self.verify_not_restored()
-        if self.person:  # first, so that no crash leaves a decision without its name
-            make_folder(self.folder / PEOPLE_FOLDER)
-            for entry in entries:
-                write_atomic(self.folder / PEOPLE_FOLDER / entry.id, self.person.encode(), KEY_MODE)
+        for entry in entries:  # first, so that no crash leaves a decision without its name
+            self.record_person(entry)
         self._append(entry.line for entry in entries)
         write_atomic(self.folder / MARKER_FILE, entries[-1].id.encode(), KEY_MODE)
         self.refresh()
+
+    def record_person(self, entry: Entry) -> None:
+        """Record `person`, if there is one, as who decided an entry of this member."""
+        if self.person:
+            make_folder(self.folder / PEOPLE_FOLDER)
+            write_atomic(self.folder / PEOPLE_FOLDER / entry.id, self.person.encode(), KEY_MODE)
+
+    def remove_person(self, entry: Entry) -> str:
+        """Durably remove the record of who decided an entry. Return that name; empty if there was none."""
+        path = self.folder / PEOPLE_FOLDER / entry.id
+        if not path.exists():
+            return ""
+        name = path.read_text("utf-8", "replace")
+        path.unlink()
+        sync_folder(path.parent)
+        return name
 
     def keep(self, lines: Sequence[bytes]) -> None:
         """Add entries that other members have sent, durably. Safe in a thread: it does not change `ledger`."""
