@@ -109,7 +109,8 @@ def rehearse(
     Raises:
         InvalidConfig: a table does not fit, or the study has no answer.
     """
-    from p2pfl.studies.files import draft, read_study_rows  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.drafting import draft  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.files import read_study_rows  # noqa: PLC0415
     from p2pfl.studies.noisy.rehearsal import rehearse_noisy  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
@@ -185,7 +186,7 @@ def _rare_notes(
 
 def _rare_note(study: Study, name: str, terms: ColumnTerms, paths: Sequence[Path], options: "ReadOptions") -> str:
     """Return a note that names the values of a category that are too rare to be listed, and so count as other."""
-    from p2pfl.studies.files import unlisted  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.drafting import unlisted  # noqa: PLC0415 - a standing peer reads no tables
 
     naming_all = study.changed(min_rows=1)
     rare = {value for path in paths for value in unlisted(naming_all, {name: terms}, path, options).get(name, ())}

@@ -113,7 +113,7 @@ class StudyKind(kind.Kind[StudyCharter]):
 
     def draft(self, request: kind.Request) -> tuple[str, Values]:
         """See `Kind`."""
-        from p2pfl.studies.files import draft  # noqa: PLC0415 - a standing peer reads no tables
+        from p2pfl.studies.drafting import draft  # noqa: PLC0415 - a standing peer reads no tables
         from p2pfl.studies.noisy.files import draft_noisy  # noqa: PLC0415
         from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
@@ -380,7 +380,7 @@ def _with_own_floor(job: OwnJob[StudyCharter]) -> Study:
 
 def _unlisted_levels(job: OwnJob[StudyCharter]) -> dict[str, list[str]]:
     """Return, by column, the levels that this member's table would add to the charter's."""
-    from p2pfl.studies.files import unlisted  # noqa: PLC0415
+    from p2pfl.studies.drafting import unlisted  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     return unlisted(_with_own_floor(job), job.charter.columns, table_path(job.dataset), options_of(job.dataset.data))

@@ -1,0 +1,191 @@
+"""Drafts the *schema* of a study from a member's table: which columns are numbers, and which are categories.
+
+The member that proposes a study calls `draft`. For a category the schema lists its values, the *levels*. Other members
+call `unlisted` to find the levels that the proposal lacks for their own tables.
+
+All members see the levels, and a rare value could identify a person. So a member lists only values that it has in at
+least `min_rows` rows. The exception is an *outcome*, a column that may hold the study's event: all its values are
+listed. Values that are not listed are read as "(other)".
+"""
+
+import math
+from collections.abc import Sequence
+from difflib import get_close_matches
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.levels import Schema, listing, united
+from p2pfl.studies.rows import NUMBER, OTHER, numeral
+from p2pfl.studies.study import MAX_LEVELS, Study
+from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.draft import draft_terms
+from p2pfl.tables.limits import are_limits
+from p2pfl.tables.matching import folded, plain_text
+from p2pfl.tables.missing import ALL_MISSING
+from p2pfl.tables.notes import Note
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, describe_table
+from p2pfl.tables.table import read_column
+
+
+def draft(
+    study: Study, paths: Sequence[Path], options: ReadOptions, propensity: Fitted | None = None
+) -> tuple[Study, Schema, list[str]]:
+    """Return the study with all its columns filled in, their schema, and notes for the owner of the files.
+
+    A study that names no columns gets all usable ones of the files. If it has a `propensity` model, which an earlier
+    study has fitted, it gets the columns of that model instead.
+
+    Raises:
+        InvalidConfig: a file cannot be read, or lacks a column.
+    """
+    study, notes = _with_columns(study, paths, options, propensity)
+    needs = study.all_needs()
+    if unused := sorted(set(study.levels) - set(needs.names())):
+        raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
+    # Columns that the propensity model computes are not in the files. They stay numbers, and so do keys (ids of rows).
+    schema = dict.fromkeys(needs.names(), NUMBER)
+    names_in_files = [name for name in needs.names() if name not in study.made_columns()]
+    names_to_draft = [name for name in names_in_files if name not in needs.keys]
+    files = [_opened(path, names_in_files, options) for path in paths]
+    if not names_to_draft:
+        return study, schema, notes
+    descriptions = [describe_table(path, None, options, names_to_draft) for path in paths]
+    advice = [note for description in descriptions for note in description.notes if _is_advice(note)]
+    notes += dict.fromkeys(advice)  # each note once
+    for name in names_to_draft:
+        summaries = [description.summary.columns[name] for description in descriptions]
+        schema[name] = _column_terms(study, name, files, summaries)
+    return study, schema, notes
+
+
+def unlisted(study: Study, schema: Schema, path: Path, options: ReadOptions) -> dict[str, list[str]]:
+    """Return, by column, the levels that a member would add to a proposal. Lists given with `--levels` are final."""
+    names = [name for name, terms in schema.items() if terms.values and name not in study.levels]
+    if not names:
+        return {}
+    file = _opened(path, names, options)
+    return {name: levels for name in names if (levels := _new_levels(study, file, name, schema[name]))}
+
+
+def _with_columns(
+    study: Study, paths: Sequence[Path], options: ReadOptions, propensity: Fitted | None
+) -> tuple[Study, list[str]]:
+    """Return the study with default columns if it names none, and a note on each column that is not usable."""
+    notes: list[str] = []
+
+    def usable_columns() -> Schema:  # This reads all columns, so `completed` calls it only if it needs them.
+        if propensity:
+            return propensity.about.columns
+        terms, review = draft_terms(paths, None, options)
+        notes.extend(note for note in review if note.kind == "column_left_out")
+        return terms
+
+    return study.completed(usable_columns), notes
+
+
+def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
+    """Read these columns of a file, which must have all of them and at least one row."""
+    file = read_columns(path, names, options)
+    for name in names:
+        if name not in file.names:
+            close = get_close_matches(name, file.names, 1)
+            hint = f"is it {close[0]!r}?" if close else f"the columns are {', '.join(file.names[:20])}"
+            raise InvalidConfig(f"{path}: there is no column {name!r}; {hint}")
+    if not len(file):
+        raise InvalidConfig(f"{path}: has no rows below the header")
+    return file
+
+
+def _is_advice(note: Note) -> bool:
+    """Return whether a note names a setting that changes how a column is read.
+
+    The note that a column looks like an id is of no use here, because a study reads every column that it names.
+    """
+    return bool(note.setting and note.column) and note.kind != "maybe_no_key"
+
+
+def _column_terms(study: Study, name: str, files: Sequence[Columns], summaries: Sequence[ColumnSummary]) -> ColumnTerms:
+    """Return how a column is read, given its summary in each file."""
+    is_text = any(_is_text(file, name, summary) for file, summary in zip(files, summaries, strict=True))
+    if name in study.levels:
+        return listing(name, study.levels[name])
+    if name in study.all_needs().categories or is_text or _is_target_with_classes(files, name, study):
+        frequent_values = {value for summary in summaries for value in summary.values}
+        return listing(name, _levels(study, name, files, frequent_values))
+    notation = next((summary.notation for summary in summaries if summary.notation), None)  # as of dates or percents
+    return NUMBER.model_copy(update={"notation": notation})
+
+
+def _is_text(file: Columns, name: str, summary: ColumnSummary) -> bool:
+    """Return whether a column holds text, and not numbers."""
+    if summary.kind != "unused":
+        return summary.kind == "category"
+    # The summary has no kind for a column that a training would leave out. So count the cells that are no numbers.
+    number = file.numbers(name)
+    is_word = np.isnan(number.values) & ~number.empty & ~are_limits(file.cells(name))  # A limit is a cell like "<0.5".
+    return bool(is_word.sum() > MAX_FOREIGN * (~number.empty).sum())
+
+
+def _is_target_with_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
+    """Return whether a column of numbers is the study's target, and has so few values that these are classes."""
+    if name != study.needs().target:
+        return False
+    values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
+    return bool((~np.isnan(values)).sum() <= MAX_CLASSES)
+
+
+def _levels(study: Study, name: str, files: Sequence[Columns], frequent_values: set[str]) -> list[str]:
+    """Return the levels of a category: the values that any of the files may list."""
+    # A word such as "None" mostly marks a missing value. But it is a level if a summary lists it as a value.
+    levels = sorted(frequent_values & ALL_MISSING)
+    for file in files:
+        terms_so_far = listing(name, levels) if levels else None
+        new_levels = _new_levels(study, file, name, terms_so_far)
+        levels = united(levels, new_levels, is_outcome=name in study.needs().outcome_names())
+    if not levels:
+        raise InvalidConfig(
+            f"column {name!r} has no value in {study.min_rows} rows of a file; is it a key or free text?"
+        )
+    has_only_0_or_only_1 = set(levels) < {"0", "1"}
+    if name in study.needs().outcomes and has_only_0_or_only_1:  # Other members may have the other class.
+        return ["0", "1"]
+    return levels
+
+
+def _new_levels(study: Study, file: Columns, name: str, terms: ColumnTerms | None) -> list[str]:
+    """Return the values of a column that `terms` does not list yet, and that are frequent enough to be listed."""
+    rows_of_text = _rows_of_unlisted_texts(file, name, terms)
+    reserved = {*ALL_MISSING, *file.options.of(name).missing, OTHER}
+    # Texts that differ only in case and the like are one level. It gets the spelling of the most frequent of them.
+    rows_of_level: dict[str, int] = {}
+    spelling_of_level: dict[str, str] = {}
+    for text, rows in rows_of_text:
+        value = plain_text(text).strip()
+        if value not in reserved and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
+            level = folded(value)
+            is_number = not math.isnan(numeral(level))
+            spelling_of_level.setdefault(level, level if is_number else value)  # 1.0 is written 1
+            rows_of_level[level] = rows_of_level.get(level, 0) + rows
+    is_outcome = name in study.needs().outcome_names()
+    if is_outcome and len(rows_of_level) > MAX_LEVELS:
+        raise InvalidConfig(
+            f"the outcome {name!r} has {len(rows_of_level):,} different values; choose one with classes"
+        )
+    return [spelling_of_level[level] for level, rows in rows_of_level.items() if is_outcome or rows >= study.min_rows]
+
+
+def _rows_of_unlisted_texts(file: Columns, name: str, terms: ColumnTerms | None) -> list[tuple[str, int]]:
+    """Return each text of a column that `terms` does not list, with its number of rows; the most frequent first."""
+    texts = file.text(name)  # `values` has the distinct texts, and `codes` each row's index in them, negative if empty.
+    is_unlisted = texts.codes >= 0
+    if terms is not None:
+        index_of_other = len(terms.values or ())
+        is_unlisted &= read_column(file, name, terms).column.values == index_of_other
+    rows = np.bincount(texts.codes[is_unlisted], minlength=len(texts.values))
+    most_frequent_first = np.argsort(-rows, kind="stable")[: np.count_nonzero(rows)]
+    return [(texts.values[index], int(rows[index])) for index in most_frequent_first.tolist()]
