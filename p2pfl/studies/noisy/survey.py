@@ -1,9 +1,15 @@
-"""The survey with which most noisy studies begin. It finds where each column's numbers lie, so nobody types ranges.
+"""Finds roughly where the values of each numeric column lie, so that users of noisy studies need not type ranges.
 
-Each number is counted on a fixed grid of powers of two. Cells that stand out of the noise give its center, spread, ends
-and cuts. Where most values crowd in two cells, these are divided and counted again.
+Most studies with differential privacy begin with this *survey*. It takes three steps:
 
-Everywhere here, a cell reaches from above one edge up to and including the next.
+1. The members count each column's values in the cells of a fixed grid, whose edges are the powers of two. They learn
+   only the pooled counts with Gaussian noise. Its standard deviation is called `deviation`.
+2. A cell *stands out* if its count is too large to be noise alone. All other cells are taken for empty. The result is a
+   `Histogram`, from which a study reads the column's center, spread and ends.
+3. If most values are in two cells, as years are, these are divided and counted again: a *closer look*.
+
+A cell excludes its lower edge and includes its upper one. All counts pass through a `Gate`, which adds the noise and
+charges each count a share of the job's privacy budget. In a generator, each `yield from` is a sum over all members.
 """
 
 import math
@@ -18,19 +24,25 @@ from p2pfl.studies.noisy.needs import Need, verify_needs
 
 _POWERS = np.ldexp(1.0, np.arange(-30, 51))
 BELOW_ZERO = -1e-300
+"""The lower edge of a cell that ends at 0. So the value 0 has a cell of its own."""
 GRID = np.r_[-_POWERS[::-1], BELOW_ZERO, 0, _POWERS]
-"""The edges of the first count. Zero has a cell of its own."""
-_SURE = 5
-"""A cell with so many deviations of the noise stands out by itself."""
-_LIKELY = 2
-"""A cell with so many stands out beside one that does."""
+"""The edges of the first count."""
+_SURE_DEVIATIONS = 5
+"""A cell stands out if its count is above this many deviations of the noise."""
+_LIKELY_DEVIATIONS = 2
+"""A cell also stands out if its count is above this many deviations, and a neighboring cell stands out."""
 _LONGEST_RUN = 12
+"""Over how many cells in a row that rule for neighbors reaches."""
 _CROWDED = 0.85
-"""Two cells with more than this share of the values get a closer look."""
+"""Two neighboring cells with more than this share of the values get a closer look."""
 _CLOSER_LOOKS = 2
+"""How often a column is counted again at most."""
 _CLOSER_CELLS = 16
-_ENOUGH_ROWS = 30
-"""So many deviations let a cell stand out, if the fullest cell has a fifth of a column's values."""
+"""The number of equal cells in a closer look."""
+_LEAST_KEPT = 0.75
+"""A closer look is used only if its cells that stand out have more than this share of the rows that were divided."""
+_ENOUGH_DEVIATIONS = 30
+"""A refusal advises to bring this many deviations of rows. A cell with a fifth of them then stands out."""
 
 
 class Cells(NamedTuple):
@@ -54,8 +66,10 @@ class Histogram(NamedTuple):
     @property
     def spread(self) -> float:
         """The standard deviation under the same assumption; 1 if all values are 0."""
-        distances, widths = self._middles - self.center, np.diff(self.edges)
-        return math.sqrt(math.fsum(self._shares * (distances * distances + widths * widths / 12))) or 1.0
+        distances = self._middles - self.center
+        widths = np.diff(self.edges)
+        variances_within = widths * widths / 12  # of a uniform distribution over each cell
+        return math.sqrt(math.fsum(self._shares * (distances * distances + variances_within))) or 1.0
 
     @property
     def skewness(self) -> float:
@@ -78,25 +92,31 @@ class Histogram(NamedTuple):
         return float(self.edges[first]), float(self.edges[last + 1])
 
     def cuts(self, bins: int) -> Array:
-        """Return round, ascending cuts for at most so many bins, with about equal numbers of rows."""
-        below = np.r_[0, self._shares.cumsum()]  # the share of the rows up to each edge
-        wanted = np.arange(1, bins) / bins
-        cell = below.searchsorted(wanted) - 1
-        into_cell = (wanted - below[cell]) / self._shares[cell]
-        widths = np.diff(self.edges)[cell]
-        bin_widths = widths * np.minimum(1, 1 / bins / self._shares[cell])
-        exact = self.edges[cell] + widths * into_cell
-        cuts = [rounded(cut, width / 2) for cut, width in zip(exact, bin_widths, strict=True)]
-        return np.unique(np.where(self.edges[cell] == BELOW_ZERO, 0.0, cuts))
+        """Return ascending cuts for at most `bins` bins with about equal numbers of rows: rounded quantiles."""
+        share_up_to_edge = np.r_[0, self._shares.cumsum()]
+        quantiles = np.arange(1, bins) / bins
+        # From here on, each array has one entry for each cut.
+        cell = share_up_to_edge.searchsorted(quantiles) - 1
+        lower_edges = self.edges[cell]
+        cell_widths = np.diff(self.edges)[cell]
+        cell_shares = self._shares[cell]
+        fraction_of_cell = (quantiles - share_up_to_edge[cell]) / cell_shares
+        exact_cuts = lower_edges + cell_widths * fraction_of_cell
+        # A cell with more rows than one bin has several cuts. Rounding must be fine enough to keep these apart.
+        bin_widths = cell_widths * np.minimum(1, 1 / bins / cell_shares)
+        cuts = [rounded(cut, width / 2) for cut, width in zip(exact_cuts, bin_widths, strict=True)]
+        is_in_zero_cell = lower_edges == BELOW_ZERO
+        return np.unique(np.where(is_in_zero_cell, 0.0, cuts))
 
     def crowded_part(self) -> "Histogram | None":
-        """Return two neighboring cells that hold most values but zeros, as with years; None if there are none."""
-        rows = np.where(self.edges[:-1] == BELOW_ZERO, 0, self.rows)
-        pairs = rows[:-1] + rows[1:]
-        first = int(pairs.argmax())
-        if pairs[first] <= _CROWDED * math.fsum(rows):
+        """Return two neighboring cells that hold nearly all values other than 0; None if there are no such cells."""
+        is_zero_cell = self.edges[:-1] == BELOW_ZERO
+        rows = np.where(is_zero_cell, 0, self.rows)
+        rows_of_pairs = rows[:-1] + rows[1:]
+        first = int(rows_of_pairs.argmax())
+        if rows_of_pairs[first] <= _CROWDED * math.fsum(rows):
             return None
-        return Histogram(self.edges[first : first + 3], rows[first : first + 2])
+        return Histogram(self.edges[first : first + 3], rows[first : first + 2])  # Two cells have three edges.
 
     def with_part(self, finer: "Histogram") -> "Histogram":
         """Return the histogram with finer cells in the place of those that they divide."""
@@ -117,11 +137,11 @@ class Survey(NamedTuple):
     """What a survey has found.
 
     Attributes:
-        histograms: of each number, by its name. Until `verify` has passed, one may have no rows.
-        counts: the noisy rows in each cell of each further table.
+        histograms: of each numeric column, by its name. Until `verify` has passed, one may have no rows.
+        counts: the noisy rows in each cell of the `tables` that the study has passed to `survey`.
         deviation: of the noise in each of these counts.
         rows: the noisy number of all rows.
-        needs: for each number, that some cell stands out.
+        needs: for each column, whether it has enough rows for some cell to stand out, and how many that would take.
     """
 
     histograms: dict[str, Histogram]
@@ -136,44 +156,63 @@ class Survey(NamedTuple):
 
 
 def survey(gate: Gate, share: float, numbers: Mapping[str, Array], tables: Sequence[Cells]) -> Sums[Survey]:
-    """Return where the numbers lie, and the counts of further tables.
+    """Return a histogram of each numeric column, and the counts of further tables that a study needs.
 
     Args:
         gate: this member's.
-        share: of the budget, for the first count. Each of at most two closer looks takes less than that.
-        numbers: float64 [rows] by name, NaN where missing.
-        tables: at least one. Each row that takes part must be in a cell of the first.
+        share: of the privacy budget, for the first count. Each of at most two closer looks takes less than that.
+        numbers: this member's numeric columns by name, float64 [rows], NaN where missing.
+        tables: further tables to count in the same sum. There must be at least one, and each row that takes part must
+            be in a cell of the first, because its total serves as the number of all rows.
     """
-    # NaN sorts last, so the cell after those of the grid has the missing values, and any that are too large.
+    # One more cell after those of the grid gets the missing values, since NaN sorts last, and any that are too large.
     on_grid = [Cells(cells_between(GRID, values), len(GRID)) for values in numbers.values()]
     counts, deviation = yield from noisy_counts(gate, "survey", share, [*on_grid, *tables])
-    of_numbers, of_tables = counts[: len(numbers)], counts[len(numbers) :]
-    rows = math.fsum(of_tables[0])
+    grid_counts, table_counts = counts[: len(numbers)], counts[len(numbers) :]
+    all_rows = math.fsum(table_counts[0])
+    deviation_of_all_rows = deviation * math.sqrt(tables[0].size)
     histograms = {}
     needs = []
-    for name, (*in_cells, missing) in zip(numbers, of_numbers, strict=True):
+    for name, (*in_cells, missing) in zip(numbers, grid_counts, strict=True):
         histograms[name] = Histogram(GRID, _standing_out(np.array(in_cells), deviation))
-        # The sum of all cells of the grid would have far more noise.
-        present = rows - missing if missing > _LIKELY * deviation else rows
-        noise = deviation * math.sqrt(tables[0].size)
-        is_met = bool(histograms[name].rows.any())
-        needs.append(Need(f"rows to find the range of {name}", present, noise, _ENOUGH_ROWS * deviation, is_met))
+        # Subtracting the missing values gives far less noise than adding up all cells of the grid.
+        has_missing = missing > _LIKELY_DEVIATIONS * deviation
+        need = Need(
+            what=f"rows to find the range of {name}",
+            rows=all_rows - missing if has_missing else all_rows,
+            deviation=deviation_of_all_rows,
+            enough=_ENOUGH_DEVIATIONS * deviation,
+            is_met=bool(histograms[name].rows.any()),
+        )
+        needs.append(need)
     if all(need.is_met for need in needs):
-        for _ in range(_CLOSER_LOOKS):
-            crowded = {name: part for name, histogram in histograms.items() if (part := histogram.crowded_part())}
-            finer = yield from closer_look(gate, share / len(counts), numbers, crowded)
-            histograms |= {name: histograms[name].with_part(part) for name, part in finer.items()}
-    return Survey(histograms, of_tables, deviation, rows, needs)
+        histograms = yield from _refined(gate, share / len(counts), numbers, histograms)
+    return Survey(histograms, table_counts, deviation, all_rows, needs)
+
+
+def _refined(
+    gate: Gate, share_each: float, numbers: Mapping[str, Array], histograms: dict[str, Histogram]
+) -> Sums[dict[str, Histogram]]:
+    """Return the histograms with finer cells wherever most values are in two cells."""
+    for _ in range(_CLOSER_LOOKS):
+        crowded = {name: part for name, histogram in histograms.items() if (part := histogram.crowded_part())}
+        finer = yield from closer_look(gate, share_each, numbers, crowded)
+        histograms = histograms | {name: histograms[name].with_part(part) for name, part in finer.items()}
+    return histograms
 
 
 def closer_look(
     gate: Gate, share_each: float, numbers: Mapping[str, Array], parts: Mapping[str, Histogram]
 ) -> Sums[dict[str, Histogram]]:
-    """Count some numbers again, in equal cells between the ends of their `parts`. Return those that stand out."""
+    """Count the columns of `parts` again, each in equal cells between the ends of its part.
+
+    Each column costs `share_each` of the budget. Return the finer histograms, except where the noise hides too much.
+    """
     finer_edges = {}
     for name, part in parts.items():
         low, high = part.ends()
-        if high - low > -BELOW_ZERO:  # Zeros need no closer look.
+        is_only_zero_cell = high - low <= abs(BELOW_ZERO)
+        if not is_only_zero_cell:
             finer_edges[name] = low + (high - low) * np.arange(_CLOSER_CELLS + 1) / _CLOSER_CELLS
     if not finer_edges:
         return {}
@@ -183,7 +222,7 @@ def closer_look(
     for (name, edges), in_cells in zip(finer_edges.items(), counts, strict=True):
         rows = _standing_out(in_cells, deviation)
         # Few rows in each of many cells would leave only the fullest ones, and so too narrow a range.
-        if math.fsum(rows) > 0.75 * math.fsum(parts[name].rows):
+        if math.fsum(rows) > _LEAST_KEPT * math.fsum(parts[name].rows):
             finer[name] = Histogram(edges, rows)
     return finer
 
@@ -207,8 +246,8 @@ def rounded(number: float, precision: float) -> float:
 
 def _standing_out(counts: Array, deviation: float) -> Array:
     """Return the counts with 0 in each cell that may hold nothing but noise."""
-    stands_out = counts > _SURE * deviation
-    is_likely = counts > _LIKELY * deviation
+    stands_out = counts > _SURE_DEVIATIONS * deviation
+    is_likely = counts > _LIKELY_DEVIATIONS * deviation
     for _ in range(_LONGEST_RUN):
         stands_out[1:] |= stands_out[:-1] & is_likely[1:]
         stands_out[:-1] |= stands_out[1:] & is_likely[:-1]
