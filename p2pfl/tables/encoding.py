@@ -1,20 +1,31 @@
-"""Finds the encoding of a text file: by its byte-order mark, else UTF-8, else the code page that its letters show."""
+"""Finds the encoding of a table's text, and opens files that may be compressed.
+
+The first of these that applies decides:
+
+1. a byte-order mark, or the zero bytes of UTF-16;
+2. UTF-8, if the text is valid in it;
+3. the *declared* encoding, which the member has set as `reading.encoding` in `peer.toml`;
+4. a guess between two code pages, GBK (Chinese) and Windows-1252 (Western European).
+
+`encoding_of` demands that a whole file fits, and `usual_encoding` only most of its lines. `encoding_of_texts` is for
+strings that were taken out of a binary file. A guess comes with a `Note` that tells the owner of the table about it.
+"""
 
 import codecs
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.notes import Note
 
 CHUNK = 1 << 20
-"""Bytes that are looked at together."""
+"""How many bytes of a file are read at a time."""
 SAMPLE_LINES = 10_000
-"""So many texts beyond ASCII show an encoding well enough."""
+"""How many lines that are not pure ASCII are enough to guess an encoding."""
 MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -23,15 +34,24 @@ MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _SIGNS = "€£§°²·•«»\xa0\xb4\u2013\u2014\u2018\u2019\u201c\u201d\u201e\u2026"
-CLEAR = 0.9
-"""The share of letters that must fit one code page. A guess: names have a few letters that only GBK's extension has."""
+"""The characters beyond ASCII, other than letters, that are usual in Western European text."""
+MIN_VOTES = 0.9
+"""The share of the votes that a code page needs in `_guessed_code_page`. A guess. It is below 1 because Chinese names
+have a few rare characters, whose bytes do not follow the usual pattern."""
 _FOUR_BYTES = re.compile(rb"(?:[\x81-\xfe][0-9]){2}")
 """What GB 18030 writes in four bytes: letters with accents, fixed spaces and pictures. Elsewhere it hardly occurs."""
-_HOW = "save it as CSV in UTF-8, or set reading.encoding under [data] in peer.toml"
+_ADVICE = "save it as CSV in UTF-8, or set reading.encoding under [data] in peer.toml"
+
+
+class Detected(NamedTuple):
+    """An encoding as Python names it, with a note for the table's owner if it was guessed."""
+
+    encoding: str
+    notes: list[Note]
 
 
 def compression_of(path: Path) -> str | None:
-    """Return with what a file is packed, as Arrow names it."""
+    """Return a file's compression, as Arrow names it; None if it is not compressed."""
     with path.open("rb") as file:
         head = file.read(10)
     packers = {rb"\x1f\x8b": "gzip", rb"BZh\d1AY&SY": "bz2", rb"\x28\xb5\x2f\xfd": "zstd"}
@@ -45,68 +65,82 @@ def open_bytes(path: Path) -> Any:
     return pa.input_stream(str(path), compression=compression_of(path))
 
 
-def encoding_of(path: Path, declared: str | None) -> tuple[str, list[Note]]:
-    """Return the encoding of a whole file, as Python names it, and a note if that is a conclusion.
+def chunks_of(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in pieces."""
+    with open_bytes(path) as file:
+        while chunk := file.read(CHUNK):
+            yield bytes(chunk)
 
-    `declared` is the member's answer for files that are not UTF-8.
+
+def encoding_of(path: Path, declared: str | None) -> Detected:
+    """Return the encoding of a whole file.
 
     Raises:
-        UnclearReading: the text is not UTF-8, and could be of several code pages.
+        UnclearReading: the text is not UTF-8, no encoding is declared, and no code page clearly fits.
     """
-    decoder = codecs.getincrementaldecoder("utf-8")()
     chunks = chunks_of(path)
-    first = next(chunks, b"")
-    if marked := _marked(first):
-        return marked
-    chunk = first
+    first_chunk = next(chunks, b"")
+    if detected := _shown_by_start(first_chunk):
+        return detected
+    sample = _sample_if_not_utf8(first_chunk, chunks)
+    if sample is None:
+        return Detected("utf-8", [])
+    if declared is not None:
+        return Detected(_verified_name(declared), [])
+    whole_lines = sample[: sample.rfind(b"\n") + 1]  # The sample may end within a character.
+    if detected := _guessed_code_page(whole_lines or sample):
+        return detected
+    raise UnclearReading(f"{path}: is not UTF-8", advice=_ADVICE, setting="encoding")
+
+
+def _sample_if_not_utf8(first_chunk: bytes, later_chunks: Iterator[bytes]) -> bytes | None:
+    """Return None if a file is valid UTF-8. Otherwise return its bytes from the first invalid one, up to two chunks."""
+    decoder = codecs.getincrementaldecoder("utf-8")()
     try:
-        while chunk:
+        decoder.decode(first_chunk)
+        for chunk in later_chunks:
             decoder.decode(chunk)
-            chunk = next(chunks, b"")
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
-        rest = error.object[error.start :] + next(chunks, b"")
-        if declared is not None:
-            return _verified_name(declared), []
-        whole_lines = rest[: rest.rfind(b"\n") + 1]  # The chunk may end within a letter.
-        if page := _code_page(whole_lines or rest):
-            return page
-        raise UnclearReading(f"{path}: is not UTF-8", advice=_HOW, setting="encoding") from None
-    return "utf-8", []
+        rest_of_chunk = error.object[error.start :]
+        return rest_of_chunk + next(later_chunks, b"")
+    return None
 
 
 def usual_encoding(path: Path, declared: str | None) -> str:
-    """Return the encoding of most lines of a file. Unlike `encoding_of`, a few do not mislead or stop it."""
-    if marked := _marked(next(chunks_of(path), b"")):
-        encoding, _ = marked
-        return encoding
-    valid = 0
-    invalid: list[bytes] = []
+    """Return the encoding of most lines of a file. A few lines in another encoding do not change the result."""
+    if detected := _shown_by_start(next(chunks_of(path), b"")):
+        return detected.encoding
+    # Lines of pure ASCII fit every candidate, so only the others are counted.
+    utf8_count = 0
+    other_lines: list[bytes] = []
     for chunk in chunks_of(path):
         lines = [] if chunk.isascii() else [line for line in chunk.splitlines() if not line.isascii()]
-        others = [line for line in lines if not _decodes(line, "utf-8")]
-        valid += len(lines) - len(others)
-        invalid += others
-        if valid + len(invalid) > SAMPLE_LINES:
+        not_utf8 = [line for line in lines if not _decodes(line, "utf-8")]
+        utf8_count += len(lines) - len(not_utf8)
+        other_lines += not_utf8
+        if utf8_count + len(other_lines) > SAMPLE_LINES:
             break
-    if valid and valid >= len(invalid):
-        return "utf-8"
-    if not invalid:  # ASCII alone, so that later rows may well be in the member's encoding
+    if not utf8_count and not other_lines:
+        # The file is pure ASCII today. Rows that are added later may well be in the declared encoding.
         return declared if declared is not None and is_like_ascii(declared) else "utf-8"
-    encoding, _ = encoding_of_texts(invalid, declared, otherwise="utf-8")
-    return encoding
+    if utf8_count >= len(other_lines):
+        return "utf-8"
+    return encoding_of_texts(other_lines, declared, otherwise="utf-8").encoding
 
 
-def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise: str) -> tuple[str, list[Note]]:
-    """Return the encoding of all texts of a file that are not ASCII, and a note if that is a conclusion."""
+def encoding_of_texts(texts: Sequence[bytes], declared: str | None, *, otherwise: str) -> Detected:
+    """Return the encoding of a file, given its strings that are not pure ASCII. It is `otherwise` if nothing fits."""
     if texts and all(_decodes(text, "utf-8") for text in texts):
-        return "utf-8", []
+        return Detected("utf-8", [])
     if declared is not None:
-        return _verified_name(declared), []
+        return Detected(_verified_name(declared), [])
     if not texts:
-        return "utf-8", []
-    unclear = Note("misfit", f"its encoding is unclear, and is taken for {otherwise}; {_HOW}", setting="encoding")
-    return _code_page(b"\n".join(texts[:SAMPLE_LINES])) or (otherwise, [unclear])
+        return Detected("utf-8", [])
+    if detected := _guessed_code_page(b"\n".join(texts[:SAMPLE_LINES])):
+        return detected
+    unclear = Note("misfit", f"its encoding is unclear, and is taken for {otherwise}; {_ADVICE}", setting="encoding")
+    return Detected(otherwise, [unclear])
 
 
 def is_like_ascii(encoding: str) -> bool:
@@ -124,58 +158,51 @@ def _verified_name(declared: str) -> str:
     return declared
 
 
-def _marked(start: bytes) -> tuple[str, list[Note]] | None:
+def _shown_by_start(start: bytes) -> Detected | None:
     """Return the encoding that the start of a file shows: by a byte-order mark, or by the zeros of UTF-16."""
     for mark, encoding in MARKS:
         if start.startswith(mark):
-            return encoding, []
-    if (wide := _wide(start)) is not None:
-        return wide, [Note("layout", "read as UTF-16, although it has no byte-order mark")]
+            return Detected(encoding, [])
+    if (utf16 := _utf16_without_mark(start)) is not None:
+        return Detected(utf16, [Note("layout", "read as UTF-16, although it has no byte-order mark")])
     return None
 
 
-def chunks_of(path: Path) -> Iterator[bytes]:
-    """Yield a file's content in pieces."""
-    with open_bytes(path) as file:
-        while chunk := file.read(CHUNK):
-            yield bytes(chunk)
-
-
-def _wide(text: bytes) -> str | None:
-    """Return the byte order of UTF-16 without a mark: the upper bytes of most Latin letters and separators are 0."""
+def _utf16_without_mark(text: bytes) -> str | None:
+    """Return the kind of UTF-16 that a text looks like, or None. In UTF-16, one byte of most Latin letters is 0."""
     if len(text) < 2:
         return None
-    half_of_letters = len(text) // 2 / 2
+    letters = len(text) // 2
     zeros_in_first_bytes = text[0::2].count(0)
     zeros_in_second_bytes = text[1::2].count(0)
-    if zeros_in_second_bytes > half_of_letters and not zeros_in_first_bytes:
+    if zeros_in_second_bytes > letters / 2 and not zeros_in_first_bytes:
         return "utf-16-le"
-    if zeros_in_first_bytes > half_of_letters and not zeros_in_second_bytes:
+    if zeros_in_first_bytes > letters / 2 and not zeros_in_second_bytes:
         return "utf-16-be"
     return None
 
 
-def _code_page(text: bytes) -> tuple[str, list[Note]] | None:
-    """Tell GBK from Windows' Western European page; None if the text is neither.
+def _guessed_code_page(text: bytes) -> Detected | None:
+    """Guess whether a text is in GBK or in Windows-1252; None if it is clearly neither.
 
-    Chinese words are pairs of bytes from 0xA1 on. In Western European ones, a letter with an accent stands between
-    letters of ASCII, or alone.
+    Each run of bytes beyond ASCII has a vote. A Chinese character is a pair of bytes from 0xA1 on, so a Chinese word
+    is a run of even length. A Western European letter with an accent is mostly a run of one byte. GBK is read as its
+    superset, GB 18030.
     """
     usual = _FOUR_BYTES.sub(b"", text)
-    # Each run of bytes beyond ASCII votes. Two such bytes inside a Latin word, as in "Größe", vote for the West.
     runs = [run.group() for run in re.finditer(rb"[\x80-\xff]+", usual)]
+    # Two such bytes inside a Latin word, as in "Größe", look like a Chinese character, but vote for the West.
     inside_words = len(re.findall(rb"(?<=[A-Za-z])[\xc0-\xff]{2}(?=[A-Za-z])", usual))
     chinese_votes = sum(len(run) % 2 == 0 and min(run) >= 0xA1 for run in runs) - inside_words
     western_votes = sum(len(run) == 1 for run in runs) + inside_words
-    if chinese_votes >= CLEAR * len(runs) and _decodes(text, "gb18030"):
+    if chinese_votes >= MIN_VOTES * len(runs) and _decodes(text, "gb18030"):
         encoding, name = "gb18030", "GBK"
-    elif western_votes >= CLEAR * len(runs) and _is_western(text):
+    elif western_votes >= MIN_VOTES * len(runs) and _is_western(text):
         encoding, name = "cp1252", "Windows-1252"
     else:
         return None
-    return encoding, [
-        Note("layout", f"is not UTF-8, and is read as {name}; if that is wrong, {_HOW}", setting="encoding")
-    ]
+    note = Note("layout", f"is not UTF-8, and is read as {name}; if that is wrong, {_ADVICE}", setting="encoding")
+    return Detected(encoding, [note])
 
 
 def _decodes(text: bytes, encoding: str) -> bool:

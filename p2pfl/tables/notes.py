@@ -1,4 +1,8 @@
-"""What the owner of a table is told about it. Notes may quote cells, so they never leave the owner's machine."""
+"""`Note`: a line that tells the owner of a table how it was read, or what looks wrong in it.
+
+The readers of this package return notes beside their results, and commands print them. Notes may quote cells, so they
+never leave the owner's machine.
+"""
 
 from collections.abc import Iterable
 from typing import Any, Literal
@@ -15,19 +19,19 @@ NoteKind = Literal[
     "dates",
     "spelling",  # a text that is read as another
     "missing",  # a text that is read as a missing value
-    # What did not fit the terms, or the kept answers.
-    "clipped",
-    "other",  # a value that counts as other
+    # What did not fit the columns that the members have agreed on, or the way the file was read before.
+    "clipped",  # a number outside the agreed range
+    "other",  # a value that is not in the category's list
     "unreadable",  # a cell that is read as missing
     "row_left_out",
-    "unit",  # the numbers may have another unit than the terms
-    "misfit",  # the file does not fit the kept answers
+    "unit",  # the numbers may have another unit than the agreed range
+    "misfit",  # the file does not fit the stored decisions on how to read it, such as its encoding
     "changed",  # the rows are not those with which a model was trained
     "suspect",  # anything else that looks wrong
-    # What the author of a draft should review.
+    # What a member should review after the columns of a new job were drafted from its table.
     "target",
     "column_left_out",
-    "maybe_no_key",  # a column that was left out as a key
+    "maybe_no_key",  # a column that was left out because it looks like an identifier
     "outside_draft",
     "review",
 ]
@@ -40,13 +44,13 @@ WARNINGS: frozenset[NoteKind] = frozenset(
 class Note(str):
     """A line for the owner of a table. Programs choose notes by `kind` and `column`, and never by their words.
 
-    A note is also the line itself, because released programs get notes as texts.
+    It is a subclass of `str`, because earlier releases returned notes as plain strings, and users' programs rely on it.
 
     Attributes:
         kind: what it is about.
         text: the line without the column's name.
         column: the column that it is about; None for the whole file, or for several columns.
-        setting: the key of `reading` that it advises to set, if any.
+        setting: the option that it advises to set, if any: a key of `reading` under `[data]` in `peer.toml`.
     """
 
     __slots__ = ("column", "kind", "setting", "text")
@@ -65,25 +69,25 @@ class Note(str):
         return note
 
     def __getnewargs__(self) -> tuple[Any, ...]:
-        """Return what a copy is made from."""
+        """Return the arguments of `__new__`, which `copy` needs to duplicate a note."""
         return self.kind, self.text, self.column, self.setting
 
     @property
     def is_warning(self) -> bool:
-        """Whether the model may be the worse for what the note tells."""
+        """Whether the note reports something that may harm the model."""
         return self.kind in WARNINGS
 
     def about(self, column: str) -> "Note":
-        """Return this note for a column."""
+        """Return a copy of this note whose `column` is the given one."""
         return Note(self.kind, self.text, column, self.setting)
 
     def after(self, place: str) -> "Note":
-        """Return this note as one about a whole file, with the name of a file or of columns in front."""
+        """Return the note `PLACE: LINE`, where `place` names a file or some columns. The new note has no `column`."""
         return Note(self.kind, f"{place}: {self}", None, self.setting)
 
 
 def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
-    """Return notes about columns as one line for all columns that have the same."""
+    """Merge notes about columns that have the same text into one note, which begins with the names of these columns."""
     alike: dict[str, list[Note]] = {}
     for note in notes:
         alike.setdefault(note.text, []).append(note)

@@ -1,4 +1,7 @@
-"""Tells the owner of a table what the model will learn from each column, and what looks wrong there.
+"""Profiles the columns of a table for `p2pfl data`: what the model will learn from each, and what looks wrong there.
+
+The charter has *terms* for each column: the range of a number, or the list of a category's values. If the terms allow
+it, all values that are not in the list are read as one further value, *other*.
 
 Profiles quote the table. They are for the terminal of its owner, and never leave the machine.
 """
@@ -15,12 +18,15 @@ from p2pfl.tables.special_codes import code_warning
 from p2pfl.tables.summary import MIN_COUNT
 from p2pfl.tables.table import Column
 
-MIN_PART = 200
-"""A range this many times as wide as the deviation hides the differences: `MIN_DEVIATION` of the task `tabular`."""
+MAX_RANGE_IN_DEVIATIONS = 200
+"""If the charter's range is wider than this many standard deviations of a column, the model hardly sees the differences
+between its rows. The task `tabular` scales a range to the width 2, and assumes a deviation of at least 0.01."""
 MAX_OTHER = 0.5
-"""The share of a category's rows that may count as other without a warning. A guess."""
-SHOWN, LONGEST = 4, 24
-"""How many values of a column are shown, and the most characters of each."""
+"""The share of a category's rows that may be read as other without a warning. A guess."""
+SHOWN_VALUES = 4
+"""How many values of a category a profile shows."""
+SHOWN_CHARACTERS = 24
+"""Longer values are cut to this length."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +37,7 @@ class ColumnProfile:
         name: as in the charter.
         kind: `number`, `category` or `target`.
         missing: the share of rows without a value.
-        other: the share of rows whose value counts as other, or None if the charter refuses such values.
+        other: the share of rows whose value is not in the charter's list, or None if the charter refuses such values.
         content: the range of the numbers; or the values, each with its share of the rows.
         warnings: what looks wrong, a line each.
     """
@@ -47,11 +53,11 @@ class ColumnProfile:
 def profile_of(name: str, column: Column, *, is_target: bool) -> ColumnProfile:
     """Describe a column."""
     missing = float(column.missing.mean()) if len(column.missing) else 0.0
-    describe = _number if column.terms.kind == "number" else _category
+    describe = _number_profile if column.terms.kind == "number" else _category_profile
     return describe(name, column, "target" if is_target else column.terms.kind, missing)
 
 
-def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
+def _number_profile(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
     terms = column.terms
     present = np.asarray(column.values[np.isfinite(column.values)], np.float64)
     if not len(present):
@@ -59,6 +65,7 @@ def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfi
     low, high = terms.low or 0.0, terms.high or 0.0
     least, most = float(present.min()), float(present.max())
     warnings = []
+    # Codes such as -999 often stand for a missing value.
     if warning := code_warning(name, present, are_dates=terms.notation == "date"):
         warnings.append(warning.after(repr(name)))
     if kind != "target" and is_key(name, present):
@@ -72,32 +79,37 @@ def _number(name: str, column: Column, kind: str, missing: float) -> ColumnProfi
 
 
 def _hardly_varies(numbers: NDArray[np.float64], width: float) -> bool:
-    """Return whether numbers differ, but very little for a range of this width. A rare flag is no such case."""
-    return 0 < float(numbers.std()) * MIN_PART < width and not np.isin(numbers, (0.0, 1.0)).all()
+    """Return whether numbers differ, but very little for a range of this width. A column of 0 and 1 is exempt."""
+    is_narrow = 0 < float(numbers.std()) * MAX_RANGE_IN_DEVIATIONS < width
+    return is_narrow and not np.isin(numbers, (0.0, 1.0)).all()
 
 
-def _category(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
+def _category_profile(name: str, column: Column, kind: str, missing: float) -> ColumnProfile:
     values = column.terms.values or ()
     rows = max(1, len(column.values))
-    # The rows of each value, and last those that count as other.
-    counts = np.bincount(column.values[column.values >= 0].astype(np.int64), minlength=len(values) + 1)
-    other = counts[len(values)] / rows if column.terms.other else None
+    # A row holds the index of its value in `values`. Other has the next index, and a missing value a negative one.
+    index_of_other = len(values)
+    present = column.values[column.values >= 0].astype(np.int64)
+    all_counts = np.bincount(present, minlength=index_of_other + 1)
+    counts = all_counts[:index_of_other]
+    allows_other = column.terms.other
+    other_share = all_counts[index_of_other] / rows if allows_other else None
+    warnings = []
     if kind == "target":
-        order = list(range(len(values)))
-        warnings = [Note("suspect", line) for line in _rare_classes(name, counts[: len(values)], values)]
+        order = list(range(len(values)))  # Classes are shown in the charter's order.
+        warnings = [Note("suspect", line) for line in _rare_classes(name, counts, values)]
     else:
-        order = np.argsort(-counts[: len(values)], kind="stable").tolist()
-        warnings = []
-        if other is not None and other > MAX_OTHER:
-            text = f"{name!r}: {other:.0%} of the rows count as other; are its values written differently?"
+        order = np.argsort(-counts, kind="stable").tolist()  # The most frequent values come first.
+        if other_share is not None and other_share > MAX_OTHER:
+            text = f"{name!r}: {other_share:.0%} of the rows count as other; are its values written differently?"
             warnings.append(Note("suspect", text))
-    shares = [f"{_short(values[place])} {_percent(counts[place] / rows)}" for place in order[:SHOWN]]
-    more = f" and {len(values) - SHOWN} more" if len(values) > SHOWN else ""
-    return ColumnProfile(name, kind, float(missing), other, f"{', '.join(shares)}{more}", tuple(warnings))
+    shares = [f"{_short(values[index])} {_percent(counts[index] / rows)}" for index in order[:SHOWN_VALUES]]
+    more = f" and {len(values) - SHOWN_VALUES} more" if len(values) > SHOWN_VALUES else ""
+    return ColumnProfile(name, kind, float(missing), other_share, f"{', '.join(shares)}{more}", tuple(warnings))
 
 
 def _rare_classes(name: str, counts: NDArray[np.int64], classes: Sequence[str]) -> list[str]:
-    """Return a line for each class that hardly occurs; for many classes, only one."""
+    """Return a warning for each class that hardly occurs. With more than two classes, one warning sums them up."""
     rare = [(classes[place], int(count)) for place, count in enumerate(counts) if count < MIN_COUNT]
     if len(classes) > 2 and rare:
         return [f"target {name!r}: {len(rare)} of {len(classes)} classes have fewer than {MIN_COUNT} rows"]
@@ -117,4 +129,4 @@ def _percent(share: float) -> str:
 
 
 def _short(value: str) -> str:
-    return value if len(value) <= LONGEST else f"{value[: LONGEST - 1]}…"
+    return value if len(value) <= SHOWN_CHARACTERS else f"{value[: SHOWN_CHARACTERS - 1]}…"

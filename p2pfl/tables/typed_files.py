@@ -1,4 +1,8 @@
-"""Reads the formats whose columns have types: Parquet, a folder of Parquet parts, Feather, Arrow and JSON."""
+"""Reads the formats whose columns have types: Parquet, a folder of Parquet parts, Feather, Arrow and JSON.
+
+`read_typed` is the entry. It returns a table of pyarrow, whose columns are converted to a few common types, so that the
+rest of this package need not handle the rare ones.
+"""
 
 import json
 import re
@@ -16,7 +20,7 @@ from p2pfl.tables.formats import is_hidden, verify_size, verify_width
 from p2pfl.tables.values import column_part, joined
 
 MAX_PARTS = 100_000
-"""Of a folder. A guess."""
+"""The most Parquet files in a folder that is read as one table. A guess."""
 _NO_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 """What Spark writes in a folder's name for a missing value."""
 
@@ -24,9 +28,15 @@ _NO_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 def read_typed(
     path: Path, kind: str, choose: Callable[[Sequence[str]], list[int]], encoding: str | None
 ) -> tuple[list[str], Any]:
-    """Return the names of all columns, and an Arrow table of those at the positions that `choose` gives for them.
+    """Return the names of all columns of a file, and an Arrow table of the chosen columns.
 
-    The table's columns are named by their position.
+    A file may have the same name twice, so the table's columns are named by their positions in the file: "0", "3", ...
+
+    Args:
+        path: the file, or the folder of parts.
+        kind: its format: "Parquet", "folder", "Feather", "Arrow" or "JSON".
+        choose: gets the names of all columns, and returns the positions of those to read, in ascending order.
+        encoding: of a JSON file that is not UTF-8; None to guess it.
 
     Raises:
         InvalidConfig: the file cannot be read, and the message can say why.
@@ -39,15 +49,18 @@ def read_typed(
         with pq.ParquetFile(path) as file:
             names = file.schema_arrow.names
             places = choose(names)
-            are_names_unique = len(set(names)) == len(names)  # Parquet selects columns by their names.
-            table = file.read(columns=[names[place] for place in places] if are_names_unique else None)
+            # Parquet selects columns by their names. If these are not unique, all columns have to be read.
+            are_names_unique = len(set(names)) == len(names)
+            names_to_read = [names[place] for place in places] if are_names_unique else None
+            table = file.read(columns=names_to_read)
     else:
         table = _read_whole(path, kind, encoding)
         names = table.column_names
         places = choose(names)
+    # The table has either the chosen columns only, or all columns of the file.
     has_only_chosen = table.num_columns == len(places)
     columns = table.columns if has_only_chosen else [table.column(place) for place in places]
-    return names, pa.table({str(place): _plain(cells) for place, cells in zip(places, columns, strict=True)})
+    return names, pa.table({str(place): _in_common_type(cells) for place, cells in zip(places, columns, strict=True)})
 
 
 def _read_whole(path: Path, kind: str, encoding: str | None) -> Any:
@@ -83,9 +96,9 @@ def _read_parts(folder: Path) -> Any:
     parts: list[Any] = []
     for file in files:
         cells = _read_part(folder, file)
-        if parts and (odd := set(cells) ^ set(parts[0].column_names)):
+        if parts and (unshared_names := set(cells) ^ set(parts[0].column_names)):
             raise InvalidConfig(
-                f"{folder}: only one of {files[0].name} and {file.name} has {min(odd)!r}; write all alike"
+                f"{folder}: only one of {files[0].name} and {file.name} has {min(unshared_names)!r}; write all alike"
             )
         parts.append(pa.table(cells))
     try:
@@ -104,7 +117,7 @@ def _read_part(folder: Path, file: Path) -> dict[str, Any]:
             raise InvalidConfig(f"{folder}: is a folder, and {file.name} is no Parquet part; name a table's file")
     with pq.ParquetFile(file) as source:
         part = source.read()
-    cells = {name: _plain(undictionary(part[name])) for name in part.column_names}
+    cells = {name: _in_common_type(undictionary(part[name])) for name in part.column_names}
     for subfolder in file.relative_to(folder).parent.parts:
         name, equals, value = unquote(subfolder).partition("=")
         if equals:
@@ -113,22 +126,41 @@ def _read_part(folder: Path, file: Path) -> dict[str, Any]:
 
 
 def _read_json(path: Path, encoding: str | None) -> Any:
-    """Read an object in each line, or one list of objects."""
+    """Read a JSON file that has an object in each line, or one list of objects. Each object is a row."""
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.json as arrow_json  # noqa: PLC0415
 
     encoding, _ = encoding_of(path, encoding)
-    with suppress(pa.ArrowException), open_bytes(path) as file:  # it takes only lines in UTF-8, and one type a column
-        return _with_rows(path, arrow_json.read_json(file))
+    # Arrow's reader is fast, but needs UTF-8, an object in each line, and one type in each column.
+    with suppress(pa.ArrowException), open_bytes(path) as file:
+        table = arrow_json.read_json(file)
+        _verify_has_rows(path, table)
+        return table
+    return _read_json_in_python(path, encoding)
+
+
+def _verify_has_rows(path: Path, table: Any) -> None:
+    """Refuse a file such as `{"data": [...]}`, which Arrow reads as a single row with all data nested in its cells."""
+    import pyarrow as pa  # noqa: PLC0415
+
+    if len(table) == 1 and any(pa.types.is_nested(cells.type) for cells in table.columns[:3]):
+        raise InvalidConfig(f"{path}: is JSON, but no table; write one object in each line")
+
+
+def _read_json_in_python(path: Path, encoding: str) -> Any:
+    """Read a JSON file that Arrow's reader has refused."""
+    import pyarrow as pa  # noqa: PLC0415
+
     with open_bytes(path) as file:
         text = bytes(file.read()).decode(encoding).strip()
-    lines = [text] if text.startswith("[") else text.split("\n")
+    is_one_list = text.startswith("[")
+    documents = [text] if is_one_list else text.split("\n")
     rows = []
-    for number, line in enumerate(lines, 1):
+    for lines_before, document in enumerate(documents):
         try:
-            value = json.loads(line) if line.strip() else []
+            value = json.loads(document) if document.strip() else []
         except (ValueError, RecursionError) as error:
-            where = number - 1 + getattr(error, "lineno", 1)
+            where = lines_before + getattr(error, "lineno", 1)
             raise InvalidConfig(f"{path}: line {where} is no valid JSON; write one object in each line") from error
         rows += value if isinstance(value, list) else [value]
     if not all(isinstance(row, dict) for row in rows):
@@ -138,16 +170,7 @@ def _read_json(path: Path, encoding: str | None) -> Any:
     return pa.table({name: column_part([row.get(name) for row in rows]) for name in names})
 
 
-def _with_rows(path: Path, table: Any) -> Any:
-    """Return a table of JSON, unless it is a single object whose values hold the data."""
-    import pyarrow as pa  # noqa: PLC0415
-
-    if len(table) == 1 and any(pa.types.is_nested(cells.type) for cells in table.columns[:3]):
-        raise InvalidConfig(f"{path}: is JSON, but no table; write one object in each line")
-    return table
-
-
-def _plain(cells: Any) -> Any:
+def _in_common_type(cells: Any) -> Any:
     """Return a column in one of the types that all of Arrow's functions take. Lists and records stay what they are."""
     import pyarrow as pa  # noqa: PLC0415
 
@@ -162,11 +185,21 @@ def _plain(cells: Any) -> Any:
         return pa.chunked_array([pa.array(cells.cast(pa.int64()).to_numpy() * seconds, from_pandas=True)])
     if types.is_timestamp(kind) and kind.tz and re.fullmatch(r"[+-]\d\d:\d\d", kind.tz):
         return cells.cast(pa.timestamp(kind.unit))  # older versions of Arrow cannot write such a zone
-    usual = (types.is_integer, types.is_floating, types.is_boolean, types.is_string, types.is_large_string,
-             types.is_date, types.is_time, types.is_timestamp, types.is_decimal128, types.is_decimal256)  # fmt: skip
-    inner = kind.value_type if types.is_dictionary(kind) else kind
-    if any(test(inner) for test in usual):
+    if _is_common(kind.value_type if types.is_dictionary(kind) else kind):
         return cells
-    if types.is_nested(kind) and not types.is_union(kind) and not types.is_run_end_encoded(kind):
-        return cells if "view" not in str(kind) else pa.chunked_array([pa.array(cells.to_pylist())])
+    is_list_or_record = types.is_nested(kind) and not types.is_union(kind) and not types.is_run_end_encoded(kind)
+    if is_list_or_record:
+        # Arrow's functions lack support for `list_view` and `string_view`. Python's values give the ordinary types.
+        has_view_type = "view" in str(kind)
+        return pa.chunked_array([pa.array(cells.to_pylist())]) if has_view_type else cells
+    # Any other type becomes numbers if all of its values are, and else text.
     return joined([column_part(cells.to_pylist())])
+
+
+def _is_common(kind: Any) -> bool:
+    """Return whether an Arrow type is an ordinary one for numbers, truth values, text or times."""
+    from pyarrow import types  # noqa: PLC0415
+
+    tests = (types.is_integer, types.is_floating, types.is_boolean, types.is_string, types.is_large_string,
+             types.is_date, types.is_time, types.is_timestamp, types.is_decimal128, types.is_decimal256)  # fmt: skip
+    return any(test(kind) for test in tests)
