@@ -1,12 +1,20 @@
-"""What a circuit is, and the gates that it may ask for.
+"""Defines the *gates*, the operations of a computation on secret shares, and the *circuits* that request them.
 
-The first members of a job are its *holders*. A *shared word* is an unsigned integer of 8 to 64 bits at each holder;
-these *shares* add up to it, modulo the size of their type. A *shared bit* is one lane (`bits.py`) at each holder; these
-xor to it. So sums and xors of shared values need no message. All else needs a gate.
+The first few members of a job are its *holders*: each has one *share* of every secret value. There are two kinds:
 
-A *circuit* is a generator. It yields the gates of one *round* as a list, and gets the list of their results. All
-members run the same circuit; those that are no holders have zeros for shares. Kinds, names and shapes of the gates must
-follow from the terms and from what was opened to all, never from a member's own rows.
+- A *shared word* is an unsigned integer of 8 to 64 bits. Its shares add up to it, modulo the size of their type.
+- A *shared bit* is the xor of its shares. Bits are packed eight to a uint8, and a *plane* is one array of packed bits.
+
+So a holder computes sums and xors of shared values alone. Every other operation needs messages, and is a gate.
+
+A circuit is a generator. It yields the gates of one *round* as a list. `engine.py` runs them, and sends back the list
+of their results:
+
+    (product,) = yield [And(x, y)]
+
+All members run the same circuit; those that are no holders have zeros for shares. The kinds, names and shapes of the
+gates are public. So they may depend on the job's settings and on values that were opened to all members, but never on a
+member's own rows.
 """
 
 from collections.abc import Generator
@@ -19,7 +27,7 @@ from p2pfl.core.study import SumRequest
 from p2pfl.crypto.draws import Array
 
 MAX_AND_PLANES = 128
-"""So many bits does the pad of one oblivious transfer have."""
+"""The most planes of y in an `And`. Each plane uses one of the 128 random bits that an oblivious transfer gives."""
 WORD_TYPES = (np.uint8, np.uint16, np.uint32, np.uint64)
 
 
@@ -28,10 +36,11 @@ class Roles:
     """Who does what, as one member sees it.
 
     Attributes:
-        place: this member's, from 0.
-        members: their number.
-        holders: the number of the first members that hold shares. All of them together can read every shared value.
-        has_dealer: whether the third member deals the randomness for two holders. It and one holder can read as much.
+        place: this member's index among the members, from 0.
+        members: the number of members.
+        holders: the number of holders, who have the first places. Only all of them together can read a shared value.
+        has_dealer: whether the third member is a *dealer*, who makes the randomness with which two holders multiply.
+            The dealer and one holder together can also read every shared value.
     """
 
     place: int
@@ -42,7 +51,7 @@ class Roles:
     def __post_init__(self) -> None:
         if not (0 <= self.place < self.members and 1 <= self.holders <= self.members):
             raise ValueError(f"{self.members} members have no place {self.place}, or no {self.holders} holders")
-        if self.has_dealer and not self.holders == 2 < self.members:
+        if self.has_dealer and not _can_have_dealer(self.holders, self.members):
             raise ValueError("a dealer is a third member beside exactly two holders")
 
     @property
@@ -62,12 +71,17 @@ class Roles:
 
 
 def roles_among(place: int, members: int, colluders: int) -> Roles:
-    """Return the roles in a study of which so many members together must learn nothing.
+    """Return the roles with which any `colluders` members together learn nothing.
 
-    That takes one holder more, as far as there are members. A dealer is safe only against one member alone.
+    That takes one holder more than there are colluders, if there are so many members. A dealer is safe only if no two
+    members collude, which is the case with two holders.
     """
     holders = min(colluders + 1, members)
-    return Roles(place, members, holders, has_dealer=holders == 2 < members)
+    return Roles(place, members, holders, has_dealer=_can_have_dealer(holders, members))
+
+
+def _can_have_dealer(holders: int, members: int) -> bool:
+    return holders == 2 and members > 2
 
 
 class Pool(NamedTuple):
@@ -84,9 +98,10 @@ class And(NamedTuple):
 
 
 class Scale(NamedTuple):
-    """One holder's own flags [n], and another's own words [n, k]. The result is shares of flag * word, [n, k].
+    """Multiplies the private flags of one holder, the `chooser`, by the private words of another, the `offerer`.
 
-    Of the flags of all but the chooser, and of the words of all but the offerer, only shape and type count.
+    `flags` are 0 or 1, uint8 [n], and `words` are [n, k]. The result is shares of flag * word, [n, k]. A member that
+    does not have the flags or the words passes any array of the right shape and type.
     """
 
     chooser: int
@@ -96,10 +111,10 @@ class Scale(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """For each of one holder's own flags [n], another holder gets two random *pads* of `size` bytes.
+    """Oblivious transfers of *pads*, which are random strings of `size` bytes, between two holders.
 
-    The offerer's result is uint8 [2, n, size]. The chooser's is the pads that its flags name, [n, size]; it learns
-    nothing of the other pads. All other members get None.
+    For each of the chooser's private flags [n], the offerer gets two pads: its result is uint8 [2, n, size]. The
+    chooser gets the pad whose index is its flag, [n, size], and learns nothing of the other. All others get None.
     """
 
     chooser: int
@@ -111,7 +126,8 @@ class Transfer(NamedTuple):
 class Send(NamedTuple):
     """One member's own words, which the receiver gets as they are. All other members get None.
 
-    The engine does not hide them, so they must be ciphertexts. At all but the sender, only shape and type count.
+    The engine does not hide them, so they must be ciphertexts. Other members than the sender pass any array of the
+    right shape and type.
 
     Attributes:
         name: what the words are.
@@ -138,12 +154,13 @@ class Open(NamedTuple):
 
 
 Ask = SumRequest
-"""A study's masked sum, whose total all members get. It is a `Pool` and an `Open` in one round, and takes reals too."""
+"""Asks for the sum of all members' values, integers or floats, as a study does. All members get the total in the clear.
+It has the effect of a `Pool` followed by an `Open`, but takes only one round."""
 
 Gate = Pool | And | Scale | Transfer | Send | Open | Ask
 Result = TypeVar("Result")
 Circuit = Generator[list[Gate] | Ask, Any, Result]
-"""A circuit may also yield an `Ask` without a list, and gets its total. So every step of a study is a circuit."""
+"""A circuit may also yield an `Ask` without a list, as the generators of studies do. It then gets the bare total."""
 
 
 def result_of(gate: Gate) -> Circuit[Any]:
@@ -181,12 +198,14 @@ def together(*circuits: Circuit[Any]) -> Circuit[list[Any]]:
                 results[index] = end.value
         if not asked:
             return results
-        of_round = iter((yield [gate for gates in asked.values() for gate in gates]))
-        answers = {index: [next(of_round) for _ in gates] for index, gates in asked.items()}
+        gate_results = yield [gate for gates in asked.values() for gate in gates]
+        # The results are in the order of the gates, so each circuit takes as many as it has asked for.
+        remaining = iter(gate_results)
+        answers = {index: [next(remaining) for _ in gates] for index, gates in asked.items()}
 
 
 def form_of(gate: Gate) -> list[Any]:
-    """Return all of a gate that is public, and so must be the same at all members.
+    """Return the public description of a gate: its kind, names and shapes. It must be the same at all members.
 
     Raises:
         ValueError: its arrays have wrong types or shapes.
@@ -195,7 +214,7 @@ def form_of(gate: Gate) -> list[Any]:
         case Pool(words):
             return ["pool", _word_bytes(words), words.shape]
         case And(x, y):
-            _verify_lanes(x, y)
+            _verify_packed_bits(x, y)
             if x.shape != y.shape[1:] or not 1 <= len(y) <= MAX_AND_PLANES:
                 raise ValueError(f"And takes bits, and 1 to {MAX_AND_PLANES} planes like them: {x.shape}, {y.shape}")
             return ["and", y.shape]
@@ -211,7 +230,7 @@ def form_of(gate: Gate) -> list[Any]:
             return ["send", name, sender, receiver, _word_bytes(words), words.shape]
         case Open(name, shares, are_bits, readers):
             if are_bits:
-                _verify_lanes(shares)
+                _verify_packed_bits(shares)
             return ["open", name, are_bits, _word_bytes(shares), shares.shape, readers]
         case SumRequest(label, values):
             return ["ask", label, values.dtype.kind, values.shape]
@@ -223,8 +242,8 @@ def _word_bytes(words: Array) -> int:
     return words.itemsize
 
 
-def _verify_lanes(*arrays: Array) -> None:
-    if any(lanes.dtype != np.uint8 for lanes in arrays):
+def _verify_packed_bits(*arrays: Array) -> None:
+    if any(bits.dtype != np.uint8 for bits in arrays):
         raise ValueError("shared bits are the lanes of uint8")
 
 

@@ -1,7 +1,17 @@
-"""The gates that multiply: `And`, `Scale` and `Transfer`. Each takes one exchange between holders.
+"""Computes the gates that multiply secret values: `And`, `Scale` and `Transfer`. `engine.py` calls it in each round.
 
-All follow Beaver (Crypto 1991). A holder hides its factor with a random one from `sources.py`, and sends the
-difference. From the differences and the shares c of the random product, each gets a share of the real product.
+A *holder* is a member that holds shares of the secret values. Holders multiply by Beaver's method (Crypto 1991), which
+takes one exchange of messages. For a product of two holders' factors, the letters in this file mean:
+
+    a, b    random factors, one at each of the two holders
+    c       a holder's share of the random product a b
+    d, e    the real factors, hidden by a and by b; these are what the holders send to each other
+
+From d, e and c each holder computes its share of the real product. A `Source` gives a, b and c. They come from
+oblivious transfers between the two holders, or from a *dealer*: a third member that holds no shares.
+
+Each method collects its messages in a `Post`, and `yield post` makes the exchange. Arrays from `post.expect`, and the
+shares c, are filled only by that exchange, so they are read after the `yield`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,9 +29,9 @@ class Products:
     """One member's side of the gates that multiply.
 
     Args:
-        roles: the member's.
-        sources: by other holder; empty unless this member is a holder.
-        dealer: None unless this member deals.
+        roles: this member's place, and who the holders are.
+        sources: the randomness that this member shares with each other holder, by place; empty if it is no holder.
+        dealer: gives the holders their randomness; None unless this member is the dealer.
     """
 
     def __init__(self, roles: Roles, sources: Mapping[int, Source], dealer: Dealer | None) -> None:
@@ -30,10 +40,10 @@ class Products:
         self._dealer = dealer
 
     def refill(self, gates: Sequence[Gate]) -> Exchanges[None]:
-        """Make the sources ready for the gates of one round. Mostly they are, and this takes no exchange."""
+        """Let each source prepare enough randomness for the gates of one round. If it has enough, nothing is sent."""
         place = self._roles.place
         yield from side_by_side(
-            source.refill(chosen=_choices(gates, place, peer), offered=_choices(gates, peer, place))
+            source.refill(chosen=_random_bits(gates, place, peer), offered=_random_bits(gates, peer, place))
             for peer, source in self._sources.items()
         )
 
@@ -50,8 +60,8 @@ class Products:
         pairs = []
         for peer, source in self._sources.items():
             a, b, c = source.ands(post, y.shape)
-            post.send(peer, x ^ a)
-            post.send(peer, y ^ b)
+            post.send(peer, x ^ a)  # d
+            post.send(peer, y ^ b)  # e
             their_d = post.expect(peer, x.shape)
             their_e = post.expect(peer, y.shape)
             pairs.append((their_d, their_e, b, c))
@@ -62,7 +72,9 @@ class Products:
         return share
 
     def scale(self, gate: Scale) -> Exchanges[Array]:
-        """Return this member's share of f y, for the chooser's flags f and the offerer's words y.
+        """Return this member's share of f y, for flags f (0 or 1) and unsigned integers y.
+
+        One holder, the *chooser*, has the flags. Another, the *offerer*, has y. The share of all other members is zero.
 
         With d = f ^ a, the flag is f = d + (1 - 2d) a. With e = y - b, then f y = f e + d b + (1 - 2d) a b.
         """
@@ -98,10 +110,15 @@ class Products:
         return np.asarray(d * b + (1 - 2 * d) * c)
 
     def transfer(self, gate: Transfer) -> Exchanges[Array | None]:
-        """Return the chooser's pads, the offerer's, or None (Beaver, Crypto 1995).
+        """Make oblivious transfers of *pads*, which are random strings of bytes (Beaver, Crypto 1995).
 
-        The offerer's pads are c and c ^ b, and the chooser has the one that its random flag a names. It sends
-        d = f ^ a, and the offerer swaps the two where that is 1.
+        For each flag f of the chooser, the offerer gets two pads, and the chooser gets the one with the index f.
+
+        The two pads are c and c ^ b, and the source has given the chooser the one with the random index a. The chooser
+        sends d = f ^ a, and the offerer swaps its two pads where d is 1.
+
+        Returns:
+            uint8 [n, size] at the chooser, uint8 [2, n, size] at the offerer, and None at all other members.
         """
         self._verify_pair(gate)
         count = len(gate.flags)
@@ -116,7 +133,8 @@ class Products:
             b, c = self._sources[gate.chooser].strings(post, shape, chooses=False)
             packed_d = post.expect(gate.chooser, (bytes_for(count),))
             yield post
-            pads = np.empty((2, *shape), np.uint8)  # They can be large, so they are computed in place.
+            # pads[0] = d b ^ c, and pads[1] = pads[0] ^ b. They can be large, so they are computed in place.
+            pads = np.empty((2, *shape), np.uint8)
             np.multiply(unpack(packed_d, count)[:, None], b, out=pads[0])
             pads[0] ^= c
             np.bitwise_xor(pads[0], b, out=pads[1])
@@ -132,12 +150,12 @@ class Products:
             raise ValueError(f"chooser and offerer must be two holders, not {gate.chooser} and {gate.offerer}")
 
 
-def _choices(gates: Sequence[Gate], chooser: int, offerer: int) -> int:
-    """Return how many random bits a the gates take at one holder, for products with the other's b."""
+def _random_bits(gates: Sequence[Gate], chooser: int, offerer: int) -> int:
+    """Return how many random factors `a`, of one bit each, the chooser needs for its products with the offerer."""
     count = 0
     for gate in gates:
         if isinstance(gate, And):
-            count += 8 * gate.x.size
+            count += 8 * gate.x.size  # Each byte of x packs eight bits.
         elif isinstance(gate, Scale | Transfer) and (gate.chooser, gate.offerer) == (chooser, offerer):
             count += len(gate.flags)
     return count

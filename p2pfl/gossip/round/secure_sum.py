@@ -1,8 +1,13 @@
 """How vectors are masked in a session, and how masked chunks are summed.
 
-Each member adds masks to its vector that cancel in the sum of all: one mask for each pair of members, added by the one
-and subtracted by the other, and a self mask. `p2pfl.gossip.round.session_secrets` makes them, and takes off those that
-are left when members drop out.
+In a *session*, some members sum their vectors without showing them. Each encodes its values as *words*, integers modulo
+2^bits (the `Ring`), and adds masks: one for each other member, who subtracts the same mask, and a self mask. A vector
+is cut into *chunks*, each of which is summed by itself. The *survivors* are the members whose vectors are in the sum.
+The self masks, and the masks shared with members that dropped out, do not cancel. `session_secrets.py` recovers these
+*leftover* masks, so that they can be taken off.
+
+Members sum either whole models, or their *changes* from a *base*: the last average, which all of them have. Changes are
+small, and so fit into shorter words.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,7 +26,11 @@ from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.round.chunks import digest
 
 CHANGE_BITS = 16
-"""Bits of the words in which changes are summed, unless they have ranges of their own: then words have 8 bits."""
+"""The bits of a word in a sum of changes."""
+SCALED_CHANGE_BITS = 8
+"""The same if each change is first divided by the range of its part of the model; see `MaskTerms.ranges`."""
+SCALED_CHANGE_CLIP = 1.0
+"""A change that is divided by its range lies between -1 and 1."""
 Entropy = Callable[[int], bytes]
 
 
@@ -34,12 +43,12 @@ class MaskTerms:
         bits: of the words that are summed, 32 or 16.
         clip: the largest |weight * x| that a word can represent for a value x.
         entropy: returns so many random bytes, as `os.urandom` does.
-        change_clip: the clip for changes. Members that have the same base then sum their changes from it, in words of
-            16 bits. None if whole models are always summed.
+        change_clip: the same limit for a sum of changes; None if whole models are always summed.
         audit: whether sums are checked before anybody adopts them.
         noise: what each member adds to its update, whose L2 norm is then bounded; None for no noise.
-        ranges: how many values at the end of a vector are the ranges of changes, which then are summed in words of 8
-            bits; see `p2pfl.crypto.masking.scales`. 0 if `change_clip` is the range of all.
+        ranges: 0 if `change_clip` limits all changes. Otherwise each part of the model has a limit of its own, its
+            range, and this is the number of ranges. They are the last values of a vector; see
+            `p2pfl.crypto.masking.scales`.
     """
 
     suite: Suite
@@ -56,7 +65,7 @@ class MaskTerms:
         return Ring(self.bits, members, self.clip, 0.0 if self.noise is None else self.noise.deviation)
 
     def of(self, base: bytes) -> "MaskTerms":
-        """Return the terms for one session.
+        """Return the terms for one session: with the `bits` and the `clip` of changes if it sums changes.
 
         Args:
             base: the digest of the base whose changes are summed; empty if whole models are summed.
@@ -68,14 +77,15 @@ class MaskTerms:
             return self
         if self.change_clip is None:
             raise Malformed("a session that averages changes, but the charter averages whole models")
-        bits, clip = (8, 1.0) if self.ranges else (CHANGE_BITS, self.change_clip)
-        return replace(self, bits=bits, clip=clip)
+        if self.ranges:
+            return replace(self, bits=SCALED_CHANGE_BITS, clip=SCALED_CHANGE_CLIP)
+        return replace(self, bits=CHANGE_BITS, clip=self.change_clip)
 
 
-def masked_chunk(hidden: MaskedVector, index: int) -> Bytes:
+def masked_chunk(vector: MaskedVector, index: int) -> Bytes:
     """Return a masked chunk as it is sent, uint8 [size of the chunk]."""
-    chunk = empty_bytes(hidden.layout.chunk(index).size)
-    hidden.block_into(index, 0, chunk.data)
+    chunk = empty_bytes(vector.layout.chunk(index).size)
+    vector.block_into(index, 0, chunk.data)
     return chunk
 
 
@@ -90,7 +100,7 @@ def sum_chunk(
         layout: how vectors are cut into chunks.
         index: the chunk's number.
         chunks: one from each survivor, uint8 [size of the chunk]. The sum is written over the first if it is writable.
-        masks: what `Secrets.leftover` returned.
+        masks: the leftover masks.
 
     Returns:
         The integer sum, uint8 [size of the chunk]: header and words, little endian.
@@ -102,7 +112,7 @@ def sum_chunk(
     view = total.data
     add_chunks(ring, view, [chunk.data for chunk in chunks[1:]])
     unmask(terms.suite, layout, index, view, masks)
-    read_header(view, len(chunks), ring.members)
+    read_header(view, len(chunks), ring.members)  # only to raise if the header is impossible
     return total
 
 
@@ -114,23 +124,27 @@ def is_sum(
     result: Bytes,
     chunks: Sequence[Bytes],
     masks: Sequence[Mask],
-    missing: bytes,
+    missing_digest: bytes,
 ) -> bool:
     """Return whether a result is the sum of the survivors' masked chunks, of which one may be missing.
 
-    The result less the other chunks is the missing one. So it must match what that survivor had committed to.
+    This undoes `sum_chunk`: it puts the leftover masks back on, and subtracts the chunks. If all chunks are here, zeros
+    must remain. Otherwise the missing chunk must remain, whose digest its sender has signed before as a commitment.
 
     Args:
         terms: how vectors are masked.
         ring: in which the session's members sum.
         layout: how vectors are cut into chunks.
         index: the chunk's number.
-        result: uint8 [size of the chunk].
+        result: the claimed sum, uint8 [size of the chunk].
         chunks: the masked chunks that are here, uint8 [size of the chunk] each.
-        masks: what `Secrets.leftover` returned.
-        missing: the commitment to the missing chunk; empty if all are here.
+        masks: the leftover masks.
+        missing_digest: the commitment to the missing chunk; empty if all are here.
     """
     rest = result.copy()
-    unmask(terms.suite, layout, index, rest.data, [replace(mask, sign=-mask.sign) for mask in masks])
-    add_chunks(ring, rest.data, [chunk.data for chunk in chunks], -1)
-    return digest(rest) == missing if missing else not rest.any()
+    opposite_masks = [replace(mask, sign=-mask.sign) for mask in masks]
+    unmask(terms.suite, layout, index, rest.data, opposite_masks)
+    add_chunks(ring, rest.data, [chunk.data for chunk in chunks], sign=-1)
+    if missing_digest:
+        return digest(rest) == missing_digest
+    return not rest.any()

@@ -1,14 +1,22 @@
-"""Pull: ask again for what got lost, and answer others that do.
+"""Repairs the loss of messages in a round: a peer asks again for what it lacks, and answers others that do.
 
-At regular intervals a peer tells its group which statements it holds, and each member answers with those that are
-missing there, no matter who signed them. So a statement reaches a peer as long as it reaches anybody who can reach that
-peer. Chunks and results are asked for one by one, and only if they are not under way.
+In a round, a group tries to agree on a *session*, in which its members sum their vectors; each try is an *attempt*.
+`session.py` runs the round, and calls `Pull` beside all of its stages. Two kinds of things can get lost:
 
-The message `Have` has a bit mask for each kind of statement. Bit i stands for the group's i-th member; for results, the
-sums of chunks, it stands for chunk i. The message `Want` asks for one chunk or result.
+*Statements* are the small signed messages of the protocol. At regular intervals a peer sends its group a `Have`, with a
+bit mask for each kind of statement: bit i is set if it has that of the group's i-th member. Each member answers with
+the statements that the peer lacks, no matter who signed them. So a statement gets around a broken link.
+
+*Payloads* are large. Each vector is cut into chunks. A member *uploads* each chunk to the member that sums it, and the
+sum is the chunk's *result*. A peer asks for one upload or result with a `Want`, and only if it is not under way. The
+statement `Result` announces a result, and its bit in a `Have` is the number of the chunk.
+
+Members are named by their index in the roster. `Holdings` are the payloads that this peer has, and `traffic.coming`
+has, by sender, the payload that is being received.
 """
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from p2pfl.core.machine import Effect, Send
 from p2pfl.core.statements import Advert, Commitments, Content, Deal, Enrollment, Ready, Result
@@ -18,6 +26,17 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
+_KINDS_BEFORE_SESSION = (Advert, Enrollment)
+"""These statements belong to an attempt. All other kinds belong to a session."""
+
+
+class _Request(NamedTuple):
+    """A missing upload or result, and the member to ask for it."""
+
+    member: int
+    part: Part
+    chunk: int
+
 
 class Pull:
     """Asks for lost statements and chunks, and answers such questions, beside all stages of a round."""
@@ -25,18 +44,17 @@ class Pull:
     def __init__(self, context: Context) -> None:
         self.context = context
         self._lacked_bits: dict[int, int] = {}
-        """By member, as bits, whose `Deal` or `Ready` it held at its last `Have` and this peer did not."""
+        """For `_ask_back`, by member: the bits of the statements that its last `Have` showed and this peer lacked."""
 
     def advance(self, attempt: int, session: bytes, holdings: Holdings | None, *, began: bool) -> list[Effect]:
         """Tell the group what this peer holds, and ask for chunks that are missing, if it is time to.
 
         Args:
-            attempt: the number of the attempt to enroll.
+            attempt: the number of the current attempt.
             session: the session's id; zeros if there is none.
             holdings: the session's payloads; None if there is none.
-            began: whether this peer is in the session and it has begun, so that uploads are due.
+            began: whether this peer is in the session and it has begun, so that uploads should arrive.
         """
-        context = self.context
         terms = self.context.terms
         deadlines = self.context.deadlines
         if not deadlines.is_due(Wait.REPEAT):
@@ -49,8 +67,8 @@ class Pull:
         missing = list(self._missing_results(holdings))
         if began:
             missing += self._missing_uploads(holdings)
-        for who, part, chunk in missing:
-            effects.append(Send(context.terms.roster[who], Want(terms.charter, terms.round, session, part, chunk)))
+        for member, part, chunk in missing:
+            effects.append(Send(terms.roster[member], Want(terms.charter, terms.round, session, part, chunk)))
         return effects
 
     def _have(self, attempt: int, session: bytes, holdings: Holdings | None) -> Have:
@@ -59,53 +77,66 @@ class Pull:
         return Have(terms.charter, terms.round, attempt, session, held)
 
     def _held_bits(self, kind: type[Content], attempt: int, session: bytes, holdings: Holdings | None) -> int:
-        """Return whose statements of a kind are here, as bits: by place in the group, or by chunk for results."""
-        signed = self.context.statements.signed(kind, attempt if kind in (Advert, Enrollment) else session)
+        """Return the bit mask of the statements of one kind that this peer has."""
+        signed = self.context.statements.signed(kind, attempt if kind in _KINDS_BEFORE_SESSION else session)
         if kind is Result and holdings is not None and self.context.is_recounted:
-            # The bytes of a signed result may never come, while the others have a result of the chunk's other holder.
+            # Where members check results against the uploads, a second member may sign a result for the same chunk.
+            # The payload of the first may never come. So the bit stays 0 until a payload is here, and the others keep
+            # sending the statement that they have.
             return sum(1 << chunk for chunk in signed if holdings.has_result(chunk))
-        return sum(1 << self._bit_number(kind, who) for who in signed)
+        return sum(1 << self._bit_number(kind, key) for key in signed)
 
-    def _bit_number(self, kind: type[Content], who: int) -> int:
-        """Return the bit of a statement. `who` is its signer; for a result it is the chunk."""
-        return who if kind is Result else self.context.terms.group.index(who)
+    def _bit_number(self, kind: type[Content], key: int) -> int:
+        """Return the bit of a statement, given the key under which it is stored: its chunk or its signer."""
+        return key if kind is Result else self.context.terms.group.index(key)
 
-    def _missing_results(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
-        """Yield whom to ask, the part and the chunk, for each result that is signed, not here and not under way."""
+    def _missing_results(self, holdings: Holdings) -> Iterable[_Request]:
+        """Yield a request for each result that is announced, but neither here nor under way."""
         context = self.context
-        results = self.context.statements.signed(Result, holdings.enrolled.id)
-        coming = {each.chunk for each in context.traffic.coming.values() if each.part is Part.RESULT}
+        results = context.statements.signed(Result, holdings.enrolled.id)
+        under_way = {each.chunk for each in context.traffic.coming.values() if each.part is Part.RESULT}
         for chunk in results:
-            is_here = holdings.has_result(chunk) or holdings.is_result_coming(chunk)
-            if not is_here and chunk not in coming and not context.lacks_base(holdings.enrolled):
-                who = self._whom_to_ask(holdings, chunk, results[chunk].signer)
-                if who is not None:
-                    yield who, Part.RESULT, chunk
-
-    def _missing_uploads(self, holdings: Holdings) -> Iterable[tuple[int, Part, int]]:
-        """Yield whom to ask, the part and the chunk, for each missing upload that this peer is to sum."""
-        context = self.context
-        committed = self.context.statements.signed(Commitments, holdings.enrolled.id)
-        for chunk, who in holdings.wanted():
-            # A member that has not signed its commitments is still cutting chunks, and sends one after the other.
-            is_idle = who in context.linked and who in committed and who not in context.traffic.coming
-            is_needed = not holdings.is_closed or holdings.is_missing(chunk, who)
-            if who != context.terms.me and is_idle and not holdings.has_upload(chunk, who) and is_needed:
-                yield who, Part.UPLOAD, chunk
+            has_arrived = holdings.has_result(chunk) or holdings.is_result_coming(chunk)
+            # A sum of changes is of no use to a peer that lacks the model to which they apply, the base.
+            if not has_arrived and chunk not in under_way and not context.lacks_base(holdings.enrolled):
+                member = self._whom_to_ask(holdings, chunk, results[chunk].signer)
+                if member is not None:
+                    yield _Request(member, Part.RESULT, chunk)
 
     def _whom_to_ask(self, holdings: Holdings, chunk: int, signer: int) -> int | None:
-        """Return whom to ask for a result: its signer first, and after some time all that may have it, in turn."""
+        """Return whom to ask for a result; None for nobody at the moment.
+
+        At first that is its signer. If the result takes longer than usual, all members that may have it take turns.
+        """
         context = self.context
-        traffic = self.context.traffic
+        traffic = context.traffic
         enrolled = holdings.enrolled
-        since = traffic.signed_at.setdefault(chunk, context.deadlines.now)
+        missing_since = traffic.signed_at.setdefault(chunk, context.deadlines.now)
         usual_wait = 2 * context.deadlines.patience.seconds + usual_seconds(enrolled.format.size(chunk))
-        if signer != context.terms.me and signer in context.linked and context.deadlines.now < since + usual_wait:
-            return signer if signer not in traffic.coming else None
-        others = enrolled.members if context.terms.center is None else enrolled.aggregators
-        candidates = [who for who in (signer, *others) if who != context.terms.me and who in context.linked]
+        if self._can_ask(signer) and context.deadlines.now < missing_since + usual_wait:
+            is_signer_sending = signer in traffic.coming
+            return None if is_signer_sending else signer
+        is_star = context.terms.center is not None  # In a star, not all members have links to each other.
+        others = enrolled.aggregators if is_star else enrolled.members
+        candidates = [member for member in (signer, *others) if self._can_ask(member)]
         traffic.asked += 1
         return candidates[traffic.asked % len(candidates)] if candidates else None
+
+    def _can_ask(self, member: int) -> bool:
+        return member != self.context.terms.me and member in self.context.linked
+
+    def _missing_uploads(self, holdings: Holdings) -> Iterable[_Request]:
+        """Yield a request for each upload that this peer needs for a sum, and that its sender is no longer sending."""
+        context = self.context
+        # A member signs its `Commitments` after it has cut all chunks. Until then it sends one after the other.
+        committed = context.statements.signed(Commitments, holdings.enrolled.id)
+        for chunk, uploader in holdings.wanted():
+            has_stopped_sending = uploader in committed and uploader not in context.traffic.coming
+            # Once this peer has told the group which uploads it got, it needs only those that were voted into the sum.
+            is_needed = not holdings.is_closed or holdings.is_missing(chunk, uploader)
+            is_lost = has_stopped_sending and not holdings.has_upload(chunk, uploader)
+            if self._can_ask(uploader) and is_lost and is_needed:
+                yield _Request(uploader, Part.UPLOAD, chunk)
 
     # Answers
 
@@ -114,11 +145,11 @@ class Pull:
         context = self.context
         effects: list[Effect] = []
         is_member = sender in context.terms.group
-        # Amplification: one short request is answered with many statements.
+        # Answers are limited in rate, because one short request is answered with many statements.
         if not is_member or not context.traffic.may_answer((sender, "have"), now, ANSWER_PAUSE):
             return []
         for kind, held in zip(context.terms.kinds, have.held, strict=False):
-            if kind in (Advert, Enrollment):
+            if kind in _KINDS_BEFORE_SESSION:
                 signed = context.statements.signed(kind, attempt)
                 is_same = have.attempt == attempt
             else:
@@ -126,27 +157,34 @@ class Pull:
                 is_same = have.session == session
             # Bits about another attempt or session say nothing of these statements.
             their_bits = held if is_same else 0
-            missing = [each for who, each in signed.items() if not their_bits & (1 << self._bit_number(kind, who))]
+            missing = [each for key, each in signed.items() if not their_bits & (1 << self._bit_number(kind, key))]
             effects += context.pass_on(missing, [sender])
         return effects + self._ask_back(sender, have, attempt, session)
 
     def _ask_back(self, sender: int, have: Have, attempt: int, session: bytes) -> list[Effect]:
-        """Ask a member at once for a `Ready` that this peer lacks, if two of its `Have` in a row show that it has it.
+        """Answer a member's `Have` with this peer's own, if the member has a statement that this peer is waiting for.
 
-        That member may have begun, and waits for uploads by its own measurements. If this peer asked only at its own
-        intervals, it would measure these as answer times. They would grow each round, until its uploads come too late.
+        The member then sends that statement at once, and not only after this peer's next interval. This is done only
+        if two `Have` in a row show the statement, since after the first it may still be under way.
 
-        With `protection = 4` the same holds for a `Deal`. A liar can hide its own from this peer alone. The others
-        would give the attempt up before this peer is ready, and count that against it.
+        It concerns the two statements with which a session begins. Each member signs a `Deal`, with shares of its
+        masks' secrets. When it has the deals of all members, it signs `Ready`.
+
+        - Without a member's `Ready`, this peer begins later than the others. It takes that delay for the group's usual
+          answer time, and lengthens its intervals. They would grow in each round, until its uploads come too late.
+        - A liar can withhold its `Deal` from this peer alone. The others would then give the attempt up before this
+          peer is ready, and blame this peer.
         """
         terms = self.context.terms
         kind: type[Content]
-        if terms.me in self.context.statements.of(Ready, session):  # This peer is ready, and waits for the others.
+        # `guards` are the protections that the charter's `averaging.protection` turns on.
+        is_ready = terms.me in self.context.statements.of(Ready, session)
+        if is_ready:
             kind = Ready
-            asks_back = terms.guards.awaits_slow
-        else:  # It needs all deals to get ready.
+            asks_back = terms.guards.awaits_slow  # from level 2
+        else:
             kind = Deal
-            asks_back = terms.guards.keeps_step
+            asks_back = terms.guards.keeps_step  # at level 4
         if have.session != session or not asks_back:
             return []
         their_bits = dict(zip(terms.kinds, have.held, strict=False)).get(kind, 0)
@@ -154,10 +192,10 @@ class Pull:
         lacked_last_time = self._lacked_bits.pop(sender, 0)
         if lacking_bits & lacked_last_time:
             return [Send(terms.roster[sender], self._have(attempt, session, None))]
-        self._lacked_bits[sender] = lacking_bits  # They may be on their way.
+        self._lacked_bits[sender] = lacking_bits
         return []
 
     def may_answer_want(self, sender: int, want: Want, holdings: Holdings, now: float) -> bool:
-        """Return whether to send a chunk again, which may still be under way."""
+        """Return whether to answer a `Want`. It is ignored while the payload may still be under way."""
         pause = self.context.deadlines.patience.shortest / 2 + usual_seconds(holdings.size(want.chunk))
         return self.context.traffic.may_answer((sender, want.part, want.chunk), now, pause)
