@@ -1,4 +1,11 @@
-"""`p2pfl charter`: write, join, sign, show, compare and check what all members of a federation agree on."""
+"""`p2pfl charter`: write, join, sign, show, compare and check what all members of a federation agree on.
+
+A *charter* is a file with the task, the settings (also called *terms*) and the members. It starts as a draft. Members
+join it and sign it, with the commands of `charter_members.py`, and it is *in force* once all of them have signed.
+
+Each command imports what it needs when it runs, so that the program starts quickly. `say` prints a line, and `emit`
+prints JSON.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -109,60 +116,51 @@ def charter_new(
     from p2pfl.node.disk.charter_file import CHARTER_FILE, save_charter
 
     path = folder / CHARTER_FILE
-    if path.exists():
-        raise InvalidConfig(f"{path}: exists already; name another folder")
+    _verify_is_new(path)
     source, version = source_and_version(task)
-    is_half_given = bool(data) != (target is not None)
-    if is_half_given or (source == "tabular" and not data):
-        raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
-    if regroup not in (None, "each-round") and topology != "groups":
-        raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
-    if read and not data:
-        raise InvalidConfig("--read: is for a table; add --task tabular --data FILE --target COLUMN")
-    budget = epsilon_from(epsilon) or "none"  # "none": without noise
+    _verify_options_fit(source, data, target, topology, regroup, has_read=bool(read))
+    budget = epsilon_from(epsilon)
+    noise_epsilon = None if budget == "none" else budget  # None: without noise
+
     table_draft = _draft_columns(data, target, answers_of(config, read)) if data and target is not None else None
     averaging = {**topology_terms(topology), "masks": "on" if masks else "off"}
     if regroup is not None:
         averaging["regroup"] = regroup
     terms = {"training": {"rounds": rounds}, "averaging": averaging, "security": {"suite": suite}, "invited": invited}
     columns = table_draft.terms if table_draft is not None else None
-    if budget != "none":
-        refuse_noise_beside(task_against_noise(source, version))
-        terms = with_noise(terms, budget)
+    if noise_epsilon is not None:
+        refuse_noise_beside(obstacle=task_against_noise(source, version))  # Old versions of a task cannot have noise.
+        terms = with_noise(terms, noise_epsilon)
         if columns is not None:
-            columns = _scaled(columns, data or (), answers_of(config, read))
+            columns = _with_scales(columns, data or (), answers_of(config, read))
+
     charter = draft_charter(folder, name, task, terms, seed, columns, data_of(config), start=start, tell=say)
     save_charter(path, charter)
     say(f"{path}: a draft of {charter.name}: {task}, {charter.model.parameters} parameters, no members yet")
     if table_draft is not None:
         _say_review(table_draft)
-    if budget != "none":
+    if noise_epsilon is not None:
         say(COST_OF_NOISE)
     say(EDIT_NOW)
     say(f"next: every member runs p2pfl charter join {quoted(path)} --config THEIR-FOLDER, and passes the folder on")
 
 
-def _say_review(table_draft: "TableDraft") -> None:
-    """Say what the member should check about the columns that were drafted from its table."""
-    for line in table_draft.review:
-        say(f"- {line}")
-    if any(note.setting for note in table_draft.review):
-        say(READ_HINT)
-    say("these columns have wide ranges, and no values of fewer than 10 rows. Read them in that file, and check")
-    say("that they reveal nothing confidential. After a change, run p2pfl charter model")
+def _verify_is_new(path: Path) -> None:
+    if path.exists():
+        raise InvalidConfig(f"{path}: exists already; name another folder")
 
 
-def _scaled(columns: "TableTerms", files: Sequence[Path], options: "ReadOptions") -> "TableTerms":
-    """Return the columns with the rounded means and deviations of the first table. A summary has none."""
-    from p2pfl.node.disk.summary_file import SUFFIX
-    from p2pfl.tables.draft import with_scales
-
-    table = next((file for file in files if file.suffix.lower() != SUFFIX), None)
-    if table is None:
-        say("- summaries have no means, so numbers are scaled by their ranges; a table in --data gives a better model")
-    else:
-        say(f"- the numbers are scaled by the rounded means and deviations of {table}, which all members see")
-    return columns.model_validate(with_scales(columns.model_dump(exclude_none=True), table, options))
+def _verify_options_fit(
+    task: str, data: list[Path] | None, target: str | None, topology: str, regroup: str | None, *, has_read: bool
+) -> None:
+    """Refuse options of `charter new` that do not go together."""
+    has_only_data_or_target = bool(data) != (target is not None)
+    if has_only_data_or_target or (task == "tabular" and not data):
+        raise InvalidConfig("--task tabular needs both --data FILE and --target COLUMN; other tasks need neither")
+    if regroup not in (None, "each-round") and topology != "groups":
+        raise InvalidConfig("--regroup: applies to --topology groups only; leave it out")
+    if has_read and not data:
+        raise InvalidConfig("--read: is for a table; add --task tabular --data FILE --target COLUMN")
 
 
 def _draft_columns(files: Sequence[Path], target: str, options: "ReadOptions") -> "TableDraft":
@@ -180,6 +178,32 @@ def _draft_columns(files: Sequence[Path], target: str, options: "ReadOptions") -
     return draft_columns(described, target)
 
 
+def _with_scales(columns: "TableTerms", files: Sequence[Path], options: "ReadOptions") -> "TableTerms":
+    """Return the columns with the rounded means and deviations by which their numbers are scaled.
+
+    These come from the first of the files that is a table. The summaries from `p2pfl data describe` do not have them.
+    """
+    from p2pfl.node.disk.summary_file import SUFFIX
+    from p2pfl.tables.draft import with_scales
+
+    table = next((file for file in files if file.suffix.lower() != SUFFIX), None)
+    if table is None:
+        say("- summaries have no means, so numbers are scaled by their ranges; a table in --data gives a better model")
+    else:
+        say(f"- the numbers are scaled by the rounded means and deviations of {table}, which all members see")
+    return columns.model_validate(with_scales(columns.model_dump(exclude_none=True), table, options))
+
+
+def _say_review(table_draft: "TableDraft") -> None:
+    """Say what the member should check about the columns that were drafted from its table."""
+    for line in table_draft.review:
+        say(f"- {line}")
+    if any(note.setting for note in table_draft.review):
+        say(READ_HINT)
+    say("these columns have wide ranges, and no values of fewer than 10 rows. Read them in that file, and check")
+    say("that they reveal nothing confidential. After a change, run p2pfl charter model")
+
+
 @charter_app.command("from", epilog="Next: p2pfl charter show, then every member runs p2pfl charter join.")
 def charter_from(
     scenario: ScenarioName,
@@ -195,8 +219,7 @@ def charter_from(
 
     chosen = load(scenario, changes or ())
     path = folder / CHARTER_FILE
-    if path.exists():
-        raise InvalidConfig(f"{path}: exists already; name another folder")
+    _verify_is_new(path)
     terms, left_out = draft_terms(chosen)
     charter = draft_charter(folder, chosen.name, chosen.data.task, terms, seed, data=chosen.data.settings, tell=say)
     save_charter(path, charter)
@@ -228,8 +251,7 @@ def charter_next(
 
     path = folder / CHARTER_FILE
     home = open_home(config)
-    if path.exists():
-        raise InvalidConfig(f"{path}: exists already; name another folder")
+    _verify_is_new(path)
     present = open_federation(home.charter_path)
     draft = next_version(present.charter, without or (), rounds)
     folder.mkdir(parents=True, exist_ok=True)
@@ -287,7 +309,8 @@ def charter_show(charter: CharterFile = Path("charter.toml"), as_json: AsJson = 
         return
     for line in describe_charter(loaded):
         say(line)
-    if len(loaded.members) > 1 and not loaded.awaited():
+    have_all_joined = not loaded.awaited()
+    if len(loaded.members) > 1 and have_all_joined:
         say(f"code      {comparison_code(loaded)}, to compare by telephone")
     say(f"next: {next_step}")
 
@@ -327,39 +350,43 @@ def charter_diff(
 @charter_app.command("check", epilog="Next, when nothing is missing: every member runs p2pfl doctor and p2pfl peer.")
 def charter_check(charter: CharterFile = Path("charter.toml"), as_json: AsJson = False) -> None:
     """Check a charter's signatures, task file and initial model. The exit code is 2 if anything is missing or wrong."""
-    from p2pfl.commands.text.charter import describe_defense, describe_sums, describe_weights
-    from p2pfl.commands.text.privacy import describe_noise
-    from p2pfl.core.charter import Charter
     from p2pfl.crypto.charter.signing import charter_faults
     from p2pfl.node.disk.charter_check import terms_faults
     from p2pfl.node.disk.charter_file import load_any_charter
-    from p2pfl.node.monitoring.status import what_others_see
 
     loaded = load_any_charter(charter)
     faults = [*terms_faults(charter, loaded), *charter_faults(loaded)]
-    next_step = (
-        "the members named above run p2pfl charter join or p2pfl charter sign"
-        if faults
-        else _step_when_in_force(loaded)
-    )
+    if faults:
+        next_step = "the members named above run p2pfl charter join or p2pfl charter sign"
+    else:
+        next_step = _step_when_in_force(loaded)
     if as_json:
         emit({**charter_keys(charter, loaded), "in_force": not faults, "faults": faults, "next": next_step})
-    else:
+    elif faults:
         for fault in faults:
             say(f"- {fault}")
+    else:
+        _say_protections(loaded)
+        say(f"{charter}: in force: {loaded.name}, {len(loaded.members)} members, {loaded.hash().hex()[:16]}")
+        say(f"next: {next_step}")
     if faults:
         raise InvalidConfig(f"{charter}: not in force: {counted(len(faults), 'problem')}")
-    if as_json:
-        return
-    if warning := what_others_see(loaded):
+
+
+def _say_protections(charter: "BaseCharter") -> None:
+    """Say what members learn of each other under a charter, and what protects its training."""
+    from p2pfl.commands.text.charter import describe_defense, describe_sums, describe_weights
+    from p2pfl.commands.text.privacy import describe_noise
+    from p2pfl.core.charter import Charter
+    from p2pfl.node.monitoring.status import what_others_see
+
+    if warning := what_others_see(charter):
         say(warning)
-    if isinstance(loaded, Charter):
-        sums = describe_sums(loaded) if loaded.averaging.masks == "on" else ()
-        weights = (f"weights: {line}" for line in describe_weights(loaded))
-        for line in (*sums, *weights, *describe_defense(loaded), *describe_noise(loaded)):
+    if isinstance(charter, Charter):  # Other charters have no training of their own.
+        sums = describe_sums(charter) if charter.averaging.masks == "on" else ()
+        weights = (f"weights: {line}" for line in describe_weights(charter))
+        for line in (*sums, *weights, *describe_defense(charter), *describe_noise(charter)):
             say(line)
-    say(f"{charter}: in force: {loaded.name}, {len(loaded.members)} members, {loaded.hash().hex()[:16]}")
-    say(f"next: {next_step}")
 
 
 def _step_when_in_force(charter: "BaseCharter") -> str:

@@ -1,7 +1,13 @@
-"""The charter of `p2pfl demo`, from its options. Each function returns a section of the charter as plain values.
+"""Turns the options of `p2pfl demo` into sections of its charter, as plain values. `run.py` calls it.
 
-Noise is of two kinds here. Noise *in sums* protects each member's whole data, and noise *in gradients* single examples.
-A table gets the noise that `p2pfl propose` drafts, which `run.py` adds.
+The charter is the file of settings that all peers sign. `run.py` completes it with the code that drafts any new
+charter, which fills in the settings that are left out here.
+
+The demo has three kinds of noise for differential privacy:
+
+- Noise *in sums* protects each member's whole data.
+- Noise *in gradients* protects single examples.
+- Noise *for rows* protects the rows of a table. It is not set here: `run.py` adds it as `p2pfl propose` would.
 """
 
 import math
@@ -23,11 +29,14 @@ EXAMPLE_CLIP = 1.0
 """The largest norm of one example's gradient, if there is noise in gradients. An unmeasured choice."""
 DELTA = 1e-5
 DEADLINES = {"start": 60.0, "round": 5.0}
-"""In seconds. A round takes far less, even on a busy machine, so that equal seeds give equal models. Only a peer that
-hangs exceeds the second deadline, and only once, because later rounds do not wait for it."""
+"""In seconds. A round takes far less than its deadline, even on a busy machine, so that equal seeds give equal models.
+Only a peer that hangs exceeds it, and only once, because later rounds do not wait for that peer."""
 CHAOS_DEADLINES = {"start": 60.0, "round": 4.0, "heartbeat": 2.0, "silence": 6.0}
-"""In seconds. Shorter than `DEADLINES`: each peer that is frozen on purpose costs its group the second one once. But a
-group needs 3 to 6 seconds to begin again without a dead member: with 1.5, one death cost every peer 3 to 4 rounds."""
+"""In seconds, for `--chaos`, which kills and freezes peers. The deadline of a round is shorter than usual, because each
+frozen peer makes its group wait that long once. It cannot be much shorter, because a group needs 3 to 6 seconds to
+begin again without a dead member: with 1.5 seconds, one death cost every peer 3 to 4 rounds."""
+USUAL_PEERS = 8
+"""The number of peers for which `DEADLINES` are chosen."""
 
 
 def basic_terms(settings: DemoSettings) -> dict[str, Any]:
@@ -41,15 +50,17 @@ def basic_terms(settings: DemoSettings) -> dict[str, Any]:
 
 
 def _training(settings: DemoSettings) -> dict[str, Any]:
-    """Return the charter's `[training]`, without what its draft is to choose."""
+    """Return the charter's `[training]`, without the settings that the draft chooses to suit a table."""
+    has_users_table = bool(settings.target)
     training: dict[str, Any] = {"rounds": settings.rounds}
-    if not settings.target and not settings.has_noise_for_rows:
+    if not has_users_table and not settings.has_noise_for_rows:
         training |= {"local_steps": settings.local_steps, "batch_size": settings.batch_size}
     if settings.has_noise_in_sums:
         training["clip_norm"] = CLIP_NORM
     elif settings.liar:
         training["clip_norm"] = LIARS_CLIP_NORM
-    draft_chooses_patience = settings.patience is None and bool(settings.target) and not settings.liar
+    # Patience ends the training after so many rounds without a lower loss.
+    draft_chooses_patience = settings.patience is None and has_users_table and not settings.liar
     if not draft_chooses_patience:
         training["patience"] = settings.patience or None  # None: train in all rounds
     return training
@@ -71,14 +82,17 @@ def averaging_terms(settings: DemoSettings) -> dict[str, Any]:
 def _deadlines(peers: int) -> dict[str, float]:
     """Return `DEADLINES`, longer for many peers: they share this machine's cores."""
     usual = DEADLINES | {"heartbeat": 5.0, "silence": 20.0}
-    return DEADLINES if peers < LARGE else {key: seconds * peers / 8 for key, seconds in usual.items()}
+    return DEADLINES if peers < LARGE else {key: seconds * peers / USUAL_PEERS for key, seconds in usual.items()}
 
 
-def privacy_terms(settings: DemoSettings, fewest: Callable[[], int]) -> dict[str, Any]:
-    """Return the charter's `[privacy]`, if there is noise; `fewest` counts the examples of the peer with the fewest."""
+def privacy_terms(settings: DemoSettings, count_fewest_examples: Callable[[], int]) -> dict[str, Any]:
+    """Return the charter's `[privacy]` under that key; an empty dict if there is no noise.
+
+    `count_fewest_examples` returns the size of the smallest peer's data. Only noise in gradients needs it.
+    """
     terms = _noise_in_sums(settings)
     if settings.example_noise:
-        terms["examples"] = _noise_in_gradients(settings, fewest())
+        terms["examples"] = _noise_in_gradients(settings, count_fewest_examples())
     return {"privacy": terms} if terms else {}
 
 
@@ -91,19 +105,21 @@ def _noise_in_sums(settings: DemoSettings) -> dict[str, Any]:
     epsilon = settings.epsilon
     if not epsilon:
         spent = epsilon_of(settings.rounds * rho_of(noise), DELTA)
-        epsilon = min(MAX_EPSILON, math.ceil(100 * spent) / 100)
+        epsilon = min(MAX_EPSILON, math.ceil(100 * spent) / 100)  # rounded up to two decimals
+    terms = {"noise": noise, "epsilon": epsilon, "delta": DELTA}
     groups = max(1, settings.peers // min(settings.group_size, settings.peers))
-    fewest = settings.peers // groups
-    survivors = {"survivors": fewest - 1} if settings.topology == "groups" and fewest > MIN_MASKED else {}
-    return {"noise": noise, "epsilon": epsilon, "delta": DELTA, **survivors}
+    smallest_group = settings.peers // groups
+    if settings.topology == "groups" and smallest_group > MIN_MASKED:
+        terms["survivors"] = smallest_group - 1  # A sum of this many members must already have all the noise.
+    return terms
 
 
-def _noise_in_gradients(settings: DemoSettings, fewest: int) -> dict[str, Any]:
+def _noise_in_gradients(settings: DemoSettings, fewest_examples: int) -> dict[str, Any]:
     """Return the settings of noise in gradients, with an epsilon that all steps of the run fit into."""
-    rate = min(1.0, settings.batch_size / fewest)
+    sampling_rate = min(1.0, settings.batch_size / fewest_examples)
     steps = settings.rounds * settings.local_steps
-    # The error from drawing noise is negligible for any number of parameters, so 1 is enough here.
-    spent = ExampleBudget(settings.example_noise, MAX_EPSILON, DELTA, rate, settings.local_steps, 1).spent(steps)
-    epsilon = min(MAX_EPSILON, math.ceil(100 * spent + 1) / 100)
+    parameters = 1  # Their number only affects the error from drawing noise, which is negligible for any model.
+    budget = ExampleBudget(settings.example_noise, MAX_EPSILON, DELTA, sampling_rate, settings.local_steps, parameters)
+    epsilon = min(MAX_EPSILON, math.ceil(100 * budget.spent(steps) + 1) / 100)  # rounded up, with 0.01 to spare
     terms = {"noise": settings.example_noise, "clip": EXAMPLE_CLIP, "epsilon": epsilon, "delta": DELTA}
-    return terms | {"samples_min": fewest}
+    return terms | {"samples_min": fewest_examples}

@@ -1,4 +1,15 @@
-"""What a fixed graph, or groups, cost and how many colluders learn one member's update: `p2pfl topology`."""
+"""Computes the report of `p2pfl topology` for a fixed graph of peers, or for groups that are drawn in each round.
+
+The report says how fast the peers' models converge to one (*consensus*), and compares four *modes* of averaging: how
+much each sends, and how many colluding peers it takes to learn one member's update.
+
+    neighbors      peers send their updates to their neighbors, without masks
+    neighborhoods  each peer learns the masked sum of its neighbors
+    stars          a peer and its neighbors form a masked sum, and each peer is in one sum only
+    groups         randomly drawn groups form one masked sum each
+
+`analyze` is the entry. `modes.py` has the formulas of the modes, and `text.py` prints the report.
+"""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,6 +40,8 @@ MAX_BYTES = 16 << 20
 """The largest file of a graph that is read. A list of all edges between 1000 nodes takes 4 MB."""
 MAX_SOLVED = 128
 """The most peers for which rounds of groups are solved as equations, which takes some seconds."""
+DEFAULT_PEERS = 20
+"""The size of a named graph, unless the user gives one."""
 
 
 @dataclass(frozen=True)
@@ -113,8 +126,8 @@ def analyze(
         colluders: how many members may collude.
         alpha_min: the smallest weight of a contribution, relative to the largest.
         parameters: how many values the model has.
-        weights: of the links, a key of `p2pfl.lab.theory.weights.WEIGHTS` but push; by default
-            metropolis-hastings.
+        weights: of the links, a key of `p2pfl.lab.theory.weights.WEIGHTS` other than "push"; by default
+            "metropolis-hastings".
         options: of a named graph, see `p2pfl.lab.theory.catalog.options_of`; weights have an argument of their own.
 
     Raises:
@@ -135,7 +148,10 @@ def analyze(
     gap = spectral_gap(to_dense(mixing))
     positions = nx.get_node_attributes(graph, "pos")
     size = min(group_size, len(graph))
-    count = max(1, len(graph) // size)
+    group_count = max(1, len(graph) // size)
+    # The fraction of the consensus distance (the variance between the peers' models) that remains after one round.
+    kept_by_neighbors = (1 - gap) ** 2
+    kept_by_groups = (group_count - 1) / (len(graph) - 1)  # the expected variance between the means of random groups
     return TopologyReport(
         name=source,
         options=dict(options),
@@ -146,8 +162,8 @@ def analyze(
         weights=weights,
         kind=kind,
         spectral_gap=gap,
-        consensus_rounds=consensus_rounds((1 - gap) ** 2),
-        group_consensus_rounds=consensus_rounds((count - 1) / (len(graph) - 1)),
+        consensus_rounds=consensus_rounds(kept_by_neighbors),
+        group_consensus_rounds=consensus_rounds(kept_by_groups),
         group_size=size,
         declared=colluders,
         alpha_min=alpha_min,
@@ -182,44 +198,59 @@ def verify_weights(source: str, weights: str) -> None:
 
 
 def _load(source: str, peers: int | None, seed: int, options: Mapping[str, Any]) -> tuple[nx.Graph, tuple[str, ...]]:
-    path = Path(source)
+    """Return the graph that `source` names, and its peers' names. A topology goes before a file of the same name."""
     if options and source not in GRAPHS:
         raise InvalidConfig(
             f"--set: {source} has no options here; p2pfl scenario explain lists the options of named graphs"
         )
-    if source not in {"groups", *GRAPHS} and path.is_file():
-        if peers is not None:
-            raise InvalidConfig(f"{source}: the file determines the number of peers; leave out --peers")
-        if path.stat().st_size > MAX_BYTES:
-            raise InvalidConfig(f"{source}: larger than {size_text(MAX_BYTES)}; a graph has at most {MAX_PEERS} nodes")
-        try:
-            return parse(path.read_text(encoding="utf-8-sig"), graphml=path.suffix.lower() == ".graphml")
-        except InvalidConfig as error:
-            raise InvalidConfig(f"{source}: {error}") from error
-        except UnicodeDecodeError as error:
-            raise InvalidConfig(f"{source}: not UTF-8 text; save it as UTF-8") from error
-    if source != "groups" and source not in GRAPHS:
-        raise InvalidConfig(
-            f"topology: {source!r} is neither a file nor one of {', '.join(name for name, _ in topologies())}"
-        )
+    if source == "groups" or source in GRAPHS:
+        return _named_graph(source, peers, seed, options)
+    if Path(source).is_file():
+        return _graph_in_file(source, peers)
+    raise InvalidConfig(
+        f"topology: {source!r} is neither a file nor one of {', '.join(name for name, _ in topologies())}"
+    )
+
+
+def _named_graph(
+    name: str, peers: int | None, seed: int, options: Mapping[str, Any]
+) -> tuple[nx.Graph, tuple[str, ...]]:
     if "weights" in options:
         raise InvalidConfig("--set weights: use the option --weights")
-    verify_options(source, options)
-    graph = draw(source, 20 if peers is None else peers, seed, **options)
+    verify_options(name, options)
+    graph = draw(name, DEFAULT_PEERS if peers is None else peers, seed, **options)
     return graph, tuple(str(node) for node in graph)
 
 
-def _solved_after(peers: int, size: int, colluders: int, seed: int) -> int | None:
-    """Return after how many rounds of groups the first peers can compute a contribution that never changes, if ever.
+def _graph_in_file(source: str, peers: int | None) -> tuple[nx.Graph, tuple[str, ...]]:
+    path = Path(source)
+    if peers is not None:
+        raise InvalidConfig(f"{source}: the file determines the number of peers; leave out --peers")
+    if path.stat().st_size > MAX_BYTES:
+        raise InvalidConfig(f"{source}: larger than {size_text(MAX_BYTES)}; a graph has at most {MAX_PEERS} nodes")
+    try:
+        return parse(path.read_text(encoding="utf-8-sig"), graphml=path.suffix.lower() == ".graphml")
+    except InvalidConfig as error:
+        raise InvalidConfig(f"{source}: {error}") from error
+    except UnicodeDecodeError as error:
+        raise InvalidConfig(f"{source}: not UTF-8 text; save it as UTF-8") from error
 
-    Of a round's k equations at most k - 1 are new, since their total is always the same; with one group there is none.
+
+def _solved_after(peers: int, size: int, colluders: int, seed: int) -> int | None:
+    """Return after how many rounds of groups the colluders can compute another peer's contribution; None if never.
+
+    This assumes the worst case: contributions never change, and the colluders learn the sum of every group. Each sum
+    is then a linear equation for the contributions, and newly drawn groups add equations in each round. A single group
+    gives the same equation again and again. Groups are random, so the peers 0, 1, ... stand for any colluders.
     """
-    if peers > MAX_SOLVED or peers // size < 2:
+    has_one_group = peers // size < 2
+    if peers > MAX_SOLVED or has_one_group:
         return None
     beacon = _beacon(seed)
-    rounds = range(10 * peers)
-    drawn = (group_sums(groups(beacon, Round(number), range(peers), size), released=True) for number in rounds)
-    solved = rounds_until_isolated(drawn, range(colluders))
+    most_rounds = 10 * peers
+    groups_by_round = (groups(beacon, Round(number), range(peers), size) for number in range(most_rounds))
+    sums_by_round = (group_sums(drawn, released=True) for drawn in groups_by_round)  # released: known to everybody
+    solved = rounds_until_isolated(sums_by_round, range(colluders))
     if solved is None:
         return None
     needed_rounds, _ = solved
@@ -232,6 +263,7 @@ def first_groups(report: TopologyReport) -> Sequence[Sequence[int]]:
 
 
 def _beacon(seed: int) -> bytes:
+    """Return the bytes from which groups are drawn. A real federation derives them from its charter."""
     return f"p2pfl topology {seed}".encode()
 
 

@@ -1,9 +1,16 @@
-"""The script's side of `p2pfl.join`: a user's own training loop as a member.
+"""The script's side of `p2pfl.join`, with which a user's own training loop becomes a member of a federation.
 
-The peer is another process (`peer_link`). The script speaks first, and says what it has. Then the peer
-sends requests, each with the model's tensors: to train in a round, or to evaluate. `Joined` turns each request to
-train into one pass of the user's `for` loop, and answers with the trained tensors. It reaches the
-model only through `weights.Weights`, and so imports no framework.
+The *peer* is another process, which talks to the other members. The script exchanges dicts with it over a `Link`:
+
+    script -> peer    a first message that describes the script (`_hello`)
+    peer -> script    a request with the model's `tensors`: to train if it has a `round`, and otherwise to evaluate
+    script -> peer    the answer: the trained tensors (`_trained`), or the metrics
+
+Requests and answers alternate until the peer ends. `Joined` turns each request to train into one pass of the user's
+`for` loop. It reaches the model only through `Weights`, and so imports no framework.
+
+Messages name each tensor as the charter's initial model does. The script's model may have another *key* for it, as with
+a prefix from `DataParallel`. A *personal* tensor is not averaged, and may have another shape at each member.
 """
 
 import warnings
@@ -114,7 +121,10 @@ class Joined:
 
     @property
     def verdict(self) -> Verdict:
-        """What the training can show of one person. Noise that the script adds does not count: no peer can check it."""
+        """How much the training can reveal about one person in the data, by the charter's settings.
+
+        Noise that the script adds itself is not taken into account, because no peer can check it.
+        """
         return judge_training(self._terms.charter).verdict
 
     @property
@@ -131,10 +141,10 @@ class Joined:
 
         Numbers are skipped after an absence, and a round may come again after a restart.
         """
-        self.disconnect()  # If an earlier loop was left early, the peer then repeats its round.
-        # One connection lasts until the peer ends, as at a change of the charter. There is none after the last round.
+        self.disconnect()  # If an earlier loop was left early, this makes the peer repeat the unfinished round.
+        # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
         while self._link.connect():
-            self._read_charter()  # the members may have gone on to the next one
+            self._read_charter()  # The members may have signed a new version meanwhile.
             yield from self._answer_requests()
             self.disconnect()
         self._link.load_last_average(self._load)
@@ -142,15 +152,16 @@ class Joined:
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
         message = self._hello()
+        # `exchange` sends the message, waits for the next request, and writes its tensors into the model with `_load`.
         while (request := self._link.exchange(message, self._load)) is not None:
             for warning in request.get("warnings", ()):
                 warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
             if "round" in request:
-                if request["kept"]:
+                if request["kept"]:  # After a restart: the saved states of the objects in `keep`, such as optimizers.
                     self._weights.restore(request.pop("kept"))
                 frozen_before = self._weights.frozen_checksums()
                 self._loss = None
-                with self._weights.watch_round(request["round"]):
+                with self._weights.watch_round(request["round"]):  # warns if the script discards the average
                     yield request["round"]
                 message = self._trained(frozen_before)
                 self._warn_if_unchanged(request, message)
@@ -163,29 +174,33 @@ class Joined:
 
     def _read_charter(self) -> None:
         self._terms = self._link.terms()
-        # The model's key for each tensor's name in the charter; and the names of personal tensors with other shapes.
-        self._keys, self._personal = match(self._weights, self._terms)
+        self._key_of_name, self._reshaped_personal = match(self._weights, self._terms)
         training = self._terms.charter.training
         self.rounds = training.rounds
         self.local_steps = training.local_steps
         self.batch_size = training.batch_size
 
     def _hello(self) -> dict[str, Any]:
-        """Return the script's first message."""
+        """Return the script's first message.
+
+        It has only the personal tensors whose shapes differ from the charter's. The peer has all others already, in
+        the initial model.
+        """
         examples = None if self._examples is None else int(self._examples)
         return {
-            "tensors": self._read(self._personal),
+            "tensors": self._read(self._reshaped_personal),
             "examples": examples,
             "evaluates": bool(self._evaluate),
             "same": self._digests,
         }
 
     def _load(self, tensors: Mapping[str, RawTensor]) -> None:
-        self._weights.write({self._keys[name]: tensor for name, tensor in tensors.items()})
+        self._weights.write({self._key_of_name[name]: tensor for name, tensor in tensors.items()})
 
     def _read(self, names: Sequence[str]) -> dict[str, RawTensor]:
-        tensors = self._weights.read([self._keys[name] for name in names])
-        return {name: tensors[self._keys[name]] for name in names if self._keys[name] in tensors}
+        keys = {name: self._key_of_name[name] for name in names}
+        tensors = self._weights.read(list(keys.values()))
+        return {name: tensors[key] for name, key in keys.items() if key in tensors}
 
     def _metrics(self) -> dict[str, float]:
         metrics = {} if self._evaluate is None else self._weights.metrics(self._evaluate)
@@ -194,10 +209,14 @@ class Joined:
         return {str(name): _number(value) for name, value in metrics.items()}
 
     def _trained(self, frozen_before: Mapping[str, int]) -> dict[str, Any]:
-        """Return the answer after a round's training, given the checksums of the frozen tensors from before it."""
+        """Return the answer after a round's training.
+
+        Frozen tensors, which the script does not train, are left out unless they have changed all the same.
+        `frozen_before` has their checksums from before the round, by key.
+        """
         frozen_after = self._weights.frozen_checksums()
         unchanged = {key for key, checksum in frozen_before.items() if frozen_after.get(key) == checksum}
-        names = [name for name, key in self._keys.items() if key not in unchanged]
+        names = [name for name, key in self._key_of_name.items() if key not in unchanged]
         return {"tensors": self._read(names), "loss": self._loss, "kept": self._weights.kept_state()}
 
     def _warn_if_unchanged(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
