@@ -1,8 +1,10 @@
 """What a peer knows of all other members: who is linked, in which round each is, and how much each may send.
 
-A member's `claim` is the latest round that it has said to be in. It may lie, so decisions rest on the claims of more
-members than may collude; see `Members.front`. Its *standing* is how it seems in a round: here, late, unreachable or
-left (`gossip/membership.py`).
+The machine of a peer that averages in groups keeps one `Members`, and asks it whom a round should wait for. A member is
+named by its *place*, its index in the charter's roster. `gossip/membership.py` defines two more terms:
+
+    claim       the latest round that a member has said it is in. It may lie; see `Members.front`
+    standing    whether a member is here, late, unreachable or has left, as this peer sees it in a given round
 """
 
 from collections import Counter
@@ -18,52 +20,56 @@ MESSAGE_RATE = 500.0
 MESSAGE_BURST = 3000.0
 """How many are handled at once. A round of a group of 16 has 160 statements, and any member may pass on each of them.
 The burst is enough for two rounds."""
-_STANDING = frozenset(("linked", "claim", "left_after", "in_step", "wait_from"))
+_MAX_MISSES = 20
+"""A member is not ignored for more than 2 to the power of this many rounds."""
+_STANDING_ATTRIBUTES = frozenset(("linked", "claim", "left_after", "in_step", "wait_from"))
 """The attributes of a `Member` on which its standing depends."""
 
 
 @dataclass
 class Member(MemberView):
-    """What a peer in a group knows of another member, beside what `MemberView` has.
+    """What a peer in a group knows of another member.
+
+    `MemberView` has `linked`, `claim`, `left_after` (its last round, once it has said goodbye), and `in_step` (whether
+    it took part in the last round).
 
     Attributes:
         misses: in how many rounds in a row it did not take part, though the others waited for it.
-        wait_from: the first round that waits for it again because it says to be there.
-        budget_used: how much of its budget of messages was used up at `counted_at`.
+        wait_from: after a miss, the first round in which its claim is believed again; see `note_round`.
+        budget_used: how much of its budget of messages was used up at `counted_at`; see `Members.may_send`.
         counted_at: when a message was last counted.
-        count: keeps the totals of `Members` right. It is called with -1 before an attribute in `_STANDING` changes,
-            and with 1 afterwards; see `Members._count`.
+        update_totals: subtracts the member from the totals of `Members` if called with -1, and adds it with 1.
     """
 
     misses: int = 0
     wait_from: Round = NO_ROUND
     budget_used: float = 0.0
     counted_at: float = 0.0
-    count: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
+    update_totals: Callable[[int], None] | None = field(default=None, repr=False, compare=False)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Set an attribute, and keep the counts of `Members` right: take the member out of them, and put it back."""
-        count = self.count if name in _STANDING and value != getattr(self, name) else None
-        if count is not None:
-            count(-1)
+        """Set an attribute. If it affects the member's standing, also correct the totals of `Members`."""
+        if name not in _STANDING_ATTRIBUTES or self.update_totals is None or value == getattr(self, name):
+            self.__dict__[name] = value
+            return
+        self.update_totals(-1)  # Subtract the member with its old value, and add it again with the new one.
         self.__dict__[name] = value
-        if count is not None:
-            count(1)
+        self.update_totals(1)
 
     def is_back(self, round: Round) -> bool:
-        """Return whether the member is waited for again; see `note_round`."""
+        """Return whether a member that was late is waited for again: it claims this round, and that is believed."""
         return super().is_back(round) and round >= self.wait_from
 
     def note_round(self, round: Round, took_part: bool) -> None:
         """Note whether the member took part in a round that is over.
 
-        A member that says to be there and does not take part is waited for again only after 2 rounds, then after 4, 8
+        A member that seems to be here but does not take part is waited for again only after 2 rounds, then after 4, 8
         and so on. Otherwise it could make each round wait as long as the deadline allows.
         """
         if took_part:
             self.misses = 0
         elif self.standing(round) is Standing.HERE:
-            self.misses = min(self.misses + 1, 20)
+            self.misses = min(self.misses + 1, _MAX_MISSES)
             self.wait_from = Round(round + 2**self.misses)
         self.in_step = took_part
 
@@ -71,30 +77,32 @@ class Member(MemberView):
 class Members:
     """All other members, by their place in the roster.
 
-    What each input asks about all of them is counted as they change, so that an input costs the same at any size.
+    The machine needs totals, such as the number of linked members, after every message. To save a loop over all members
+    each time, the totals are updated whenever an attribute of a `Member` is set.
 
     Attributes:
-        present_count: how many are linked and have not left.
+        present_count: how many members are linked and have not left.
         left_count: how many have said goodbye.
-        changes: grows whenever any member's standing may have changed.
-        recently_changed: whose standing may have changed since `GroupMedian` emptied this set.
+        changes: a counter that grows whenever a member's standing may have changed. Callers use it as a cache key.
+        recently_changed: the places of those members, as a queue of work. `GroupMedian` takes them out.
     """
 
     def __init__(self, places: Iterable[int]) -> None:
-        self._members = {place: Member(count=partial(self._count, place)) for place in places}
+        self._members = {place: Member(update_totals=partial(self._update_totals, place)) for place in places}
         self._claim_counts = Counter({(NO_ROUND, False): len(self._members)})
-        """By claim and by whether they are linked, how many members there are."""
-        self.changes = 0
+        """How many members there are with each pair (claim, linked)."""
         self.present_count = 0
         self.left_count = 0
-        # What `changed` has last reported, in which round, and whose standing may have changed since.
+        self.changes = 0
+        self.recently_changed: set[int] = set()
+        # Only for the method `changed`: the standings that it has reported, the round of its last call, and the members
+        # that it has to look at again.
         self._reported: dict[int, Standing] = {}
         self._reported_in: Round | None = None
         self._unreported: set[int] = set()
-        self.recently_changed: set[int] = set()
 
-    def _count(self, place: int, step: int) -> None:
-        """Add a member to the counts with `step` = 1, or take it out of them with -1."""
+    def _update_totals(self, place: int, step: int) -> None:
+        """Add a member to the totals (`step` is 1) or subtract it (-1), and mark it as changed."""
         member = self._members[place]
         key = (member.claim, member.linked)
         self._claim_counts[key] += step
@@ -116,7 +124,7 @@ class Members:
         return self._members.items()
 
     def reached(self, round: Round) -> int:
-        """Return how many members are linked and say to be in `round` or a later one."""
+        """Return how many members are linked and claim `round` or a later one."""
         return sum(count for (claim, linked), count in self._claim_counts.items() if linked and claim >= round)
 
     def linked(self) -> list[int]:
@@ -128,7 +136,7 @@ class Members:
         return frozenset(who for who in group if who == me or self._members[who].linked)
 
     def standing(self, group: Sequence[int], round: Round) -> dict[int, Standing]:
-        """Return how the other members of a group seem in `round`."""
+        """Return the standing of each other member of a group in `round`."""
         return {who: self._members[who].standing(round) for who in group if who in self._members}
 
     def changed(self, round: Round) -> dict[int, Standing]:
@@ -146,7 +154,7 @@ class Members:
         return changed
 
     def expected(self, group: Sequence[int], round: Round) -> frozenset[int]:
-        """Return the members of a group that a round waits for: they are linked and keep step."""
+        """Return the members of a group that a round waits for: those that are linked, and not late."""
         members = self._members
         return frozenset(who for who in group if who in members and members[who].standing(round) is Standing.HERE)
 
@@ -156,7 +164,10 @@ class Members:
         return frozenset(who for who, member in candidates if member and member.linked and member.left_after is None)
 
     def front(self, colluders: int) -> Round:
-        """Return the latest round that more than `colluders` members say to have reached. Liars cannot raise it."""
+        """Return the latest round that more than `colluders` members claim to have reached.
+
+        At least one of them is honest, so the training has really come this far.
+        """
         ahead = 0
         for (claim, _), count in sorted(self._claim_counts.items(), reverse=True):
             ahead += count
@@ -165,12 +176,12 @@ class Members:
         return NO_ROUND
 
     def claiming(self, places: Iterable[int], round: Round) -> int:
-        """Return how many of these members are linked and say to be in `round` or a later one."""
+        """Return how many of these members are linked and claim `round` or a later one."""
         members = self._members
         return sum(who in members and members[who].linked and members[who].claim >= round for who in places)
 
     def may_send(self, place: int, now: float, cost: float = 1.0) -> bool:
-        """Count a message against its sender's budget; return whether the budget allows it.
+        """Count a message against its sender's budget, a leaky bucket; return whether the budget allows it.
 
         Args:
             place: the sender's.

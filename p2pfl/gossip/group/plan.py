@@ -1,11 +1,17 @@
-"""What one peer derives from the charter to take part in rounds: the groups or stars, and the rules for their sums.
+"""What one peer derives from the charter to take part in rounds: who averages with whom, and by which rules.
+
+In each round the members are divided into small *groups*, and each group computes one average. If the charter links
+them by a fixed graph, the *overlay*, each group is a *star*: a center and its neighbors. The last average that a member
+has adopted is its *base*. The peer's machine asks the plan for each round's groups and `Terms`.
 
 Most rules depend on which of three periods a round is in:
 
-    first       below `all_member_rounds`, often none: all members agree on how tables are scaled
-    ordinary    from there up to `rounds`: members train, and average in their groups. The last of these rounds is
-                special, because nothing may stay behind after it
-    settling    from `rounds` on: nobody trains, and members bring their last averages, their *bases*, together
+    first       below `all_member_rounds`, often none: all members agree on statistics, such as the scales of columns
+    ordinary    from there up to `rounds`: members train, and average in their groups
+    settling    from `rounds` on: nobody trains, and members average their bases until all have the same
+
+In some rounds all members need the same average. Usually they then form one large group. If they are too many for that,
+the plan `combines` groups: each still sums alone, and every member takes the mean of all groups' averages.
 """
 
 from collections.abc import Callable
@@ -61,24 +67,25 @@ class GroupPlan:
         rounds: the number of rounds with local training: what the charter asks for, or what the privacy budget allows.
         settle_rounds: the most rounds after training in which members try to end with one average.
         window: seconds that a round's training may take; infinite for no limit.
-        deadlines: the charter's.
+        deadlines: the charter's time limits.
         all_member_rounds: the number of first rounds in which all members are in one group.
-        cohorts: members that are always in the same group; empty if groups are drawn from single members.
+        cohorts: sets of members that always stay together in a group; empty if groups are drawn from single members.
         graph: the overlay, if members average in its stars; None if they average in groups.
         min_weight: the smallest weight that a member may have in a sum, in units of 1 / WEIGHT_ONE.
         charter_rounds: the number of rounds with local training that the charter asks for; 0 if that is `rounds`.
-        fixed: how many values at the end of the vector are not parameters of the model. They stay as they are when
-            an update is moved to a newer base.
+        fixed: how many values at the end of the vector are the trainer's own data, and not parameters of the model.
+            They stay as they are when an update is moved to a newer base.
         max_step: the largest L2 norm by which a round's local steps move the vector; 0 if nothing limits it.
-        protection: see `AveragingTerms`; 1 for the first release.
+        protection: the level of protection against dishonest members, from 1; see `guards`.
         has_median: whether the charter asks for the median over all groups' averages.
-        gather: seconds after which this peer begins with those who are there, if `deadlines.start` is longer.
-        parts: in how many rounds each value of the vector is averaged once; see `p2pfl.gossip.group.part`.
-        draws_parts: whether the parts are drawn from the beacon.
+        gather: seconds after which this peer starts without absent members, if that is before `deadlines.start`.
+        parts: to save bandwidth, the vector is cut into so many parts, of which each round averages one.
+        draws_parts: whether these parts are random, drawn from the beacon.
         are_measured: whether members prove that their updates are not longer than `max_step`.
         norm_bound: how far an average may move this peer's model; None for no limit.
         is_audited: whether the charter asks to check sums.
-        stops_together: whether all members must read the end of training in one average; see `grouping.py`.
+        stops_together: whether training may stop early under masks. All members then need the same average in every
+            round, because they read in it whether to stop.
         combines: whether members are too many for one sum, and take the mean of their groups' averages instead.
     """
 
@@ -132,7 +139,9 @@ class GroupPlan:
         tolerated = max_colluders(size) if graph is None else max_star_colluders(graph)
         colluders = min(averaging.colluders, tolerated or 0)
         beacon = beacon_of(charter)
-        fixed_sets = cohorts(beacon, range(len(roster)), cohort_size(averaging)) if averaging.regroup == "never" else ()
+        drawn_cohorts: tuple[tuple[int, ...], ...] = ()
+        if averaging.regroup == "never":
+            drawn_cohorts = cohorts(beacon, range(len(roster)), cohort_size(averaging))
         return cls(
             me=roster.index(me),
             charter=charter.hash(),
@@ -149,7 +158,7 @@ class GroupPlan:
             window=charter.training.window or float("inf"),
             deadlines=charter.deadlines,
             all_member_rounds=charter.task.all_member_rounds,
-            cohorts=fixed_sets,
+            cohorts=drawn_cohorts,
             graph=graph,
             min_weight=min_weight(averaging),
             protection=averaging.protection or 1,
@@ -164,12 +173,12 @@ class GroupPlan:
 
     @property
     def guards(self) -> Guards:
-        """What `protection` turns on."""
+        """The protections that the level `protection` turns on, one flag for each."""
         return guards_of(self.protection)
 
     @property
     def checks_all(self) -> bool:
-        """See `Terms.checks_all`. A check needs a third member, and a charter that reckons with a liar."""
+        """Whether unmasked sums and those of stars are checked, too. They are not if no member is expected to lie."""
         return self.guards.checks_all and self.is_audited and self.colluders > 0
 
     @cached_property
@@ -187,85 +196,92 @@ class GroupPlan:
         """Return whether a round is neither one of the first with all members, nor after training."""
         return self.all_member_rounds <= round < self.rounds
 
+    def _is_last_with_training(self, round: Round) -> bool:
+        return round == self.rounds - 1
+
     def part(self, round: Round) -> ModelPart:
         """Return the part of the vector that a round averages.
 
-        It is the whole vector while members agree on the scaling of tables, in the last round with training, so that
-        no update stays behind, and after it.
+        Only ordinary rounds average a part. The last of them averages the whole vector, or some updates would never be
+        averaged.
         """
-        if self.parts == 1 or not self._is_ordinary(round) or round == self.rounds - 1:
+        if self.parts == 1 or not self._is_ordinary(round) or self._is_last_with_training(round):
             return ModelPart(self.parameters)
         return ModelPart.in_round(
             round, self.parameters, self.parts, self.fixed, self.beacon if self.draws_parts else None
         )
 
     def takes_median(self, round: Round) -> bool:
-        """Return whether members take the median over all groups' averages in a round.
-
-        Not where all members are in one group, and not after training: then they average what was released before.
-        """
+        """Return whether members take the median over all groups' averages in a round."""
         return self.has_median and self._is_ordinary(round)
 
     def takes_mean(self, round: Round) -> bool:
         """Return whether members take the weighted mean of all groups' averages in a round, in place of one sum."""
-        # All members need the same average in the first rounds, in the last one, and always if they stop together.
-        is_for_all = self.stops_together or not self._is_ordinary(round) or round == self.rounds - 1
-        return self.combines and is_for_all and round < self.rounds and not self.takes_median(round)
+        if not self.combines or round >= self.rounds or self.takes_median(round):
+            return False
+        # These are the rounds in which all members need the same average.
+        return self.stops_together or round < self.all_member_rounds or self._is_last_with_training(round)
 
     def collects(self, round: Round) -> bool:
         """Return whether each member gets the averages of all groups in a round, for their median or their mean."""
         return self.takes_median(round) or self.takes_mean(round)
 
     def has_committee(self, round: Round) -> bool:
-        """Return whether the round's only group settles the last average for all members."""
+        """Return whether a round has a single group, the *committee*, which decides the final average for all."""
         return self.combines and round >= self.rounds
 
     def groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
         """Return the groups of a round, each with its members in ascending order.
 
-        In the first `all_member_rounds` and after training, all members are in one group if it can be that large. So
-        they are in the last round with training, see `_ends_together`. On an overlay the groups are the round's stars,
-        and a member may be in none. If groups are combined, none has all members, and after training there is only one.
+        On an overlay, and in a round with a committee, a member may be in none.
         """
         return self._recent_groups(round)
 
     @cached_property
     def _recent_groups(self) -> Callable[[Round], tuple[tuple[int, ...], ...]]:
-        """A draw hashes every member, and each proof of an average is checked against it."""
+        """`_draw_groups` with a cache, because a draw computes a hash for every member and is needed often."""
         return lru_cache(maxsize=4)(self._draw_groups)
 
     def _draw_groups(self, round: Round) -> tuple[tuple[int, ...], ...]:
         if self.graph is not None:
             return tuple(star for _, star in stars(self.beacon, round, self.graph, self.colluders))
-        if self.has_committee(round):
-            return (committee(self.beacon, round, range(len(self.roster)), self.group_size),)
         places = range(len(self.roster))
-        has_usual_groups = self.combines or (self._is_ordinary(round) and not self._ends_together(round))
-        if not has_usual_groups:  # Then they are as large as they can be. A group can have up to 2 * size - 1 members.
+        if self.has_committee(round):
+            return (committee(self.beacon, round, places, self.group_size),)
+        if self._wants_one_group(round):
+            # If the members do not fit into one, groups are as large as possible. A group has below 2 * size members.
             size = MAX_GROUP if len(self.roster) <= MAX_GROUP else MAX_GROUP // 2
             return groups(self.beacon, round, places, size)
         if self.cohorts:
             return groups_of_cohorts(self.beacon, round, self.cohorts, self.group_size)
         return groups(self.beacon, round, places, self.group_size)
 
+    def _wants_one_group(self, round: Round) -> bool:
+        """Return whether all members should be in one group in a round, whatever `group_size` says."""
+        if self.combines:
+            return False
+        return not self._is_ordinary(round) or self._ends_together(round)
+
     def _ends_together(self, round: Round) -> bool:
         """Return whether a round is the last one with training, and has all members in one group.
 
-        Then they have one base after training, and need not sum the bases of several groups, which a liar could add a
-        false one to. With medians they have one base in any case.
+        All members then have the same base when training ends. Otherwise they would have to average their bases, and a
+        liar could add a false one. With medians, all have the same base anyway.
         """
-        is_last = round == self.rounds - 1 and len(self.roster) <= MAX_GROUP
-        return self.guards.ends_together and is_last and not self.has_median
+        fits_one_group = len(self.roster) <= MAX_GROUP
+        is_wanted = self.guards.ends_together and not self.has_median
+        return is_wanted and fits_one_group and self._is_last_with_training(round)
 
     def masks_in(self, round: Round, masks: MaskTerms | None) -> MaskTerms | None:
-        """Return how vectors are masked in a round; None if they are not. Mostly as in the charter's `masks`."""
+        """Return how vectors are masked in a round, given the charter's `masks`. In both, None means no masks."""
         if masks is None:
             return None
         if self._needs_whole_models(round, masks):
-            return replace(masks, change_clip=None)
+            return replace(masks, change_clip=None)  # Without a clip for changes, members sum whole models.
         if round < self.rounds:
             return masks
-        # Only bases are averaged now, which are known. They are masked only where that is the one way to check the sum.
+        # After training, members average their bases, which are no secret and need no masks. But some levels of
+        # protection can only check a masked sum.
         is_checked_only_under_masks = self.guards.ends_together and not self.checks_all
         return replace(masks, change_clip=None, noise=None) if is_checked_only_under_masks else None
 
@@ -273,24 +289,30 @@ class GroupPlan:
         """Return whether a round sums whole models, even if the charter sums changes from the base."""
         if self.takes_mean(round):  # Other groups can decode an average only if it is of whole models.
             return True
-        # With words of 8 bits, nobody knows the ranges of changes in the first ordinary round. In the last one, no
-        # rounding error must stay behind.
-        if masks.ranges and round in (self.all_member_rounds, self.rounds - 1):
+        # With `ranges`, changes are rounded to 8 bits within a range that earlier rounds have measured. The first
+        # ordinary round has no range yet. After the last one, no round could make up for the rounding error.
+        is_first_ordinary = round == self.all_member_rounds
+        if masks.ranges and (is_first_ordinary or self._is_last_with_training(round)):
             return True
-        # In the first rounds, members agree on values that are no change from a base.
+        # The statistics of the first rounds are no change from a base.
         return round < min(self.all_member_rounds, self.rounds)
 
     def terms(self, round: Round) -> Terms:
         """Return the terms of this peer's group in a round; if it is in none, terms for a group of itself alone."""
-        alone = self._terms(round, (self.me,), None)
         if self.graph is None:
-            return next((self._terms(round, group, None) for group in self.groups(round) if self.me in group), alone)
-        return next((terms for terms in self.all_terms(round) if self.me in terms.group), alone)
+            for group in self.groups(round):
+                if self.me in group:
+                    return self._terms(round, group, center=None)
+        else:
+            for terms in self.all_terms(round):
+                if self.me in terms.group:
+                    return terms
+        return self._terms(round, (self.me,), center=None)
 
     def all_terms(self, round: Round) -> tuple[Terms, ...]:
         """Return the terms of all groups or stars of a round."""
         if self.graph is None:
-            return tuple(self._terms(round, group, None) for group in self.groups(round))
+            return tuple(self._terms(round, group, center=None) for group in self.groups(round))
         drawn = stars(self.beacon, round, self.graph, self.colluders)
         return tuple(self._terms(round, star, center) for center, star in drawn)
 

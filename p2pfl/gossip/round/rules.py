@@ -1,14 +1,20 @@
 """The rules of one round: who may sum with whom, and what must be proven before the round goes on.
 
-In a round, some members of a group enroll in a *session*, which sums their vectors in chunks. Those whose vectors end
-up in the sum are its *survivors*. In formulas, n counts the members, T the votes needed, and c the colluders.
+In a round, some members of a group *enroll* in a *session*, which sums their vectors. Members are named by their
+*place*, their index in the charter's roster. The terms of a session are:
 
-A round passes two gates, and each is a value that cannot be made without its proof:
+    survivors     the members whose vectors end up in the sum
+    aggregator    the member that sums one chunk of all vectors. If it fails, the next one does, its *deputy*
+    star          a group in which one member, the *center*, is the only aggregator. The others are its *leaves*
+    base          the last average that a member has adopted. A session sums whole models, or changes from one base
+    deal          the secret shares that a member hands out, with which the others can remove its masks if it drops out
 
-    Began         all members of a session are ready, so their vectors may leave them
+A session passes two gates. Each is a class whose constructor checks the proof, so later code cannot skip the check:
+
+    Began         all members of the session are ready, so they may send their vectors
     Certificate   enough members voted for the same survivors, so the masks may come off the survivors' sum
 
-Everything here is pure. Members are named by their place in the roster.
+Everything here is pure. In formulas, n counts the members, T the votes needed, and c the colluders.
 """
 
 import hashlib
@@ -62,7 +68,7 @@ def min_masked(colluders: int) -> int:
 
 
 def tolerates(members: int, colluders: int) -> bool:
-    """Return whether a masked sum of so many members stays private and certain against so many colluders."""
+    """Return whether so many colluders can neither learn an update from a masked sum nor give it two results."""
     return members >= min_masked(colluders) and max_colluders(members) >= colluders
 
 
@@ -103,13 +109,14 @@ class Terms:
             member sums a chunk.
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
         protection: which protections against dishonest members are in force; see `AveragingTerms`.
-        leader_seed: the beacon, from which the order of leaders is drawn. Empty in charters of the first release,
-            which take the charter's hash. There, the last member to join can try addresses until the order suits it.
+        leader_seed: the common random value from which the order of leaders is drawn; see `leader_rank`. Empty in
+            charters of the first release, which use the charter's hash, although the last to join can influence that.
+        after_training: whether training is over, and the round only serves to give all members the same base. If their
+            bases are equal already, they skip the sum. Always False under the protections of the first release.
         max_update: the largest L2 norm of a member's update, if the members prove that theirs is not longer; else 0.
-        may_stop: whether members read in their base if they still train; see `upload.Upload.begin`.
-        after_training: whether members bring their bases together, which need no sum if they are equal. False with the
-            protections of the first release, which sum in any case.
-        checks_all: whether sums in the clear and those of a star's center are checked like masked sums in groups.
+        checks_all: whether unmasked sums and those of a star's center are checked, too. Masked sums in groups are
+            checked without this.
+        may_stop: whether training may end early, so that some members may have stopped; see `AnonymitySets`.
     """
 
     charter: bytes
@@ -137,12 +144,15 @@ class Terms:
 
     @property
     def takes_median(self) -> bool:
-        """Whether results have the median of each value. Bases are no secret, so no false one has to be summed."""
+        """Whether aggregators take the median of each value in place of the mean, so that a false vector has no effect.
+
+        A median needs unmasked vectors. After training these are bases, which are no secret.
+        """
         return self.after_training and self.checks_all
 
     @property
     def forwards(self) -> bool:
-        """Whether members fetch uploads for each other; see `p2pfl.gossip.round.stages.forward`."""
+        """Whether a third member fetches a chunk that an aggregator has not received; see `stages/forward.py`."""
         return self.guards.forwards and self.center is None
 
     @property
@@ -151,15 +161,15 @@ class Terms:
         return _kinds(self.guards, are_measured=bool(self.max_update))
 
     def allows(self, members: Collection[int]) -> bool:
-        """Return whether these members may begin a session."""
+        """Return whether the charter allows a session of these members."""
         enough = len(members) >= self.min_survivors and max_colluders(len(members)) >= self.colluders
         return enough and (self.center is None or self.center in members)
 
     def may_begin(self, members: Collection[int]) -> bool:
-        """Return whether this peer would begin a session with these members.
+        """Return whether this peer itself would begin a session with these members. In stars it asks for more.
 
-        In a star a leaf cannot see whom its center leaves out, so T of all must take part. Members of older versions
-        also begin smaller ones, and `allows` those.
+        A leaf cannot see whom its center leaves out, so it demands T of the star's members. `allows` does not, because
+        peers of older versions begin smaller sessions, whose averages must still be accepted.
         """
         return self.allows(members) and (self.center is None or len(members) >= threshold(len(self.group)))
 
@@ -168,10 +178,11 @@ class Terms:
         return members if self.center is None or not members else (self.center,)
 
     def leader_rank(self, about: bytes | int, place: int) -> bytes:
-        """Return a member's place in the order of leaders, as a key to sort by.
+        """Return a key by which members are sorted into the order of leaders.
 
-        The order is that of SHA-256(seed, round, about, place), so all members know it and nobody chooses it. In a
-        star the center comes first, because it passes on what the others say.
+        A *leader* proposes who enrolls, or who survives. If the first one does not, the next one does. The key is
+        SHA-256(seed, round, about, place), so all members know the order and nobody chooses it. In a star the center
+        comes first, because it passes on what the others say.
 
         Args:
             about: what is to be led: the number of an attempt to enroll, or the id of a session.
@@ -231,8 +242,8 @@ class Enrolled:
     def min_survivors(self) -> int:
         """The fewest survivors of a sum that this peer votes for, unmasks or adopts.
 
-        That is T of the members, so that nobody can pick a few of them. A session that this peer is not in may have
-        been certified by members of older versions, which only keep to the charter's number.
+        In a session of its own, it demands T of the members, so that nobody can single out a few updates. In other
+        sessions it accepts the charter's minimum, because peers of older versions may have certified that few.
         """
         is_member = self.terms.me in self.members
         return max(self.terms.min_survivors, threshold(len(self.members)) if is_member else 0)
@@ -244,18 +255,27 @@ class Enrolled:
 
     @cached_property
     def format(self) -> Format:
-        """How chunks and results are written.
+        """How the chunks and their sums are encoded as bytes.
 
         Raises:
             Malformed: the members want to sum changes, and the charter allows whole models only.
         """
-        if self.masks is None and self.base:
-            raise Malformed("a session that averages changes, but the charter averages whole models")
-        ring = None if self.masks is None else self.masks.of(self.base).ring(len(self.members))
-        ranges = self.masks.ranges if self.masks is not None and self.base else 0
         terms = self.terms
-        cuts_off = self.terms.guards.proves_false_sums and self.masks is not None and self.masks.audit
-        return Format(terms.parameters, len(self.aggregators), ring, terms.min_weight, self.base, ranges, cuts_off)
+        chunks = len(self.aggregators)
+        if self.masks is None:
+            if self.base:
+                raise Malformed("a session that averages changes, but the charter averages whole models")
+            return Format(terms.parameters, chunks, ring=None, min_weight=terms.min_weight)
+        return Format(
+            terms.parameters,
+            chunks,
+            ring=self.masks.of(self.base).ring(len(self.members)),
+            min_weight=terms.min_weight,
+            base=self.base,
+            ranges=self.masks.ranges if self.base else 0,  # Only changes are scaled by ranges.
+            # If false sums can be proven, values out of range are clipped, so that the check can find their sender.
+            cuts_off=terms.guards.proves_false_sums and self.masks.audit,
+        )
 
     def holders(self, chunk: int) -> tuple[int, int]:
         """Return a chunk's aggregator and its deputy, who may both sign its result."""
@@ -273,22 +293,24 @@ class Enrolled:
         """The chunk that this peer sums, and then the one that it is the deputy for; none if it sums nothing."""
         if self.terms.me not in self.aggregators:
             return ()
-        place = self.aggregators.index(self.terms.me)
+        chunk = self.aggregators.index(self.terms.me)
         if len(self.aggregators) == 1:  # A single aggregator is nobody's deputy.
-            return (place,)
-        return place, (place - 1) % len(self.aggregators)
+            return (chunk,)
+        previous_chunk = (chunk - 1) % len(self.aggregators)
+        return chunk, previous_chunk
 
 
 @dataclass(frozen=True, slots=True)
 class AnonymitySets:
     """Which updates hide each other in a sum, under a charter that lets members stop training.
 
-    A member whose base (last average) says that training is over uploads that base, which others know. So an update is
-    hidden only by members with the same base, which still train, too.
+    A member reads in its base whether training is over. If so, it uploads the base itself, which others know and can
+    subtract from the sum. So an update is surely hidden only by members with the same base, because they train, too.
 
     Attributes:
-        sets: for each base that `least` members of a session or more have named, these members.
-        least: how many members of such a set a sum must have, unless it has none.
+        sets: the session's members, grouped by their base. Groups of fewer than `least` are not listed: their members
+            upload no update.
+        least: a sum must have at least this many members of each set, or none of it.
     """
 
     sets: tuple[frozenset[int], ...] = ()
@@ -304,7 +326,7 @@ class AnonymitySets:
 
 
 ANY_BASES = AnonymitySets()
-"""For sessions in which each update hides each other one."""
+"""For sessions in which all members train, so that any update hides any other."""
 
 
 @dataclass(frozen=True)
@@ -323,7 +345,7 @@ class Began:
     ready: Mapping[int, Ready] = field(repr=False)
 
     def __post_init__(self) -> None:
-        # Equivocation: a dealer gives members different deals, so that its masks cannot be removed.
+        # Otherwise a member could give different deals to different members, and its masks could not be removed.
         if not _are_ready(self.enrolled, self.ready):
             raise LocalError("not all members are ready with the same deals, so the session must not begin")
 
@@ -365,20 +387,20 @@ class Certificate:
         equal = [
             who for who, vote in self.votes.items() if who in members and (vote.session, vote.survivors) == certified
         ]
-        # Split view: two sets of survivors must never both have a certificate.
+        # With fewer votes, two sets of survivors could both be certified, and their difference would show an update.
         if len(equal) < threshold(len(members)):
             raise LocalError(f"{len(equal)} equal votes of {len(members)} members do not certify a set of survivors")
-        # Small session, or strangers that make the survivors look more than they are.
+        # The session must be large enough, and the list of survivors must not be padded with outsiders.
         if not terms.allows(members) or not members.issuperset(self.survivors):
             raise LocalError("a certificate for members that the charter does not allow to sum")
-        # False dropouts: in a sum of few survivors, colluders subtract their own updates and see the rest.
+        # From a sum of few survivors, colluders could subtract their own updates and see the rest.
         if len(self.survivors) < self.enrolled.min_survivors:
             needed = self.enrolled.min_survivors
             raise LocalError(f"a certificate for {len(self.survivors)} survivors; {needed} are needed")
 
     @cached_property
     def witness(self) -> int | None:
-        """The leaf of a star that gets the center's upload, and tells its checksum; None if none does."""
+        """The leaf that gets the center's own upload, so that the star's sum can be checked; None if no leaf does."""
         terms = self.enrolled.terms
         if not terms.checks_all or terms.center not in self.survivors:
             return None
@@ -407,7 +429,7 @@ class Certificate:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """The own vector of this peer, as far as its upload has come.
+    """The vector that this peer contributes to the sum, and whether it has been sent.
 
     Attributes:
         vector: float32 [parameters]; None before local training is done.

@@ -5,6 +5,9 @@ reads with their own updates. They know the update of an honest peer u exactly i
 of these rows. The analysis assumes no noise, no prior knowledge of updates, and participants that follow the protocol;
 `p2pfl.gossip.round.rules.max_colluders` covers participants that lie. Ways of averaging differ only in the sums that
 they produce, so one search covers all of them (`sums.py`). `equations.py` says what a given set of colluders knows.
+
+Colluders *isolate* an update if they can compute it exactly. A `Sum` has the `weights` of its summands, and its
+`readers`: the peers that see it, or None if it is published to all.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -34,7 +37,7 @@ class Isolation:
     Attributes:
         colluders: the set; empty if published sums suffice.
         victim: the peer whose update they can compute.
-        at_least: no set with fewer members can compute anybody's update.
+        at_least: a lower bound: no set with fewer members can compute anybody's update. 0 if none is proven.
     """
 
     colluders: frozenset[int]
@@ -67,8 +70,8 @@ class Estimate:
 def isolating_set(sums: Sequence[Sum], sets: int = MAX_SETS) -> Isolation | None:
     """Return the smallest set of colluders that can compute an honest peer's update, or bounds on its size.
 
-    The search goes by size. It only examines sets whose sums are connected, because rows without a common summand do
-    not help each other. Of peers that can be swapped without changing the sums, it only examines the first ones.
+    A greedy search first finds some set that isolates. Then all smaller sets are tried, by size. Two kinds are skipped:
+    sets whose sums have no common summands, and sets that only differ by peers whose swap changes no sum.
 
     Args:
         sums: the sums of a round. Sums of several rounds can be combined only if the peers contribute the same each
@@ -82,14 +85,14 @@ def isolating_set(sums: Sequence[Sum], sets: int = MAX_SETS) -> Isolation | None
     best = _greedy_isolation(equations)
     if best is None:
         return None
-    for size, level in enumerate(colluder_sets(equations, len(best.colluders) - 1, sets)):
-        if level is None:  # There are too many sets of this size.
-            return Isolation(best.colluders, best.victim, size)
-        for colluders in level:
+    for size, sets_of_size in enumerate(colluder_sets(equations, len(best.colluders) - 1, sets)):
+        if sets_of_size is None:  # There are too many sets of this size.
+            return Isolation(best.colluders, best.victim, at_least=size)
+        for colluders in sets_of_size:
             victim = equations.isolated(colluders)
             if victim is not None:
-                return Isolation(colluders, victim, size)
-    return Isolation(best.colluders, best.victim, len(best.colluders))
+                return Isolation(colluders, victim, at_least=size)
+    return Isolation(best.colluders, best.victim, at_least=len(best.colluders))
 
 
 def best_estimate(sums: Sequence[Sum], colluders: int, sets: int = MAX_SETS) -> Estimate | None:
@@ -109,11 +112,11 @@ def best_estimate(sums: Sequence[Sum], colluders: int, sets: int = MAX_SETS) -> 
     """
     equations = Equations(sums)
     best: Estimate | None = None
-    for level in colluder_sets(equations, colluders, sets):
-        if level is None:
+    for sets_of_size in colluder_sets(equations, colluders, sets):
+        if sets_of_size is None:  # There are too many sets of this size.
             return None if best is None else Estimate(best.colluders, best.victim, best.cosine, exact=False)
-        for together in level:
-            victim, cosine = equations.sharpest(together)
+        for together in sets_of_size:
+            victim, cosine = equations.sharpest(together)  # the peer whose update this set estimates best
             if victim is not None and (best is None or cosine > best.cosine + 1e-12):
                 best = Estimate(together, victim, cosine, exact=True)
     return best
@@ -140,11 +143,11 @@ def worst_cosine(contributors: int, colluders: int, alpha_min: float = 1.0) -> f
 
 
 def lying_colluders(members: int) -> int:
-    """Return how many members of a group can isolate an update by lying about who survived.
+    """Return how many members of a group can isolate an update by lying about whose updates are in the sum.
 
-    If they get two different sets of survivors certified, the difference of the two sums isolates an update. This takes
-    one more than the group tolerates, but never more than all members except one, who learn the last update from an
-    honest round.
+    If they get the group to unmask two sums that differ by one member, the difference is that member's update. This
+    takes one more colluder than the group tolerates. It never takes more than all members but one, since those learn
+    the remaining update without any lie.
     """
     return max(1, min(max_colluders(members) + 1, members - 1))
 
@@ -158,14 +161,14 @@ def rounds_until_isolated(
     round.
 
     Args:
-        drawn: the sums of each round. The search ends with them.
+        drawn: for each round to examine, its sums.
         colluders: the peers that combine what they read with their own updates.
 
     Returns:
         The number of rounds and the victim, or None if these rounds do not suffice.
     """
     together = frozenset(colluders)
-    basis: dict[int, Row] = {}
+    basis: dict[int, Row] = {}  # the equations so far, after Gaussian elimination
     for count, sums in enumerate(drawn, 1):
         for each in sums:
             if each.readers is None or not together.isdisjoint(each.readers):
@@ -177,45 +180,51 @@ def rounds_until_isolated(
 
 
 def _greedy_isolation(equations: Equations) -> Isolation | None:
-    """Return a set that isolates: the best obvious one, or a smaller one that a greedy search finds."""
-    obvious = [isolation for each in equations.sums if (isolation := _obvious(each)) is not None]
-    if not obvious:
+    """Return a small set of colluders that isolates an update, though perhaps not the smallest.
+
+    It begins with the best set that needs only one sum. Then it starts from each single peer, and adds one colluder
+    after the other, until the set isolates somebody or is no smaller than the best so far.
+    """
+    from_one_sum = [isolation for each in equations.sums if (isolation := _isolation_from(each)) is not None]
+    if not from_one_sum:
         return None
-    best = min(obvious, key=lambda isolation: (len(isolation.colluders), sorted(isolation.colluders)))
+    best = min(from_one_sum, key=lambda isolation: (len(isolation.colluders), sorted(isolation.colluders)))
 
-    def promise(colluders: frozenset[int]) -> tuple[int, list[int]]:
-        return _fewest_unknowns(equations, colluders), sorted(colluders)
+    def distance_to_isolation(colluders: frozenset[int]) -> tuple[int, list[int]]:
+        return _fewest_unknowns(equations, colluders), sorted(colluders)  # The second only breaks ties.
 
-    # From each single colluder, add the most promising one until the set isolates somebody, or is no smaller than
-    # `best`.
-    guesses = MAX_GUESSES
-    for start in sorted(equations.grown(frozenset()), key=promise):
+    guesses_left = MAX_GUESSES
+    single_peers = equations.grown(frozenset())
+    for start in sorted(single_peers, key=distance_to_isolation):
         colluders = start
-        while guesses > 0 and len(colluders) < len(best.colluders):
+        while guesses_left > 0 and len(colluders) < len(best.colluders):
             victim = equations.isolated(colluders)
             if victim is not None:
                 best = Isolation(colluders, victim, at_least=0)
                 break
-            larger = equations.grown(colluders)
-            guesses -= len(larger)
-            if not larger:
+            with_one_more = equations.grown(colluders)
+            guesses_left -= len(with_one_more)
+            if not with_one_more:
                 break
-            colluders = min(larger, key=promise)
+            colluders = min(with_one_more, key=distance_to_isolation)
     return best
 
 
-def _obvious(each: Sum) -> Isolation | None:
-    """Return a reader of a sum with all other summands except one; if it is published, all summands except one."""
-    summands = frozenset(peer for peer, _ in each.weights)
-    if each.readers is None:
-        return Isolation(summands - {max(summands)}, max(summands), at_least=0)
-    for reader in sorted(each.readers, key=lambda peer: (peer not in summands, peer)):
+def _isolation_from(one_sum: Sum) -> Isolation | None:
+    """Return colluders that isolate an update from a single sum: one reads it, and they subtract all other summands."""
+    summands = frozenset(peer for peer, _ in one_sum.weights)
+    if one_sum.readers is None:  # It is published, so they need no reader.
+        victim = max(summands)
+        return Isolation(summands - {victim}, victim, at_least=0)
+    # A reader that is a summand saves one colluder, so those come first.
+    for reader in sorted(one_sum.readers, key=lambda peer: (peer not in summands, peer)):
         others = summands - {reader}
         if others:
-            return Isolation((others - {max(others)}) | {reader}, max(others), at_least=0)
+            victim = max(others)
+            return Isolation((others - {victim}) | {reader}, victim, at_least=0)
     return None
 
 
 def _fewest_unknowns(equations: Equations, colluders: frozenset[int]) -> int:
-    """Return the fewest honest summands in a row that the colluders know."""
+    """Return the fewest honest updates in any equation that the colluders know. With 1, they isolate it."""
     return min((len(row) for row in equations.basis(colluders).values()), default=len(equations.peers))

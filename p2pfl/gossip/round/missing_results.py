@@ -1,0 +1,64 @@
+"""Decides when a peer stops waiting for the results of a session, because nobody can make those that are missing.
+
+A *result* is the sum of one chunk of the vectors of all *survivors*, the members that are in the sum. Only the chunk's
+aggregator or its deputy can make it, and they need each survivor's upload of that chunk. Under masks they also need the
+keys that take the masks off. If members drop out, either may be gone for good. `stages/reduce.py` asks here.
+
+Waits are counted in *stages*: the time that one step of the protocol takes.
+"""
+
+from p2pfl.core.statements import Result, ReturnedShares, Reveal
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.rules import Certificate, threshold
+from p2pfl.gossip.round.survivors import acknowledged, is_summable
+
+_STAGES_FOR_LOST_LINKS = 10
+"""How long a peer waits if the results depend on members that it cannot reach. A link can come back."""
+_STAGES_FOR_EXCLUDED = 2
+"""How long it waits if they depend on members that were excluded for a lie. Those do not come back."""
+
+
+def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) -> bool:
+    """Return whether the missing results have been impossible to make for several stages without a break.
+
+    A peer calls this again and again. The timer `Wait.HOPELESS` starts anew whenever a result seems possible.
+    """
+    deadlines = context.deadlines
+    enrolled = certificate.enrolled
+    is_data_arriving = deadlines.now < context.traffic.quiet_at + deadlines.stage
+    if is_data_arriving:
+        return deadlines.lasts(Wait.HOPELESS, holds=False, seconds=0.0)  # This resets the timer, and returns False.
+
+    missing = [chunk for chunk in holdings.chunks if not holdings.has_result(chunk) and not holdings.is_lost(chunk)]
+    signed_chunks = context.statements.signed(Result, enrolled.id)
+    uploads_at_aggregators = acknowledged(context.statements, enrolled.id)
+
+    def can_sum(chunk: int, members: frozenset[int]) -> bool:
+        return is_summable(chunk, certificate.survivors, uploads_at_aggregators, enrolled.aggregators, members)
+
+    # Members in a later round still send the results that they have signed, but sum nothing any more.
+    reachable = context.reached
+    in_this_round = frozenset(who for who in reachable if who == context.terms.me or not context.is_ahead(who))
+    may_come = any(can_sum(chunk, reachable if chunk in signed_chunks else in_this_round) for chunk in missing)
+    is_impossible = not may_come or _do_masks_stay_on(context, certificate, in_this_round)
+
+    stages = _STAGES_FOR_LOST_LINKS
+    not_excluded = frozenset(enrolled.members).difference(context.convictions)
+    is_anybody_excluded = len(not_excluded) < len(enrolled.members)
+    if is_anybody_excluded and missing and not any(can_sum(chunk, not_excluded) for chunk in missing):
+        stages = _STAGES_FOR_EXCLUDED
+    return deadlines.lasts(Wait.HOPELESS, is_impossible, stages * deadlines.stage)
+
+
+def _do_masks_stay_on(context: Context, certificate: Certificate, in_this_round: frozenset[int]) -> bool:
+    """Return whether a survivor has not revealed its keys, and too few members can return their shares of them."""
+    if context.masks is None:
+        return False
+    enrolled = certificate.enrolled
+    revealers = context.statements.signed(Reveal, enrolled.id).keys()
+    have_all_revealed = revealers >= set(certificate.survivors)
+    have_returned = context.statements.signed(ReturnedShares, enrolled.id)
+    can_return = in_this_round.union(have_returned).intersection(enrolled.members)
+    return not have_all_revealed and len(can_return) < threshold(len(enrolled.members))
