@@ -1,15 +1,27 @@
-"""The families of the study "regression" that are no generalized linear models: their checks, answers and models."""
+"""The three families of the study "regression" that are no generalized linear models. `regression.py` calls this.
+
+    negative-binomial    for counts that vary more than a Poisson model allows
+    multinomial          for three or more classes: each but the first has its own coefficients
+    ordinal              for ordered classes: one set of coefficients, and a threshold between each two neighbors
+
+`studies/fitting/` does the fits. This file prepares them, and builds the `Answer`: tables for people, and a model file
+for predictions. Every member runs it on its own rows, and each `yield from` waits for sums over all members.
+
+A `Design` is the matrix of the formula's terms. Fits work on its *whitened* columns, which are centered and
+uncorrelated. They raise `Separation` if some terms predict the outcome perfectly, so that no estimate is finite.
+"""
 
 import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import MODEL_FILE, Answer, table_of_figures
+from p2pfl.studies.answer import MODEL_FILE, Answer, Table, table_of_figures
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
 from p2pfl.studies.fitted import ClassModel, Fitted, Part, Term, about
 from p2pfl.studies.fitting import rules
@@ -27,8 +39,22 @@ WITH_CLASSES = ("multinomial", "ordinal")
 FURTHER_FAMILIES = ("negative-binomial", *WITH_CLASSES)
 
 
+class _Classes(NamedTuple):
+    """The classes of an outcome that occur at any member.
+
+    Attributes:
+        names: their names, in order.
+        labels: [rows], for each of this member's rows the index of its class in `names`.
+        counts: [classes], their rows at all members together.
+    """
+
+    names: tuple[str, ...]
+    labels: Array
+    counts: Array
+
+
 def verify_classes(study: FormulaStudy, family: str, outcome: Column) -> None:
-    """Check that all classes are listed, and that an ordinal outcome has an order that somebody has meant."""
+    """Check that the outcome's classes are known, and that ordinal ones are numbers or were ordered by the user."""
     outcome.verify_listed()
     classes = outcome.listed_levels
     has_order = outcome.name in study.levels or not any(math.isnan(numeral(each)) for each in classes)
@@ -51,9 +77,10 @@ def further_answer(study: FormulaStudy, family: str, member: StudyMember, rows: 
 
 
 def _answer_for_counts(study: FormulaStudy, member: StudyMember, rows: Rows, design: Design) -> Sums[Answer]:
+    """Fit the negative binomial model."""
     formula = study.parsed()
-    (factor,) = formula.outcome
-    outcome = Outcome(str(factor), values_of(factor, rows))
+    (response,) = formula.outcome
+    outcome = Outcome(str(response), values_of(response, rows))
     offset = study.offset_of(rows)
     if formula.offset:
         yield from rules.verify_offset(member, str(formula.offset), offset, log_weights=offset)
@@ -64,32 +91,40 @@ def _answer_for_counts(study: FormulaStudy, member: StudyMember, rows: Rows, des
     except Separation as separation:
         raise study.advised(separation, design) from None
 
-    body = design.additive("log", coefficients.estimates, columns.means)
-    if formula.offset:
-        mean = float((yield from total_of("offset", offset.sum())) / columns.rows)
+    predictor = design.additive("log", coefficients.estimates, columns.means)
+    if formula.offset:  # In the model file, the offset is one more term, with the coefficient 1.
+        offset_total = yield from total_of("offset", offset.sum())
+        mean = float(offset_total / columns.rows)
         term = Term(name="offset", coefficient=1.0, mean=mean, parts=(part_of(formula.offset),))
-        body = body.model_copy(update={"terms": (*body.terms, term)})
+        predictor = predictor.model_copy(update={"terms": (*predictor.terms, term)})
     inputs = [each.column for each in formula.inputs()]
-    model = Fitted(about("regression", rows, inputs, part_of(factor)), body)
+    description = about("regression", rows, inputs, target=part_of(response))
     answer = coefficients.answer(design.terms, study.contrasts, design.references)
-    tables = [answer.tables[0], table_of_figures("fit", "Fit", figures), *answer.tables[1:]]
-    return replace(answer, tables=tables, models={MODEL_FILE: model.to_json()})
+    return _completed(answer, table_of_figures("fit", "Fit", figures), Fitted(description, predictor))
+
+
+def _completed(answer: Answer, fit_table: Table, model: Fitted) -> Answer:
+    """Return the answer with the model's file, and with the figures of the fit after the table of coefficients."""
+    coefficient_table, *further_tables = answer.tables
+    return replace(answer, tables=[coefficient_table, fit_table, *further_tables], models={MODEL_FILE: model.to_json()})
 
 
 def _answer_for_classes(
     study: FormulaStudy, family: str, member: StudyMember, rows: Rows, design: Design
 ) -> Sums[Answer]:
+    """Fit the multinomial or the ordinal model."""
     formula = study.parsed()
     outcome = rows[formula.outcome[0].column]
     classes, labels, counts = yield from _classes(member, outcome)
     names = list(design.columns)
     if family == "ordinal" and not names:
         raise NoAnswer("the ordinal model has no coefficient; add a term that varies")
-    others = len(classes) - 1
-    width = others + len(names) if family == "ordinal" else others * (1 + len(names))
-    if width > MAX_WIDTH:
+    intercepts = len(classes) - 1  # or thresholds
+    slopes = len(names) if family == "ordinal" else intercepts * len(names)
+    coefficient_count = intercepts + slopes
+    if coefficient_count > MAX_WIDTH:
         raise NoAnswer(f"the model has more than {MAX_WIDTH} coefficients; leave terms out")
-    yield from rules.verify_enough_rows(member, len(labels), width)
+    yield from rules.verify_enough_rows(member, len(labels), coefficient_count)
     columns = yield from whitened(member, names, design.x, Outcome(outcome.name, labels.astype(float)))
 
     if family == "ordinal":
@@ -97,22 +132,21 @@ def _answer_for_classes(
             fit, thresholds = yield from fit_ordinal(member, names, columns, classes, labels, counts)
         except Separation as separation:
             raise study.advised(separation, design) from None
-        answer, body = _ordinal_answer(study, design, fit, thresholds, classes, columns.means)
+        answer, predictor = _ordinal_answer(study, design, fit, thresholds, classes, columns.means)
     else:
         fit = yield from fit_multinomial(member, names, columns, classes, labels, counts)
-        answer, body = _multinomial_answer(study, design, fit, classes, columns.means)
+        answer, predictor = _multinomial_answer(study, design, fit, classes, columns.means)
     inputs = [factor.column for factor in formula.inputs()]
     target = Part(column=outcome.name)
-    model = Fitted(about("regression", rows, inputs, target, classes=classes, target_terms=category(classes)), body)
-    tables = [answer.tables[0], table_of_figures("fit", "Fit", fit.figures), *answer.tables[1:]]
-    return replace(answer, tables=tables, models={MODEL_FILE: model.to_json()})
+    description = about("regression", rows, inputs, target, classes=classes, target_terms=category(classes))
+    return _completed(answer, table_of_figures("fit", "Fit", fit.figures), Fitted(description, predictor))
 
 
-def _classes(member: StudyMember, outcome: Column) -> Sums[tuple[tuple[str, ...], Array, Array]]:
-    """Return the classes that have rows, each own row's place among them, and their pooled rows.
+def _classes(member: StudyMember, outcome: Column) -> Sums[_Classes]:
+    """Count the outcome's classes over all members, and drop those without rows.
 
     Raises:
-        NoAnswer: a class is small. The first gradient would be the sums of its few rows.
+        NoAnswer: a class has so few rows that its count is hidden. The fit's sums would reveal those rows' values.
     """
     counts = yield from counts_shown(member, outcome.counts())
     if small := list(itertools.compress(outcome.levels, counts == HIDDEN_COUNT)):
@@ -120,8 +154,9 @@ def _classes(member: StudyMember, outcome: Column) -> Sums[tuple[tuple[str, ...]
     is_filled = counts > 0
     if is_filled.sum() < 3:
         raise NoAnswer(f"{outcome.name!r} has fewer than three values here; for two, use --family logistic")
-    labels = (is_filled.cumsum() - 1)[outcome.values.astype(int)]
-    return tuple(itertools.compress(outcome.levels, is_filled)), labels, counts[is_filled]
+    class_of_level = is_filled.cumsum() - 1  # numbers the levels that have rows from 0
+    labels = class_of_level[outcome.values.astype(int)]
+    return _Classes(tuple(itertools.compress(outcome.levels, is_filled)), labels, counts[is_filled])
 
 
 def _ordinal_answer(
@@ -131,7 +166,8 @@ def _ordinal_answer(
     table = replace(thresholds.table(), name="thresholds", title="Thresholds")
     note = f"The order is {' < '.join(classes)}. A ratio above 1 means higher classes."
     answer = replace(answer, tables=[*answer.tables, table], notes=[*answer.notes, note])
-    score = design.additive("identity", np.r_[0, fit.coefficients.estimates], means)
+    with_intercept = np.r_[0, fit.coefficients.estimates]  # It is 0, because the thresholds take its place.
+    score = design.additive("identity", with_intercept, means)
     return answer, ClassModel(scores=(score,), thresholds=tuple(thresholds.estimates.tolist()))
 
 
@@ -139,11 +175,12 @@ def _multinomial_answer(
     study: FormulaStudy, design: Design, fit: ClassFit, classes: Sequence[str], means: Array
 ) -> tuple[Answer, ClassModel]:
     def in_all_classes(names: Sequence[str]) -> list[str]:
+        """Return the names that these coefficients have in each class but the first, which is the reference."""
         return [name_in_class(label, name) for label in classes[1:] for name in names]
 
     terms = {term: in_all_classes(names) for term, names in design.terms.items()}
     answer = fit.coefficients.answer(terms, study.contrasts, in_all_classes(design.references))
-    by_class = fit.coefficients.estimates.reshape(len(classes) - 1, -1)
+    by_class = fit.coefficients.estimates.reshape(len(classes) - 1, -1)  # in each row, the intercept and the slopes
     scores = tuple(design.additive("identity", estimates, means) for estimates in by_class)
     notes = [*answer.notes, f"Each class is compared with {classes[0]}."]
     return replace(answer, notes=notes), ClassModel(scores=scores)

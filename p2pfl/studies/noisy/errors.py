@@ -1,7 +1,10 @@
-"""The errors of figures that follow from a noisy table of counts, and how an answer lists them.
+"""Standard errors and intervals for figures that are computed from noisy counts, such as a rate or a quantile.
 
-One rule gives all these errors: the table is drawn again, as other rows with other noise would fill it, and the figure
-is computed from each draw. Nothing here is summed over members.
+Studies with differential privacy only have tables of counts with Gaussian noise, whose standard deviation is called
+`deviation` here. A figure is then uncertain for two reasons: the rows are a sample, and the counts have noise. A
+parametric bootstrap covers both: it simulates many tables around the noisy one, and computes the figure from each.
+
+Each member does this locally, on totals that all of them have.
 """
 
 import math
@@ -15,8 +18,9 @@ from p2pfl.studies.answer import Cell, Table
 from p2pfl.studies.distributions import critical_value
 
 DRAWS = 300
+"""How many tables the bootstrap simulates."""
 STANDS_OUT = 3
-"""A count below so many deviations of its noise may be nothing but noise."""
+"""A count below this many deviations of its noise may be nothing but noise."""
 
 
 class Estimate(NamedTuple):
@@ -26,32 +30,39 @@ class Estimate(NamedTuple):
     error: Array
 
     def interval(self, least: float = -math.inf, most: float = math.inf) -> tuple[Array, Array]:
-        """Return the ends of the 95 % intervals, within the values that the figures can have."""
+        """Return the ends of the 95 % intervals, clipped to the possible values from `least` to `most`."""
         reach = critical_value() * self.error
         return np.clip(self.value - reach, least, most), np.clip(self.value + reach, least, most)
 
     def cells(self, least: float = -math.inf, most: float = math.inf) -> list[Cell]:
-        """Return a single figure, its error and its interval."""
+        """Return four cells of an answer's table for a single figure: its value, its error, and its interval's ends."""
         return [float(np.clip(self.value, least, most)), float(self.error), *map(float, self.interval(least, most))]
 
 
 def redrawn(counts: Array, deviation: float | Array) -> Array:
-    """Return tables [DRAWS, ...] around noisy counts. A count's variance is itself, plus that of its noise."""
+    """Return simulated tables [DRAWS, *counts.shape], normally distributed around the noisy counts."""
     # Unlike the newer generators, this one gives the same draws in every version of numpy, and so at every member.
     draws = np.random.RandomState(0).standard_normal((DRAWS, *counts.shape))
-    return np.asarray(counts + draws * np.sqrt(counts.clip(0) + deviation * deviation))
+    sampling_variance = counts.clip(0)  # The variance of a Poisson count is its mean.
+    return np.asarray(counts + draws * np.sqrt(sampling_variance + deviation * deviation))
 
 
 def estimate_of(statistic: Callable[[Array], Array], counts: Array, deviation: float | Array) -> Estimate:
-    """Return a statistic of noisy counts, less the bias that the noise gives it. It must take a stack of tables too."""
+    """Return a statistic of noisy counts, corrected for the bias that the bootstrap finds, with its standard error.
+
+    `statistic` must also accept many tables at once, stacked along a new first axis.
+    """
     tables = redrawn(counts, deviation)
-    # With each draw's mirror image, the bias of a linear statistic is exactly 0, and adds no error of its own.
-    again = statistic(np.concatenate([tables, 2 * counts - tables]))
-    return Estimate(2 * statistic(counts) - again.mean(0), again.std(0))
+    # Each table is also mirrored at the counts (antithetic draws). So a linear statistic gets exactly the bias 0.
+    mirrored = 2 * counts - tables
+    simulated = statistic(np.concatenate([tables, mirrored]))
+    # The bias is the simulated mean less the observed value. Subtracting it leaves twice the observed, less that mean.
+    corrected = 2 * statistic(counts) - simulated.mean(0)
+    return Estimate(corrected, simulated.std(0))
 
 
 def rising(values: Array) -> Array:
-    """Return values near these that never fall along the last axis. Noise can make a cumulative figure fall."""
+    """Return the values made non-decreasing along the last axis. Noise can make a cumulative figure fall."""
     highest_before = np.maximum.accumulate(values, -1)
     lowest_after = np.minimum.accumulate(values[..., ::-1], -1)[..., ::-1]
     return np.asarray((highest_before + lowest_after) / 2)
@@ -61,9 +72,9 @@ def quantile_of(share: float, points: Array, below: Estimate) -> list[Cell]:
     """Return a quantile and the ends of its 95 % interval; None for what lies outside the points.
 
     Args:
-        share: of the values at or below the quantile.
-        points: ascending values.
-        below: the share of the values at or below each point.
+        share: which quantile, such as 0.5 for the median.
+        points: ascending values at which the distribution function was estimated.
+        below: that estimate: the share of the values at or below each point.
     """
     shares = rising(below.value)
     is_inside = len(points) > 0 and shares[0] <= share <= shares[-1]
@@ -76,7 +87,12 @@ def quantile_of(share: float, points: Array, below: Estimate) -> list[Cell]:
 
 
 def intervals_table(keys: Sequence[str], lines: Iterable[Sequence[Cell]]) -> Table:
-    """Return the table "intervals". Each line has cells for the `keys`, and then those of `Estimate.cells`."""
+    """Return an answer's table "intervals".
+
+    Args:
+        keys: the heads of the first columns, which say which figure a line is about.
+        lines: each has a cell for each key, and then the four of `Estimate.cells`.
+    """
     head = [*keys, "estimate", "error", "2.5 %", "97.5 %"]
     return Table("intervals", "Errors, with the noise", head, list(lines))
 

@@ -1,13 +1,16 @@
-"""Rehearses a noisy study: the answer that members would get, beside the exact one. That costs no budget.
+"""Tries out a study with differential privacy on local files, and shows its noisy answer beside the exact one.
 
-The exact answer has the same rows: strictly read, and one of each person. So the two differ only by the noise, and by
-the limits and bins that it needs. The output shows exact figures of the tables, and must stay as secret as they are.
+Such a *rehearsal* plays all members in one process, and costs no privacy budget. It helps a user to choose epsilon.
+
+Both answers use the same rows, at most one of each person. So they differ only by the noise, and by the limits and bins
+that it needs. The output shows exact figures of the tables, and must stay as secret as they are.
 """
 
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -16,7 +19,7 @@ from p2pfl.core.privacy import rho_for
 from p2pfl.core.study import Array
 from p2pfl.crypto.shares.clear import run_in_clear
 from p2pfl.crypto.suite import suite
-from p2pfl.studies.answer import Answer
+from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.catalog import noisy_of
@@ -24,9 +27,26 @@ from p2pfl.studies.noisy.comparison import comparison_table, with_other_referenc
 from p2pfl.studies.noisy.files import draft_noisy, read_strictly
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import TooNoisy
+from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rows import Rows, count, take
 from p2pfl.studies.study import Study
 from p2pfl.tables.read_options import ReadOptions
+
+_RehearseExact = Callable[[Study, Mapping[str, Rows]], Answer]
+
+
+class _Member(NamedTuple):
+    """One member of the rehearsal.
+
+    Attributes:
+        name: its name.
+        rows: all readable rows of its file.
+        takes_part: bool [rows], true for each person's first row that the study can use.
+    """
+
+    name: str
+    rows: Rows
+    takes_part: Array
 
 
 def rehearse_noisy(
@@ -34,12 +54,12 @@ def rehearse_noisy(
     paths: Mapping[str, Path],
     options: ReadOptions,
     person: str | None,
-    rehearse_exact: Callable[[Study, Mapping[str, Rows]], Answer],
+    rehearse_exact: _RehearseExact,
 ) -> Answer:
     """Return the noisy answer with one more table, "comparison". Each call draws new noise.
 
     Args:
-        study: the terms, with `epsilon`.
+        study: the study's settings, with `epsilon`.
         paths: each member's file, by its name.
         options: how to read them.
         person: the column that says whose row it is; None if each row is a person.
@@ -48,55 +68,74 @@ def rehearse_noisy(
     Raises:
         InvalidConfig: the terms do not fit, or there is no noisy answer.
     """
-    study, schema = draft_noisy(study, list(paths.values()), options)
+    study, schema = draft_noisy(study, list(paths.values()), options)  # The schema has the columns' types and levels.
     noisy = noisy_of(study)
-    running = []
-    read = []
-    taken = {}
+    members = []
     notes = []
     for name, path in paths.items():
         rows, persons = read_strictly(study, path, schema, options, person)
-        read.append(rows)
         takes_part = noisy.takes_part(rows, persons)
-        running.append(noisy.run(_gate_for(noisy.epsilon, len(paths), study.colluders, takes_part), rows))
-        taken[name] = take(rows, takes_part)
+        members.append(_Member(name, rows, takes_part))
         if not takes_part.all():
             notes.append(f"{name}: {takes_part.sum():,} of {count(rows):,} readable rows take part.")
-    sums: list[object] = []
-    unread = _columns_without_numbers(read, schema)
-    try:
-        answer, *_ = run_in_clear(running, lambda request, _: sums.append(request), os.urandom)
-    except TooNoisy as error:
-        if unread:
-            raise TooNoisy(_advice_to_list(unread)) from error
-        raise
-    if unread:
-        notes.append(f"All values are missing, because {_advice_to_list(unread)}.")
 
-    tables = list(answer.tables)
-    pooled = _pooled(list(taken.values()))
+    empty_columns = _columns_without_numbers([member.rows for member in members], schema)
     try:
-        exact = rehearse_exact(_exact_terms(study), {"all tables": pooled})
-        tables.append(comparison_table(exact, answer, pooled))
-        if shifted := with_other_reference(exact, answer):
-            notes.append(
-                f"Without noise the reference of {', '.join(shifted)} may be another, so some coefficients have no "
-                "exact figure. To compare them, begin with two common levels."
-            )
-    except InvalidConfig as error:
-        notes.append(f"There is no exact answer to compare with: {error}.")
+        answer = _noisy_answer(noisy, members, study.colluders)
+    except TooNoisy as error:
+        if empty_columns:
+            raise TooNoisy(_advice_to_list(empty_columns)) from error
+        raise
+    if empty_columns:
+        notes.append(f"All values are missing, because {_advice_to_list(empty_columns)}.")
+
+    comparison, comparison_notes = _comparison(study, answer, members, rehearse_exact)
+    notes += comparison_notes
     notes.append(
         "A rehearsal draws new noise each time. Keep it secret, and choose epsilon on tables whose people need no "
         "protection: terms that are tuned on real rows tell of them."
     )
-    return replace(answer, tables=tables, notes=[*answer.notes, *notes], members=list(paths), sums=len(sums))
+    return replace(answer, tables=[*answer.tables, *comparison], notes=[*answer.notes, *notes], members=list(paths))
+
+
+def _noisy_answer(noisy: NoisyStudy[Any], members: Sequence[_Member], colluders: int) -> Answer:
+    """Run the study for all members side by side. Return its answer, with the number of sums that it took."""
+    runs = []
+    for member in members:
+        gate = _gate_for(noisy.epsilon, len(members), colluders, member.takes_part)
+        runs.append(noisy.run(gate, member.rows))
+    requested_sums: list[object] = []
+    # All members get the same answer, so the first is taken.
+    answer, *_ = run_in_clear(runs, lambda request, _: requested_sums.append(request), os.urandom)
+    return replace(answer, sums=len(requested_sums))
+
+
+def _comparison(
+    study: Study, answer: Answer, members: Sequence[_Member], rehearse_exact: _RehearseExact
+) -> tuple[list[Table], list[str]]:
+    """Return the table that compares the noisy answer with the exact one, if there is an exact one, and notes on it."""
+    pooled = _pooled([take(member.rows, member.takes_part) for member in members])
+    tables = []
+    notes = []
+    try:
+        exact = rehearse_exact(_exact_terms(study), {"all tables": pooled})
+        tables.append(comparison_table(exact, answer, pooled))
+        # In a regression, the coefficients of a category compare its levels with one of them, the reference.
+        if categories := with_other_reference(exact, answer):
+            notes.append(
+                f"Without noise the reference of {', '.join(categories)} may be another, so some coefficients have no "
+                "exact figure. To compare them, begin with two common levels."
+            )
+    except InvalidConfig as error:
+        notes.append(f"There is no exact answer to compare with: {error}.")
+    return tables, notes
 
 
 def _columns_without_numbers(tables: Sequence[Rows], schema: Schema) -> list[str]:
-    """Return the columns that are read as numbers, and have none. Only a rehearsal may look at the rows for this."""
+    """Return the columns that are read as numbers and have none, most likely because they hold text."""
     if not any(count(rows) for rows in tables):
         return []
-    numbers = [name for name, terms in schema.items() if not terms.values]
+    numbers = [name for name, terms in schema.items() if not terms.values]  # Only categories list their values.
     return [name for name in numbers if all(np.isnan(rows[name].values).all() for rows in tables)]
 
 
@@ -106,7 +145,8 @@ def _advice_to_list(names: Sequence[str]) -> str:
 
 
 def _gate_for(epsilon: float, members: int, colluders: int, takes_part: Array) -> Gate:
-    journal: dict[int, bytes] = {}
+    """Return a member's gate: the object that clips its rows, adds its noise, and accounts for the budget."""
+    journal: dict[int, bytes] = {}  # A real member records each noisy sum on its disk.
     return Gate(
         rho_for(epsilon),
         members,
@@ -126,8 +166,8 @@ def _pooled(tables: Sequence[Rows]) -> Rows:
 
 
 def _exact_terms(study: Study) -> Study:
-    """Return the terms without noise, with which nothing is hidden from one member that has all rows."""
+    """Return the study's settings without noise, and without the minimum of rows that would hide small counts."""
     exact = study.changed(epsilon=None, min_rows=1)
     if isinstance(exact, Survival):
-        exact = exact.changed(every_event=True)  # Its curve has a value at any time of the noisy one.
+        exact = exact.changed(every_event=True)  # Then its curve can be read at each time of the noisy curve.
     return exact
