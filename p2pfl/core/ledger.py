@@ -1,8 +1,16 @@
 """The entries of a consortium's ledger, and their one line of text.
 
-An entry is a member's signed statement about a job. Its line is `ID SIGNATURE BODY`: the body is JSON, the id its
-SHA-256, and id and signature are hexadecimal. The same line is on the disk, on the wire and in an auditor's file.
-Every member of the consortium gets every entry, so an entry holds no data: only names, hashes, and what people wrote.
+An entry is a member's signed statement about a job, such as a training or a study. A job goes through these entries:
+
+    Propose            one member proposes it, and invites others. It may take that back with `Withdraw`
+    Approve, Refuse    each invited member answers
+    Start              the proposer chooses the approvals with which the job runs
+    Sign               each of those members signs the job's *charter*, the contract that fixes its members and terms
+    End                each member reports how the job ended for it
+
+An entry's line is `ID SIGNATURE BODY`: the body is JSON, the id its SHA-256, and id and signature are hexadecimal. The
+same line is on the disk, on the wire and in an auditor's file. Every member of the consortium gets every entry, so an
+entry holds no data: only names, hashes, and what people wrote.
 """
 
 import hashlib
@@ -19,7 +27,7 @@ from p2pfl.core.terms import Sha256
 
 MAX_ENTRY_BYTES = 16 * 1024
 MAX_INVITED = 128
-"""The most members of one job: a start names each one's approval."""
+"""The most members of one job. A `Start` lists the approval of each, and must fit into one entry."""
 MAX_TITLE = 200
 """The most characters of a title."""
 MAX_NOTE = 1000
@@ -29,7 +37,7 @@ TERMS_FILE = "terms.json"
 """The file of each proposal that has its terms."""
 MAX_TERMS_BYTES = 16 << 20
 RESERVED_FILE = "charter.toml"
-"""Each member writes the job's charter beside the proposal's files."""
+"""No file of a proposal may have this name, because each member writes the job's charter into the same folder."""
 
 _JSON: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
 _LINE = re.compile(rb"(?P<id>[0-9a-f]{64}) (?P<signature>(?:[0-9a-f]{128}){1,2}) (?P<body>\{[^\n]*\})")
@@ -92,10 +100,11 @@ class Approve(Settings):
     """A member agrees to take part.
 
     Attributes:
-        commitment: to its salt for the job's beacon.
-        dataset: its own name for the data set that it gives.
+        commitment: the hash of a random *salt*, which the member reveals in its `Sign`. The salts of all members seed
+            the job's random draws, so no member can choose these.
+        dataset: the member's name for the data set that it gives.
         conditions: what it adds to the job's charter; the kind of job says what that means.
-        policy: the number of the policy that approved, from 1; None if a person did.
+        policy: which of the member's rules for automatic approval applied, from 1; None if a person approved.
     """
 
     type: Literal["approve"] = "approve"
@@ -123,7 +132,7 @@ class Withdraw(Settings):
 
 
 class Start(Settings):
-    """The proposer names the approvals that count, by their ids."""
+    """The proposer fixes who takes part, by listing the ids of their `Approve` entries."""
 
     type: Literal["start"] = "start"
     job: Sha256
@@ -131,14 +140,16 @@ class Start(Settings):
 
 
 class Sign(Settings):
-    """A member signs the charter that the terms and a start give. It does so once for each proposal.
+    """A member signs the job's charter, which follows from the terms and a `Start`. It signs one for each proposal.
 
     Attributes:
-        start: the start's id.
+        start: the id of that `Start`.
         charter: the charter's hash.
-        signature, salt: as in a charter's file.
-        dataset, cost: which data set is charged, and its epsilon for each unit that noise protects. So this entry alone
-            brings a budget back to a member whose backup is older. See `gossip/consortium/costs.py`.
+        signature: the member's signature of the charter, in base64.
+        salt: the salt to which its `Approve` has committed.
+        dataset: the data set whose privacy budget pays for the job.
+        cost: the epsilon that the job spends, by what the noise protects: a whole member, or one example. A member
+            that restores an old backup reads here what it has spent since; see `gossip/consortium/costs.py`.
     """
 
     type: Literal["sign"] = "sign"
@@ -152,15 +163,15 @@ class Sign(Settings):
 
 
 class End(Settings):
-    """A member's part in a job is over. Never has an exception's text, which may hold data.
+    """A member's part in a job is over. The entry never quotes an exception, whose text may hold data.
 
     Attributes:
         outcome: `done`; `failed` with an error; `crashed` again and again; `left` by a refusal; `late`, because it came
-            too late to take part; `lapsed`, because the job never came into force here. Only `lapsed` frees the budget.
+            too late to take part; `lapsed`, because the job never began here. Only `lapsed` refunds the privacy budget.
         rounds: how many rounds, sums or steps it took.
-        result: names the result.
+        result: a hash that identifies the result.
         figures: numbers that the kind of job publishes. After a failure, its cause; see `p2pfl.core.causes`.
-        digests: hashes that it publishes; as `data`, a salted commitment to the data that this member has used.
+        digests: hashes that the kind of job publishes. Under the key `data` is a salted hash of the data that was used.
     """
 
     type: Literal["end"] = "end"
@@ -181,7 +192,7 @@ class Body(Settings):
     Attributes:
         version: the hash of the consortium's charter under which the job was proposed.
         author: the member's name in it.
-        at: the author's time, in seconds since 1970. It is a claim: no rule reads another member's time.
+        at: the author's time, in seconds since 1970. It may be false, so no rule depends on another member's time.
         previous: the id of the author's entry before this one under that version, for auditors.
     """
 

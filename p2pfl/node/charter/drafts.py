@@ -1,9 +1,15 @@
-"""All drafts of the next charter that a member keeps on its disk. Commands and the running peer use them at once.
+"""The drafts of the next charter that a member has on its disk. Commands and the running peer use them at once.
 
-Each member may have one open draft, so that none blocks another. A draft has a folder `charter-VERSION`, with its files
-(`draft_store`) and a record of what members have said about it; `change_record` describes both as a `Change`, and
-defines *kept* members and *stances*. Keeping a draft binds nobody: `p2pfl.node.disk.next_charter.is_binding` says which
-one a peer follows.
+A charter is the contract of a federation. To change it, a member proposes a *draft* of the next version, and peers send
+each other copies of it while they collect signatures. Each draft has a folder `charter-VERSION`. It is read into a
+`Change` (`change_record.py`), which has its `charter`, its files (`store`), its `state`, and a `record` of:
+
+    kept members    the members of the present charter who stay in the draft with the same keys
+    stances         the members' signed responses to the draft: propose, withdraw or refuse
+
+A draft is `open` until it has all signatures, and then `in force`. It can also end as `withdrawn`, `refused`, `lapsed`
+(another version came first) or `replaced`. Each member may have one open draft, so that none blocks another. Storing a
+draft commits this member to nothing; see `settle`.
 """
 
 import re
@@ -43,7 +49,8 @@ from p2pfl.node.disk.store import read_text, write_atomic
 
 RECORD_FILE = "stances.json"
 DRAFTS_PER_MEMBER = 4
-"""How many drafts of one member stay on the disk: the open one, and the last closed ones, so that they stay closed."""
+"""How many drafts of one member stay on the disk: the open one, and the last closed ones. Those are remembered so
+that a late copy does not open them again."""
 SHORT_ID = 8
 """How many characters of a draft's id people see."""
 
@@ -66,26 +73,30 @@ class Drafts:
 
     def all(self) -> list[Change]:
         """Return all drafts, the oldest first."""
-        paths = {self._home.path / self._home.config.next} if self._home.config.next else set()
-        for path in self._home.path.glob(f"charter-*/{CHARTER_FILE}"):
-            number = re.fullmatch(r"charter-(\d+)(-\w+)?", path.parent.name)
-            if number and int(number[1]) > self.present.version:
-                paths.add(path)
-        changes = [change for change in map(self._read, paths) if change is not None]
+        changes = [change for change in map(self._read, self._paths()) if change is not None]
         changes.sort(key=lambda change: (change.charter.version, change.record.arrived))
-        # An open draft is replaced once each member that stands behind it has a newer one.
+        # A draft's owners are its proposers, or else its sender. It is replaced once each of them has a newer draft.
         newest_of_owner = {owner: change.id for change in changes for owner in change.owners}  # the last one wins
         for place, change in enumerate(changes):
             if change.state == "open" and change.id not in newest_of_owner.values():
                 changes[place] = replace(change, state="replaced")
         return changes
 
+    def _paths(self) -> set[Path]:
+        """Return the files of later versions than the present one, and the file that `peer.toml` names as `next`."""
+        paths = {self._home.path / self._home.config.next} if self._home.config.next else set()
+        for path in self._home.path.glob(f"charter-*/{CHARTER_FILE}"):
+            folder_name = re.fullmatch(r"charter-(?P<version>\d+)(-\w+)?", path.parent.name)
+            if folder_name and int(folder_name["version"]) > self.present.version:
+                paths.add(path)
+        return paths
+
     def open(self) -> list[Change]:
         """Return the drafts that wait for signatures."""
         return [change for change in self.all() if change.state == "open"]
 
     def find(self, prefix: str) -> Change | None:
-        """Return the one draft whose id begins so; None if there is none, or several."""
+        """Return the one draft whose id begins with `prefix`; None if there is none, or several."""
         changes = [change for change in self.all() if prefix and change.id.startswith(prefix.lower())]
         return changes[0] if len(changes) == 1 else None
 
@@ -96,38 +107,37 @@ class Drafts:
         kept: Sequence[str] | None = None,
         stances: Iterable[DraftResponse] = (),
     ) -> Change:
-        """Keep a draft that a member of the present charter has sent, or add its copy to the one that is here.
+        """Store a draft that a member has sent. If it is here already, add the signatures and stances of the copy.
 
         Args:
-            copy: the draft.
-            sender: that member.
-            kept: the members who keep their keys in it; None from a peer of release 0.1, which does not say it.
+            copy: the sender's copy of the draft.
+            sender: a member of the present charter.
+            kept: the draft's kept members, as the sender says; None from a peer of release 0.1, which does not say it.
             stances: what members have said about it. Those without a valid signature are left out.
 
         Raises:
-            InvalidConfig: it does not continue the present charter, or does not fit the copy that is here.
+            InvalidConfig: it is no successor of the present charter, or does not fit the copy that is here.
         """
-        keys = kept_keys(copy, self.present)
+        with_same_keys = kept_keys(copy, self.present)
         source = next((member.name for member in self.present.members if member.peer_id == sender), None)
-        claims_other_keys = kept is not None and not set(kept) <= set(keys)
-        if source is None or not continues(copy, self.present) or claims_other_keys:
+        is_kept_false = kept is not None and not set(kept) <= set(with_same_keys)
+        if source is None or not continues(copy, self.present) or is_kept_false:
             raise InvalidConfig(f"version {copy.version} of {copy.name} does not continue {self._home.charter_path}")
         if sender not in copy.roster():
-            # Attack: a member blocks its own removal with a copy in which others seem to have revealed their salts.
-            members = tuple(member.model_copy(update={"salt_commitment": None}) for member in copy.members)
-            copy = copy.model_copy(update={"members": members, "signatures": {}, "salts": {}})
+            copy = _terms_only(copy)
         with locked(self._home.path):
             existing = self._same_draft(copy, kept)
             if existing is not None:
                 store = existing.store
                 record = existing.record
             else:
-                record = Record(kept=keys if kept is None else tuple(kept), source=source, arrived=time.time_ns())
+                kept_members = with_same_keys if kept is None else tuple(kept)
+                record = Record(kept=kept_members, source=source, arrived=time.time_ns())
                 store = self._create(copy, record)
             change = self._add_stances(store, record, stances)
             self._prune(change)
         if existing is not None:
-            store.take(copy, sender)
+            store.take(copy, sender)  # merges the signatures
         return self.find(change.id) or change
 
     def _same_draft(self, copy: BaseCharter, kept: Sequence[str] | None) -> Change | None:
@@ -139,15 +149,15 @@ class Drafts:
         return None
 
     def propose(self, draft: BaseCharter, identity: Identity) -> Change:
-        """Keep a draft as this member's own. It replaces the one that this member proposed before."""
+        """Store a draft as this member's proposal. It replaces the one that this member proposed before."""
         stored = self.take(draft, identity.peer_id, kept_keys(draft, self.present))
         change = self.say(stored, identity, "propose")
-        if self.name not in change.members:  # it proposes to leave
+        if self.name not in change.members:  # This member proposes to leave. An empty file marks that it wants to.
             write_atomic(change.store.path.with_name(LEAVING_FILE), b"")
         return change
 
     def say(self, change: Change, identity: Identity, verb: Verb, reason: str = "") -> Change:
-        """Sign and keep what this member says about a draft; return the draft as it stands then."""
+        """Sign and store this member's stance on a draft; return the draft with its new state."""
         if len(reason) > LONGEST_REASON:
             raise InvalidConfig(f"the reason has {len(reason)} characters; write at most {LONGEST_REASON}")
         response = sign_response(identity, self.name, bytes.fromhex(change.id), verb, reason)
@@ -159,7 +169,11 @@ class Drafts:
         return change
 
     def settle(self) -> Change | None:
-        """Name in `peer.toml` the highest version that binds this member, and return it; None if none does."""
+        """Choose the highest version that this member must follow, and return it; None if there is none.
+
+        Such a version has all signatures. `is_binding` also checks that this member has signed it, or was rightly
+        removed.
+        """
         for change in reversed(self.all()):
             if change.state == "in force" and is_binding(self._home, change.store.path):
                 self.choose(change)
@@ -187,25 +201,26 @@ class Drafts:
     def _read(self, path: Path) -> Change | None:
         """Return the draft in a file, with its state; None if it is damaged, or no longer concerns this member.
 
-        With all signatures it is `in force`, whatever anybody has said. Else it has `lapsed` if it continues another
-        charter than the present one. Else the stances decide. Only `all` can tell that it is `replaced`.
+        The state is never `replaced`, because that depends on the other drafts; see `all`.
         """
         try:
             draft, signed, is_complete = _parsed(read_text(path, "a draft"), str(path))
         except InvalidConfig:
-            return None  # whoever deleted or damaged a draft wants no such charter
+            return None  # A draft that was deleted or damaged is treated as given up.
         record = Record(kept=kept_keys(draft, self.present))
         with suppress(OSError, ValidationError):  # drafts of release 0.1 have none
             record = Record.model_validate_json(path.with_name(RECORD_FILE).read_bytes())
         change = Change(draft_id(draft, record.kept).hex(), DraftStore(path, self.name), draft, record, signed, "open")
-        is_current = continues(draft, self.present)
-        # One that continues another version still matters if it is later, and this member has signed it.
+        is_current = continues(draft, self.present)  # whether it is a successor of the present charter
+        # The successor of another charter still matters if its version is higher, and this member has signed it.
         is_later_and_signed = draft.continues and draft.version > self.present.version and self.name in signed
         if not is_current and not is_later_and_signed:
             return None
-        if is_complete:
+        if is_complete:  # All signatures count over any stance.
             return replace(change, state="in force")
-        return replace(change, state=self._state_by_stances(change) if is_current else "lapsed")
+        if not is_current:
+            return replace(change, state="lapsed")
+        return replace(change, state=self._state_by_stances(change))
 
     def _state_by_stances(self, change: Change) -> ChangeState:
         """Return whether a draft that lacks signatures is still open, after what members have said about it."""
@@ -261,6 +276,16 @@ class Drafts:
             must_stay = has_signed or change.store.path == chosen or change.id == spared.id
             if is_surplus and not must_stay:
                 shutil.rmtree(change.store.path.parent, ignore_errors=True)
+
+
+def _terms_only(copy: BaseCharter) -> BaseCharter:
+    """Return a draft without signatures, salts and commitments to salts, for a copy whose sender is not in the draft.
+
+    Members reveal their salts when they sign. A member that the draft removes could forge these entries for the others,
+    and so block its own removal.
+    """
+    members = tuple(member.model_copy(update={"salt_commitment": None}) for member in copy.members)
+    return copy.model_copy(update={"members": members, "signatures": {}, "salts": {}})
 
 
 def draft_folder(home: Home, version: int) -> Path:

@@ -1,4 +1,8 @@
-"""The doctor's trial of local steps: whether they work, and whether a round of them fits into its deadline."""
+"""The check "training" of `p2pfl doctor`: makes a few local training steps, and times them.
+
+It tells the user whether the steps work, whether those of a round fit into the charter's deadline, and whether another
+device would be faster.
+"""
 
 import math
 import os
@@ -17,9 +21,9 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 
 _TIMED_STEPS = 3
-"""The fewest steps among which one is neither the first nor the last of its round."""
+"""The steps of the timed round. The middle one is measured, because the first and the last include other work."""
 _FASTER = 0.8
-"""The share of the usual time below which another device is recommended; a guess."""
+"""Another device is recommended if it takes less than this share of the chosen device's time; a guess."""
 
 
 class _Timing(NamedTuple):
@@ -37,19 +41,8 @@ def step_finding(home: Home, charter: Charter, task: Task, data: Data, environme
     torch.set_num_threads(threads)
     devices = dict.fromkeys(("cpu", *accelerators(), chosen))
     timings = {name: _time_steps(home, charter, task, data, environment, torch.device(name)) for name in devices}
-    _, seconds, loss = timings[chosen]
-    what = "a local step works" if math.isnan(loss) else f"a local step works: loss {loss:.4g}"  # none under noise
-    what += f"; the {charter.training.local_steps} of a round take about {timings['cpu'].round_seconds:.2g} s"
-    what += f" on {threads} of {environment.cores()} cores"
-    for name, timing in timings.items():
-        if name != "cpu":
-            what += f", and {timing.round_seconds:.2g} s on {name}"
-    steps = [f"{1e3 * timing.step_seconds:,.1f} ms on {name}" for name, timing in timings.items()]
-    what += f"; a step takes {', '.join(steps)}"
-    fastest = min(timings, key=lambda name: timings[name].round_seconds)
-    if timings[fastest].round_seconds < _FASTER * seconds:
-        what += f'; device = "{fastest}" in peer.toml makes them faster'
-    if seconds > charter.deadlines.round:
+    what = _description(timings, chosen, charter.training.local_steps, f"{threads} of {environment.cores()} cores")
+    if timings[chosen].round_seconds > charter.deadlines.round:
         todo = (
             f"deadlines.round is {charter.deadlines.round:g} s: raise threads in peer.toml, or agree on a longer "
             "deadline or on training.window"
@@ -58,10 +51,29 @@ def step_finding(home: Home, charter: Charter, task: Task, data: Data, environme
     return Finding("training", Level.OK, what)
 
 
+def _description(timings: dict[str, _Timing], chosen: str, local_steps: int, cores: str) -> str:
+    """Return the finding's text, given the timings by device, and the device that the member has chosen."""
+    loss = timings[chosen].loss  # NaN under differential privacy, which reports no loss
+    works = "a local step works" if math.isnan(loss) else f"a local step works: loss {loss:.4g}"
+    round_times = [f"{timings['cpu'].round_seconds:.2g} s on {cores}"]
+    round_times += [f"{timing.round_seconds:.2g} s on {name}" for name, timing in timings.items() if name != "cpu"]
+    step_times = [f"{1e3 * timing.step_seconds:,.1f} ms on {name}" for name, timing in timings.items()]
+    clauses = [
+        works,
+        f"the {local_steps} of a round take about {', and '.join(round_times)}",
+        f"a step takes {', '.join(step_times)}",
+    ]
+    fastest = min(timings, key=lambda name: timings[name].round_seconds)
+    if timings[fastest].round_seconds < _FASTER * timings[chosen].round_seconds:
+        clauses.append(f'device = "{fastest}" in peer.toml makes them faster')
+    return "; ".join(clauses)
+
+
 def _time_steps(
     home: Home, charter: Charter, task: Task, data: Data, environment: Environment, device: torch.device
 ) -> _Timing:
     """Make a few local steps on a device, and estimate the time of a round from them."""
+    # The trainer reads its clock between steps. So this clock, which records each reading, times single steps.
     readings: list[float] = []
 
     def clock() -> float:
@@ -82,16 +94,18 @@ def _time_steps(
         device=device,
     )
     load_model(home.charter_path.parent / charter.model.file, trainer.model)
-    trained = trainer.train(flatten(trainer.model), 0, seconds=0)
-    if not trained.steps:  # a task may use round 0 to agree on statistics instead of training
-        trained = trainer.train(trained.vector, 1, seconds=0)
-    # The first step also allocates memory and so on; the next ones are timed.
+
+    # Warm up, because the first step also allocates memory. With no seconds to spend, a round makes just one step.
+    trained = trainer.train(flatten(trainer.model), round=0, seconds=0)
+    if not trained.steps:  # Some tasks use their first rounds to compute statistics of the data, and make no steps.
+        trained = trainer.train(trained.vector, round=1, seconds=0)
+
     started = environment.stopwatch()
-    trained = trainer.train(trained.vector, 2)
+    trained = trainer.train(trained.vector, round=2)
     seconds = environment.stopwatch() - started
-    if trained.steps < _TIMED_STEPS:  # the task still writes statistics
+    if trained.steps < _TIMED_STEPS:  # This round also computed statistics. Its time is taken as that of one step.
         return _Timing(seconds, seconds * terms.local_steps, trained.loss)
-    # The trainer reads its clock between steps. The rest, such as copies of the model, happens only once a round.
-    step = readings[-1] - readings[-2]
-    once_a_round = max(0.0, seconds - _TIMED_STEPS * step)
+    before_middle_step, after_middle_step = readings[-2:]
+    step = after_middle_step - before_middle_step
+    once_a_round = max(0.0, seconds - _TIMED_STEPS * step)  # such as copying the model
     return _Timing(step, once_a_round + terms.local_steps * step, trained.loss)

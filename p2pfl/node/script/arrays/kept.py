@@ -1,7 +1,12 @@
-"""The states of what a script without a torch model gives as `keep`, as the bytes that its peer stores.
+"""Saves and restores the objects that a user's script wants to keep over a restart, such as its optimizer.
 
-The bytes are a safetensors file. An array's name there is the place of its object in `keep`, a dot, and its key. The
-metadata has the objects' classes, and the states that are plain values.
+The script lists them as `p2pfl.join(model, keep=[...])`. This file serves scripts whose model is no torch module. It
+turns the objects' states into the bytes of a safetensors file, which the peer stores. There are two sorts of objects:
+
+- Objects with arrays: dicts and lists, objects of Flax, and Keras optimizers. A *holder* (`holders.py`) lists the
+  arrays of each by key. In the file, the array `mu.bias` of `keep[1]` has the name `1.mu.bias`.
+- *Plain* objects, whose state JSON can hold: numpy's random generators, and anything with `load_state_dict`. Their
+  states are in the file's metadata, beside the class names of all objects.
 """
 
 import json
@@ -26,24 +31,24 @@ class Kept:
     """
 
     def __init__(self, keep: Sequence[Any], model: Any) -> None:
-        self._kinds = [type(each).__name__ for each in keep]
+        self._class_names = [type(each).__name__ for each in keep]
         self._holders: dict[str, _Holder] = {}
-        """The objects with arrays, by their places."""
+        """The objects with arrays, by their index in `keep`, as text."""
         self._plain: list[Any] = []
         """The objects whose states JSON can hold."""
-        for place, each in enumerate(keep):
+        for index, each in enumerate(keep):
             if each is model:
                 raise InvalidConfig("p2pfl.join: keep has the model, which comes from the average; remove it there")
-            # The class is asked, because an `nnx.Rngs` claims to have every attribute.
+            # `hasattr` looks at the class, because an instance of Flax's `nnx.Rngs` claims to have every attribute.
             if isinstance(each, np.random.Generator) or hasattr(type(each), "load_state_dict"):
                 self._plain.append(each)
             else:
-                self._holders[str(place)] = _holder_of(each, model)
+                self._holders[str(index)] = _holder_of(each, model)
         self.state()  # What cannot be stored is refused now, and not after a round's work.
 
     def state(self) -> bytes:
         """Return the states of all objects; empty if there are none."""
-        if not self._kinds:
+        if not self._class_names:
             return b""
         try:
             plain = json.dumps([_plain_state(each) for each in self._plain])
@@ -51,23 +56,23 @@ class Kept:
             raise InvalidConfig(
                 f"p2pfl.join: a state in keep is not plain: {error}; keep arrays in a dict, or use numpy's default_rng"
             ) from error
-        return b"".join(to_safetensors(self._tensors(), {"kinds": json.dumps(self._kinds), "plain": plain}))
+        return b"".join(to_safetensors(self._tensors(), {"kinds": json.dumps(self._class_names), "plain": plain}))
 
     def restore(self, state: bytes) -> None:
         """Give the objects what `state` returned before a restart.
 
         Raises:
-            InvalidConfig: they are others, or have other arrays.
+            InvalidConfig: the objects have other classes or other arrays than before the restart.
         """
         try:
             tensors, metadata = from_safetensors(np.frombuffer(state, np.uint8))
         except ValueError as error:
             raise InvalidConfig("p2pfl.join: keep had torch's objects before the restart; give the same") from error
         kinds = json.loads(metadata["kinds"])
-        if kinds != self._kinds:
+        if kinds != self._class_names:
             raise InvalidConfig(
-                f"p2pfl.join: keep had [{', '.join(kinds)}] before the restart, and has [{', '.join(self._kinds)}] "
-                "now; give the same objects in the same order"
+                f"p2pfl.join: keep had [{', '.join(kinds)}] before the restart, and has "
+                f"[{', '.join(self._class_names)}] now; give the same objects in the same order"
             )
         if differences := _shapes(tensors) ^ _shapes(self._tensors()):
             name, _ = min(differences)
@@ -75,15 +80,15 @@ class Kept:
                 f"p2pfl.join: the array {name} in keep is missing, new, or of another shape since the restart; "
                 "make all arrays of keep before p2pfl.join"
             )
-        for place, holder in self._holders.items():
-            holder.write({key: tensors[f"{place}.{key}"] for key in holder.leaves()})
+        for index, holder in self._holders.items():
+            holder.write({key: tensors[f"{index}.{key}"] for key in holder.leaves()})
         for each, plain in zip(self._plain, json.loads(metadata["plain"]), strict=True):
             _load_plain_state(each, plain)
 
     def _tensors(self) -> dict[str, RawTensor]:
         tensors: dict[str, RawTensor] = {}
-        for place, holder in self._holders.items():
-            tensors |= {f"{place}.{key}": values for key, values in tensors_in(holder).items()}
+        for index, holder in self._holders.items():
+            tensors |= {f"{index}.{key}": values for key, values in tensors_in(holder).items()}
         return tensors
 
 

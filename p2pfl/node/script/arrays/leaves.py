@@ -1,4 +1,11 @@
-"""Reads and writes a *leaf* of a nest: an array of numpy, JAX or torch, or a single number."""
+"""Reads and writes one array of a user's model, whether it belongs to numpy, JAX or torch, or is a single number.
+
+A script may give `p2pfl.join` its model as nested dicts and lists. Each array or number in them is a *leaf*, and its
+*key* is its path, such as `layers.0.bias`. The peer exchanges the values as `RawTensor`s, which need no framework.
+
+JAX and torch are optional and slow to load, so they are only used here if the script has imported them. A random key of
+JAX is a leaf, too: its values are the integers of its state.
+"""
 
 import sys
 from typing import Any
@@ -58,13 +65,13 @@ def values_of(leaf: Any, key: str) -> RawTensor:
 
 
 def with_values(leaf: Any, values: RawTensor, key: str) -> Any:
-    """Copy values into a leaf, and return it; or if it is not writable, a new one of its type, dtype and device.
+    """Return a leaf with these values: the same leaf if it is writable, else a new one of its dtype and device.
 
     Raises:
         InvalidConfig: the leaf has integers, and the values have fractions. `key` is for that message.
     """
     if isinstance(leaf, int | float) and not isinstance(leaf, np.generic):
-        # A script may begin with 0, and have 0.5 there a round later.
+        # A Python number may change its type: a script may begin with the int 0, and have 0.5 there a round later.
         return values.numbers().item()
     if _has_integers(leaf) and has_fractions(values):
         raise InvalidConfig(f"p2pfl.join: the array {key} has integers, and would get fractions; make it of floats")
@@ -76,11 +83,11 @@ def with_values(leaf: Any, values: RawTensor, key: str) -> Any:
     if is_instance(leaf, "jax", "Array"):
         return _like_jax_array(leaf, values)
     if is_writable(leaf):
-        np.copyto(leaf, _viewed(values, leaf.dtype), casting="unsafe")
+        np.copyto(leaf, _as_numpy(values, leaf.dtype), casting="unsafe")
         return leaf
     if isinstance(leaf, np.ndarray):
         return new_array(values, leaf.dtype)
-    return new_array(values, leaf.dtype)[()]  # a number of numpy
+    return new_array(values, leaf.dtype)[()]  # The leaf is a numpy scalar, and [()] makes one of a 0-d array.
 
 
 def has_fractions(values: RawTensor) -> bool:
@@ -89,18 +96,18 @@ def has_fractions(values: RawTensor) -> bool:
 
 
 def new_array(values: RawTensor, dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return a copy of the values in this dtype. JAX takes it over without a second copy."""
-    source = _viewed(values, dtype)
+    """Return a copy of the values in this dtype. Its memory is aligned, so JAX can use it without a second copy."""
+    source = _as_numpy(values, dtype)
     size = source.size * dtype.itemsize
     memory = np.empty(size + _ALIGNMENT, np.uint8)
-    start = -memory.ctypes.data % _ALIGNMENT
+    start = -memory.ctypes.data % _ALIGNMENT  # the distance to the next aligned address
     array = memory[start : start + size].view(dtype).reshape(values.shape)
     np.copyto(array, source, casting="unsafe")
     return array
 
 
-def _viewed(values: RawTensor, dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return the values as an array. If `dtype` is the bfloat16 of `ml_dtypes`, that saves the way over float32."""
+def _as_numpy(values: RawTensor, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return the values as a numpy array, for a copy into `dtype`. bfloat16 becomes float32, unless it is wanted."""
     if values.dtype == dtype.name == "bfloat16":
         return values.data.view(dtype).reshape(values.shape)
     return values.numbers()
@@ -110,8 +117,10 @@ def _like_jax_array(leaf: Any, values: RawTensor) -> Any:
     jax = sys.modules["jax"]
     if _is_random_key(leaf):
         return jax.random.wrap_key_data(values.numbers().copy(), impl=jax.random.key_impl(leaf))
-    # The copy is needed, since JAX would go on using the lent memory. An array that was free to move stays so.
-    return jax.device_put(new_array(values, leaf.dtype), leaf.sharding if leaf.committed else None)
+    # JAX may keep using the memory that it is given, and `values` belong to the caller. So it gets a copy.
+    copy = new_array(values, leaf.dtype)
+    placement = leaf.sharding if leaf.committed else None  # Pin it to devices only if the old array was pinned.
+    return jax.device_put(copy, placement)
 
 
 def _has_integers(leaf: Any) -> bool:

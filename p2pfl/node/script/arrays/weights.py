@@ -1,10 +1,18 @@
-"""The `Weights` of a script whose model is a nest of arrays, a module of Flax's NNX, or a Keras model."""
+"""Gives the peer access to the model of a user's training script, if that model is no torch module.
+
+A script calls `p2pfl.join(model, keep=...)` and trains in its own loop. Before each round the average is written into
+its model, and after the round the trained values are read. The model may be nested dicts and lists of arrays, a module
+of Flax's NNX, or a Keras model. A *holder* (`holders.py`) hides the difference, and lists the model's arrays by key.
+
+`keep` lists other objects, such as an optimizer, whose state is not averaged but must survive a restart (`kept.py`).
+"""
 
 import copy
 import warnings
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
@@ -20,6 +28,18 @@ AVERAGE_NOT_TAKEN = (
 )
 
 
+class _Average(Enum):
+    """What the script has done with the average of the present round.
+
+    JAX's arrays cannot be changed in place. So a script must fetch the average from `federation.model`, and assign the
+    trained arrays to it. A script that forgets the first half would train alone, without any error.
+    """
+
+    UNREAD = auto()
+    READ = auto()
+    REPLACED_UNREAD = auto()
+
+
 class ArrayWeights:
     """Reads and writes a model's arrays; see `p2pfl.node.script.weights.Weights`.
 
@@ -32,30 +52,31 @@ class ArrayWeights:
         self._kept = Kept(keep, model)
         self._first_shapes = self.shapes()
         self._integer_keys: set[str] = set()
-        """The arrays that the charter's model has as integers. The peer would cut off their fractions."""
-        self._has_unread_average = False
-        self._has_lost_average = False
-        """Whether the script has put another model in the place of an average that it never read."""
+        """The keys of the arrays that the charter's model has as integers. These are never averaged."""
+        self._average = _Average.READ
         self._has_warned = False
 
     @property
     def model(self) -> Any:
-        """The model. A script whose steps return new arrays sets it after them."""
-        self._has_unread_average = False
+        """The model, which the script sees as `federation.model`. If its steps return new arrays, it assigns them."""
+        if self._average is _Average.UNREAD:
+            self._average = _Average.READ
         return self._holder.value
 
     @model.setter
     def model(self, model: Any) -> None:
-        if model is not self._holder.value:
-            self._has_lost_average |= self._has_unread_average
-            self._holder = holder_of(model)
+        if model is self._holder.value:
+            return
+        if self._average is _Average.UNREAD:
+            self._average = _Average.REPLACED_UNREAD
+        self._holder = holder_of(model)
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape of each array by key."""
         return {key: shape_of(leaf) for key, leaf in self._holder.leaves().items()}
 
     def tied(self) -> dict[str, str]:
-        """Return no keys: each array has only one."""
+        """Return which keys share one array with another key. Only torch modules have such tied weights."""
         return {}
 
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
@@ -73,7 +94,8 @@ class ArrayWeights:
         self._verify_shapes()
         leaves = self._holder.leaves()
         tensors = {key: values_of(leaves[key], key) for key in keys}
-        if trained := [key for key in self._integer_keys & tensors.keys() if has_fractions(tensors[key])]:
+        integer_keys = self._integer_keys & tensors.keys()
+        if trained := [key for key in integer_keys if has_fractions(tensors[key])]:
             raise InvalidConfig(
                 f"p2pfl.join: the charter's model has {min(trained)} as integers, which are not averaged, and the "
                 "script has fractions there; begin it with 0.0 in place of 0, and save the model for a new charter"
@@ -83,19 +105,18 @@ class ArrayWeights:
     @contextmanager
     def watch_round(self, round: int) -> Iterator[None]:
         """Warn if the training in this context replaces the average without having read it."""
-        self._has_unread_average = True
-        self._has_lost_average = False
+        self._average = _Average.UNREAD
         yield
-        if self._has_lost_average and not self._has_warned:
+        if self._average is _Average.REPLACED_UNREAD and not self._has_warned:
             self._has_warned = True
             warnings.warn(AVERAGE_NOT_TAKEN.format(round=round), stacklevel=1)
 
     def frozen_checksums(self) -> dict[str, int]:
-        """Return the checksums of the frozen arrays."""
+        """Return the checksums of the arrays that are never trained, and so never sent."""
         return {key: zlib.crc32(values.data.data) for key, values in self.read(self._holder.frozen()).items()}
 
     def metrics(self, evaluate: Evaluate) -> object:
-        """Return what the user's function says of the model."""
+        """Call the user's evaluation function on the model, and return its result."""
         return evaluate(self._holder.value)
 
     def kept_state(self) -> bytes:
@@ -105,12 +126,12 @@ class ArrayWeights:
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""
         # A dict in `keep` may hold the model beside the optimizer's state. Its old values must not replace the average.
-        average = copy.deepcopy(self.read(self._first_shapes))
+        average = copy.deepcopy(self.read(self._first_shapes.keys()))
         self._kept.restore(kept_state)
         self._holder.write(average)
 
     def _verify_shapes(self) -> None:
-        """Refuse a model that the script has given other arrays: new ones would never be averaged."""
+        """Check that the model has the keys and shapes that it began with. New arrays would never be averaged."""
         if differences := self.shapes().items() ^ self._first_shapes.items():
             key, _ = min(differences)
             raise InvalidConfig(

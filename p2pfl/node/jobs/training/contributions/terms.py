@@ -1,4 +1,12 @@
-"""What a training with contributions reveals, which ones a member may sign, and what it publishes at the end."""
+"""The steps that `[contributions]` adds to a training job: its summary, its checks, and the figures of its result.
+
+With this option, members are paid for what they contribute. Each pays a *fee* into a pool, and gets a *price* for each
+round in which its update is summed. The rest is divided by each member's *value*: how well a model that is trained on
+its rows alone predicts the held-out rows of all.
+
+To find the values, the members first compute masked sums of the products of each pair of columns, over their held-out
+rows. These sums are part of the *basis* (`estimate.py`). They reveal more than training does, hence the checks here.
+"""
 
 import json
 from collections import Counter
@@ -20,13 +28,13 @@ from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, no
 MAX_MEMBERS = 64
 
 MAX_WIDTH = 256
-"""The most inputs and classes. With `MAX_TESTS`, it keeps one sum below its limit."""
+"""The most inputs and classes. With `MAX_TESTS`, it keeps a masked sum below its largest size."""
 MAX_TESTS = 1 << 23
-"""The most tests whether a sum has too few rows to be shown."""
+"""The most private tests of whether a sum has too few rows to be shown; see `_verify_size`."""
 
 
 def with_contributions(summary: Summary, job: Job[Charter], terms: ContributionTerms) -> Summary:
-    """Return a training's six lines with what contributions add to them."""
+    """Return the summary that a person reads before approving a training, with what contributions add to it."""
     fees = terms.fees_of(job.charter.names())
     listed = ", ".join(f"{name} {fee:,.2f}" for name, fee in fees.items())
     members = summary.members
@@ -48,10 +56,7 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     Raises:
         InvalidConfig: contributions cannot be computed for these terms, or the fees may not cover the costs.
     """
-    from p2pfl.tables.input_layout import InputLayout  # noqa: PLC0415 - a standing peer reads no tables
-
     charter = job.charter
-    table = charter.task.table
     names = charter.names()
     fewest = max(1, charter.averaging.colluders) + 2
     if job.min_members < fewest or len(names) > MAX_MEMBERS:
@@ -60,17 +65,7 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
         )
     if job.continues is not None:
         raise InvalidConfig("contributions do not apply with --continue: all members would begin with a good model")
-    # The members sum the product of each pair of columns, and test each sum for having too few rows.
-    width = 0
-    if table is not None:
-        target_columns = len(table.target.classes) if table.target.classes else 2
-        width = InputLayout.of(table).width + target_columns
-    pairs = width * (width + 1) // 2
-    tests = pairs * len(names) * (terms.min_rows - 1)
-    if width > MAX_WIDTH or tests > MAX_TESTS:
-        raise InvalidConfig(
-            f"the model has {width} inputs and classes, too many for contributions; name fewer --columns"
-        )
+    _verify_size(charter, terms)
     if terms.min_rows < (floor := job.dataset.limits.min_rows):
         raise InvalidConfig(f"the data set {job.dataset.name} needs contributions.min_rows = {floor}; propose it so")
     if strangers := terms.fees.keys() - {*names}:
@@ -78,7 +73,26 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     _verify_fees_cover_costs(job, terms)
 
 
+def _verify_size(charter: Charter, terms: ContributionTerms) -> None:
+    """Check that the table has few enough columns for a sum over each pair of them."""
+    from p2pfl.tables.input_layout import InputLayout  # noqa: PLC0415 - a standing peer reads no tables
+
+    table = charter.task.table
+    if table is None:
+        return
+    target_columns = len(table.target.classes) if table.target.classes else 2
+    width = InputLayout.of(table).width + target_columns
+    pairs = width * (width + 1) // 2
+    # Before a sum is shown, each member tests privately that it does not rest on 1 to min_rows - 1 rows of the others.
+    tests = pairs * len(charter.names()) * (terms.min_rows - 1)
+    if width > MAX_WIDTH or tests > MAX_TESTS:
+        raise InvalidConfig(
+            f"the model has {width} inputs and classes, too many for contributions; name fewer --columns"
+        )
+
+
 def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> None:
+    """Check that the fees pay the price of all rounds, whichever of the invited members take part."""
     charter = job.charter
     names = charter.names()
     largest_cost = terms.price * charter.rounds
@@ -93,7 +107,7 @@ def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> 
 
 
 def verify_members(job: OwnJob[Charter]) -> None:
-    """Raise `InvalidConfig` if this sum and earlier ones over other members would give away one member's sums."""
+    """Raise `InvalidConfig` if subtracting the basis of earlier jobs from this job's would expose a member's sums."""
     from p2pfl.node.jobs.study_history import exposed_members  # noqa: PLC0415 - loads all studies
 
     colluders = max(1, job.charter.averaging.colluders)
@@ -111,19 +125,36 @@ def _has_contributions(job: Path) -> bool:
 
 
 def published(job: OwnJob[Charter], trace: Path, result: Result, **costs: float) -> Result:
-    """Return a training's result; with contributions, also this member's value, its rounds, and the basis's hash."""
+    """Return a training's result with the figures from which the payments are computed. They go into the ledger.
+
+    Args:
+        job: the job. Without contributions, its result stays as it is.
+        trace: the file with this member's events.
+        result: the training's result.
+        costs: further figures to publish, such as bytes and processor time.
+    """
     if job.charter.contributions is None:
         return result
-    summed: dict[int, RoundEnded] = {}  # the rounds of training in which this member was in a sum
-    for entry in TraceReader(trace).read_new():
-        ended = entry.event
-        if not isinstance(ended, RoundEnded) or ended.round >= job.charter.rounds or ended.settling:
-            continue
-        # On a fixed graph without masks, a round has no outcome.
-        if ended.outcome in ("full", "partial") or (not ended.outcome and ended.heard):
-            summed[ended.round] = ended
-    if (value := read_record(job.folder).value) is None:
+    summed = _rounds_in_a_sum(trace, job.charter.rounds)
+    value = read_record(job.folder).value
+    if value is None:  # The members could not compute the basis.
         return replace(result, figures={"summed": len(summed), **costs})
-    note(job.folder, absent=dict(Counter(name for ended in summed.values() for name in ended.absent)))
+    absences = Counter(name for ended in summed for name in ended.absent)
+    note(job.folder, absent=dict(absences))  # This stays in the member's own record.
     basis = sha256_of(job.folder / FOLDER / BASIS_FILE, "the basis of the contributions")
     return replace(result, figures={"value": value, "summed": len(summed), **costs}, digests={"basis": basis})
+
+
+def _rounds_in_a_sum(trace: Path, training_rounds: int) -> list[RoundEnded]:
+    """Return the last event of each round of training in which this member's update was summed."""
+    by_round: dict[int, RoundEnded] = {}
+    for entry in TraceReader(trace).read_new():
+        ended = entry.event
+        if not isinstance(ended, RoundEnded) or ended.round >= training_rounds or ended.settling:
+            continue
+        was_summed_in_group = ended.outcome in ("full", "partial")
+        # On a fixed graph without masks, a round has no outcome. It counts if any neighbor's model arrived.
+        was_averaged_on_graph = not ended.outcome and ended.heard
+        if was_summed_in_group or was_averaged_on_graph:
+            by_round[ended.round] = ended
+    return list(by_round.values())
