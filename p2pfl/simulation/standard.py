@@ -1,7 +1,10 @@
-"""The standard simulated network: real protocol machines that train towards known optima.
+"""Builds the standard simulated network, on which the protocol is tested against crashes, delays and liars.
 
-A `Case` holds all settings that a run depends on. The soak, the fault matrix and `p2pfl replay` run such cases, and
-files keep cases that went wrong.
+Its peers run the real protocol machines, but have no real model: "training" moves a peer's vector toward a fixed point
+of its own. *Invariants* watch every step of a run, and fail it if the protocol breaks a promise.
+
+A `Case` holds all settings that a run depends on, and `standard_network` builds its network. The soak test, the fault
+matrix and `p2pfl replay` run such cases. A case that went wrong is saved as a file, to be run again.
 """
 
 import json
@@ -70,7 +73,7 @@ class Case:
     """All settings that a run of the standard network depends on. Masks and protection are those of new charters.
 
     Attributes:
-        seed: of everything that is random.
+        seed: the seed of everything that is random.
         mix: how the faults are drawn: a key of `mixes.MIXES`.
         faults: the faults; None: those that the mix draws.
         peers: the number of peers.
@@ -79,15 +82,15 @@ class Case:
         rounds: the number of rounds with local training.
         words: the number of parameters.
         masked: whether masks hide the updates.
-        bits: 16 if members that share a base average their changes in words of 16 bits; else 32.
+        bits: 16 to sum the changes from the last average as integers of 16 bits; 32 to sum whole models.
         clip_norm: the largest L2 norm of an update; 0 for no limit.
         protection: which protections against dishonest members are in force; see `AveragingTerms`.
         weighted: whether members have the weights 1/n, 2/n, ..., 1 in averages, as if by their numbers of samples.
         median: whether members take the median over the groups' averages.
         measured: whether members prove that no update is longer than `clip_norm`.
-        combined: whether many members combine the averages of groups, as under new charters.
+        combined: whether a large consortium takes the mean of its groups' averages where all need the same average.
         together: whether all members need the same average in each round, as with `training.patience`.
-        says: what went wrong when the case was saved; for readers.
+        says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
     seed: int
@@ -133,8 +136,9 @@ def charter_of(case: Case) -> Charter:
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
     protection: Any = case.protection if case.protection > 1 else None
+    digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
     members = tuple(
-        Member(name=f"m{place:0{len(str(case.peers - 1))}}", peer_id=f"peer-{place}", addresses=("/memory",))
+        Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
         for place in range(case.peers)
     )
     charter = Charter(
@@ -157,7 +161,7 @@ def charter_of(case: Case) -> Charter:
         deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
         members=members,
     )  # fmt: skip
-    return charter.grown() if case.combined else charter
+    return charter.grown() if case.combined else charter  # `grown` adds the settings for large consortia.
 
 
 @lru_cache(maxsize=8)
@@ -211,7 +215,7 @@ def standard_network(
     """
     plans, settling, weights = plans_of(case)
     salt_lies = [lie for lie in case.schedule().faults if isinstance(lie, Lie) and lie.how == "salts"]
-    if salt_lies:
+    if salt_lies:  # This lie is told while the charter is signed, so it acts before the run.
         plans = tuple(replace(plan, beacon=_beacon_with(salt_lies[0], case)) for plan in plans)
     initial = np.zeros(case.words, np.float32)
     initial.flags.writeable = False
@@ -247,39 +251,48 @@ def _invariants(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
 
 
 def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> AveragesComputed:
-    """Return the check that somebody has computed each adopted average, in the way that the case combines groups."""
-    # On an overlay, gossip follows the training, and its averages are not those of sessions.
+    """Return the invariant that each average that a peer adopts is what the uploads of its round give."""
+    # On an overlay, gossip follows the training, and its averages are not checked here.
     checked_rounds = math.inf if case.topology == "groups" else case.rounds
-    medians_from = case.rounds if guards_of(case.protection).checks_all else math.inf
-    words = FixedPoint(CLIP)
-    changes = FixedPoint(CHANGE_CLIP, 16)
-    settings = promise.initial, bounds, words, checked_rounds, changes, promise.radius, medians_from
+    # At the highest protection, the rounds after training take medians in place of means.
+    first_median_round = case.rounds if guards_of(case.protection).checks_all else math.inf
+    model_encoding = FixedPoint(CLIP)
+    change_encoding = FixedPoint(CHANGE_CLIP, 16)
+    # The three classes take the same arguments. They differ in how they expect the groups' averages to be combined.
+    arguments = (
+        promise.initial, bounds, model_encoding, checked_rounds, change_encoding, promise.radius, first_median_round,
+    )  # fmt: skip
     check: AveragesComputed
     if case.median:
-        check = MediansComputed(*settings)
+        check = MediansComputed(*arguments)
         check.groups = len(plan.groups(Round(0)))
         check.training = case.rounds
     elif plan.combines:
-        check = MeansComputed(*settings)
+        check = MeansComputed(*arguments)
         check.rounds = promise.means
         check.is_masked = case.masked
     else:
-        check = AveragesComputed(*settings)
+        check = AveragesComputed(*arguments)
     return check
 
 
 def _beacon_with(lie: Lie, case: Case) -> bytes:
-    """Return the beacon of the charter that all members have signed, with one that tries salts until groups suit it."""
+    """Return the beacon, the seed of all groups, after a liar has tried to influence it.
+
+    The beacon is a hash of one random salt from each member. The liar signs the charter last, and tries other salts to
+    be in its victim's group more often. That only works if the honest members sign the charter again.
+    """
     draw = stream(case.seed, "salts")
     charter = charter_of(case)
     roster = charter.roster()
     victim = lie.against[0] if lie.against else (lie.peer + 1) % len(roster)
-    signers = [salts.Signer() for _ in roster[1:]]
-    drawn = salts.with_salts(charter, draw)
-    return beacon_of(salts.in_force(drawn, roster[lie.peer], roster[victim], signers, draw))
+    honest_signers = [salts.Signer() for _ in range(len(roster) - 1)]
+    draft = salts.with_salts(charter, draw)
+    return beacon_of(salts.in_force(draft, roster[lie.peer], roster[victim], honest_signers, draw))
 
 
 def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
+    """Return the settings from which invariants derive how far an average may be from that of the honest peers."""
     return Promise(
         initial,
         members=case.peers,
@@ -297,12 +310,14 @@ def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
 
 
 def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, case: Case) -> PeerSpec:
+    """Return one peer for the network. `settling` is its plan for gossip on an overlay; None in groups."""
     entropy = random.Random(f"{case.seed}/entropy/{plan.me}")  # noqa: S311 - a simulation must be repeatable
     change_clip = CHANGE_CLIP if case.bits == 16 else None
     masks = MaskTerms(suite("aes"), 32, CLIP, entropy.randbytes, change_clip) if case.masked else None
     keyring = SimulatedKeyring(SECRET, plan.me, len(plan.roster))
 
     def build(disk: Disk) -> Machine:
+        """Return the peer's machine at its start, or after a crash from what its disk holds."""
         last = disk.checkpoint or Checkpoint(Round(0), initial, None)
         resumed = resume(last, disk.records) if disk.checkpoint or disk.records else None
         if settling is not None:
@@ -311,23 +326,27 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
 
     peer = plan.roster[plan.me]
     others = tuple(plan.roster[place] for place in plan.neighbors)
+    # Each peer and each parameter has another optimum, so that a wrong summand or a misplaced chunk shows.
     optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
     train = partial(_train, optimum, case.clip_norm or math.inf)
     return PeerSpec(peer, plan.names[plan.me], build, train, others, STEP_SECONDS, keyring.sign)
 
 
 def _train(
-    optimum: Vector, longest: float, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool
+    optimum: Vector, max_norm: float, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool
 ) -> tuple[Vector, float, int]:
     """Make gradient steps towards the peer's own optimum: as many as fit into `seconds`, but at least one.
 
-    Together they are at most `longest`, as an L2 norm.
+    Each step covers a tenth of the remaining distance. Together they move the vector by at most `max_norm`.
+
+    Returns:
+        The new vector, the loss before the steps, and the number of steps.
     """
     del peer, round, mixed
     steps = LOCAL_STEPS if math.isinf(seconds) else min(LOCAL_STEPS, max(1, int(seconds / STEP_SECONDS)))
     distance = optimum - vector
     squared = float(distance @ distance)
-    share = min(1 - 0.9**steps, longest / (math.sqrt(squared) + 1e-9))
+    share = min(1 - 0.9**steps, max_norm / (math.sqrt(squared) + 1e-9))
     return vector + distance * np.float32(share), squared, steps
 
 

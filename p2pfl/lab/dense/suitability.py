@@ -1,7 +1,8 @@
-"""Decides whether the engine dense computes what real peers would for a user's task, by trying both on a few examples.
+"""Checks that the lab's engine "dense" trains a user's task as real peers do, by trying it on a few examples.
 
-That engine stacks the models of many peers, and treats a model as a pure function of its parameters. So it cannot run
-a task that changes anything else in a step, such as a counter, or that acts on gradients by hooks.
+For speed, that engine stacks the models of many peers into one tensor, and a *kernel* computes all their gradients at
+once. It treats a model as a pure function of its parameters. So it cannot run a task that changes anything else in a
+step, such as a counter, or that acts on gradients by hooks. The slower engine "simnet" runs real trainers, and can.
 """
 
 import inspect
@@ -26,7 +27,8 @@ from p2pfl.learning.vector import flatten, layout
 
 _EXAMPLES = 8
 _TOLERANCE = 0.01
-"""Of the gradient's length. Rounding in 32 bits stays far below, and a part of the model that is left out far above."""
+"""The largest relative difference of two gradients that count as equal. Rounding in 32 bits stays far below it, and a
+part of the model that the kernel leaves out gives far more."""
 
 
 def verify_suits(task: Task, data: Data, *, own_optimizer: bool) -> None:
@@ -51,7 +53,10 @@ def verify_suits(task: Task, data: Data, *, own_optimizer: bool) -> None:
 
 
 def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
-    """Yield what the task does that stacked peers cannot. Only the first is read, so later checks rely on earlier."""
+    """Yield what the task does that the engine cannot.
+
+    The caller stops at the first obstacle. So each check may assume that those before it have passed.
+    """
     if isinstance(task, LoopTask):
         yield "it trains in a loop of its own"
     if not (data.train.is_plain and data.test.is_plain):
@@ -60,19 +65,30 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
     few = data.train.subset(evenly_spread)
     trainer = Trainer(task, Data(few, few), local_steps=1, batch_size=len(few), clip_norm=0.0, seed=0)
     model = trainer.model
-    verify_pure(task, model)
+    verify_pure(task, model)  # refuses running statistics, as in batch norm
+
+    # Train for two rounds as a real peer does, and see what that changes beside the parameters.
     before = _state(task, model)
     try:
         first_round = trainer.train(trainer.start(), 0)
         trainer.train(first_round.vector, 1)
     except P2pflError:
-        return  # The task fails for real peers, too, and the run will say where.
+        return  # The task fails for real peers, too. That is no matter of the engine, and the run will report it.
     after = _state(task, model)
-    # Names that only `after` has are no change: they are tables that the model computes once.
+    # Names that only `after` has are no change: they are values that the model computes once and caches.
     changed = [name for name, old in before.items() if not _are_same(old, after.get(name))]
     changed += task.changing_buffers
     if changed:
         yield f"training changes {changed[0]}"
+
+    yield from _parameter_obstacles(model, own_optimizer)
+    if not isinstance(model(few.inputs.clone()), Tensor):
+        yield "its model has several outputs"
+    yield from _kernel_obstacles(task, few)
+
+
+def _parameter_obstacles(model: nn.Module, own_optimizer: bool) -> Iterator[str]:
+    """Yield what is unusual about the gradients of a model that has just been trained."""
     for name, parameter in model.named_parameters():
         if parameter._backward_hooks or getattr(parameter, "_post_accumulate_grad_hooks", None):
             yield f"{name} has a hook on its gradient"
@@ -80,14 +96,16 @@ def _obstacles(task: Task, data: Data, own_optimizer: bool) -> Iterator[str]:
             yield f"{name} has a sparse gradient"
         if own_optimizer and parameter.requires_grad and parameter.grad is None:
             yield f"its optimizer skips {name}, for lack of a gradient"
-    if not isinstance(model(few.inputs.clone()), Tensor):
-        yield "its model has several outputs"
+
+
+def _kernel_obstacles(task: Task, few: Examples) -> Iterator[str]:
+    """Yield an obstacle if the kernel fails on the task, or computes another gradient than a real peer."""
     try:
         if not _gradients_agree(task, few):
             yield "its gradient depends on more than its layers and its loss"
-    except NeedsSimnet:
+    except NeedsSimnet:  # This error already names the obstacle and the other engine.
         raise
-    except Exception as error:  # noqa: BLE001 - the trainer above has shown that the task itself works
+    except Exception as error:  # noqa: BLE001 - a real trainer has shown that the task itself works
         cause = reason_of(error.__cause__ or error).split(". ")[0]
         yield f"torch cannot compute it for many peers at once ({cause})"
 
@@ -121,19 +139,29 @@ def _are_same(old: object, new: object) -> bool:
 
 
 def _gradients_agree(task: Task, few: Examples) -> bool:
-    """Return whether the kernel's gradient is autograd's. With dropout it is only tried."""
+    """Return whether the kernel computes the same gradient on these examples as plain autograd does."""
     model = make_model(task).train()
     kernel = kernel_for(task, few)
-    rows = torch.from_numpy(flatten(model))
-    space = Space(2, kernel.blocks, few.inputs.dtype if few.inputs.is_floating_point() else torch.float32)
-    rows = rows.to(space.dtype)
-    minibatches = torch.arange(len(few)).expand(2, -1)  # Two peers have the same model and examples.
-    gradients, _ = kernel.gradient(space, space.from_rows(rows), minibatches)
-    stacked = space.rows(gradients)[0]
-    Evaluator(task, kernel.blocks, few).outputs(rows[None])  # raises if stacked models cannot be evaluated
-    if kernel.draws:
+    # A `Space` converts between the engine's stacked tensor and one row of parameters for each peer. Here it has two
+    # peers, with the same model and the same minibatch.
+    peers = 2
+    dtype = few.inputs.dtype if few.inputs.is_floating_point() else torch.float32
+    space = Space(peers, kernel.blocks, dtype)
+    parameters = torch.from_numpy(flatten(model)).to(space.dtype)
+    minibatches = torch.arange(len(few)).expand(peers, -1)
+    gradients, _ = kernel.gradient(space, space.from_rows(parameters), minibatches)
+    of_kernel = space.rows(gradients)[0]  # the first peer's
+    Evaluator(task, kernel.blocks, few).outputs(parameters[None])  # raises if stacked models cannot be evaluated
+    if kernel.draws:  # With random draws, as in dropout, two gradients always differ. It is enough that the kernel ran.
         return True
+    of_autograd = _autograd_gradient(task, model, few)
+    is_different = (of_kernel - of_autograd).norm() > _TOLERANCE * of_autograd.norm() + 1e-6
+    return not bool(is_different)
+
+
+def _autograd_gradient(task: Task, model: nn.Module, few: Examples) -> Tensor:
+    """Return the gradient of the task's loss as one flat vector, in the order of `flatten`."""
     task.loss(model(few.inputs.clone()), few.targets).backward()  # type: ignore[no-untyped-call]
     tensors = [tensors_of(model)[name] for name in layout(model).names]
-    wanted = torch.cat([(torch.zeros_like(t) if t.grad is None else t.grad).reshape(-1) for t in tensors])
-    return not bool((stacked - wanted).norm() > _TOLERANCE * wanted.norm() + 1e-6)
+    gradients = [torch.zeros_like(tensor) if tensor.grad is None else tensor.grad for tensor in tensors]
+    return torch.cat([gradient.reshape(-1) for gradient in gradients])

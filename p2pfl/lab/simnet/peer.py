@@ -1,8 +1,10 @@
-"""One peer of the engine simnet: a real trainer and a real protocol machine, which may leave and return.
+"""One peer of the lab's engine "simnet": a real trainer and a real protocol machine on a simulated network.
 
-The simulated network gets a `PeerSpec` with the peer's functions. It calls `_build` whenever the peer starts, and
-`_train` whenever the machine asks for local steps. A real peer writes its trainer's state into each checkpoint. The
-simulated disk does not hold that, so it is kept here.
+The *machine* decides what the peer sends and when it trains. The network gets a `PeerSpec` with the peer's functions.
+It calls `_build` whenever the peer starts, and `_train` whenever the machine asks for local steps.
+
+A peer may leave and return. It then continues from its last *checkpoint*. A real peer writes its trainer's state, such
+as the optimizer's momentum, into each checkpoint. The simulated disk does not hold that state, so it is kept here.
 """
 
 import random
@@ -46,31 +48,32 @@ class SimulatedPeer:
         place: its place in the network.
         seed: the seed of the run.
         start: the common initial model, float32 [parameters].
-        make: makes its trainer.
+        make_trainer: returns a new trainer for it.
         samples: the number of its examples.
-        max_step: the largest L2 norm of its update in a round; 0 for no limit.
+        max_step: the largest L2 norm that the protocol allows for an update; 0 for no limit.
         may_return: whether to keep the trainer's state, for a peer that leaves and returns.
         liar: makes what it sends in place of what it has trained; None: it is honest.
-        step: how far an honest peer moves the model in a round, which bounds the averages; 0 for no bound.
+        step: how far honest training moves the model in a round. The defense `NormBound` derives from it how far an
+            average may move the model; 0 for no bound.
     """
 
     def __init__(
         self, charter: Charter, peer: PeerId, place: int, seed: int, start: Vector,
-        make: Callable[[], Trainer | MaskedTrainer], samples: int, max_step: float, *, may_return: bool,
+        make_trainer: Callable[[], Trainer | MaskedTrainer], samples: int, max_step: float, *, may_return: bool,
         liar: LoneLiar | None, step: float = 0.0,
     ) -> None:  # fmt: skip
         self._peer = peer
         self._place = place
         self._start = start
-        self._make_trainer = make
+        self._make_trainer = make_trainer
         self._may_return = may_return
         self._liar = liar
-        self._trainer = make()
+        self._trainer = make_trainer()
         self._first_vector = self._trainer.begin(start)
-        """What the first round starts from. After the model, it may have `fixed` further values of the trainer."""
+        """The vector of the first round. The trainer may append `fixed` values of its own to the model."""
         self._model_width = len(self._first_vector) - self._trainer.fixed
         self._states: dict[Round, bytes] = {}
-        """The trainer's states after its last two rounds."""
+        """By round, the trainer's state after it. Only the last two rounds are kept."""
         self._checkpoint_state: bytes | None = None
         """The trainer's state that belongs to the last checkpoint."""
 
@@ -87,7 +90,8 @@ class SimulatedPeer:
         """Return the neighbors and the machine of a peer that averages on a fixed graph."""
         vector = self._first_vector
         plan = replace(Plan.for_peer(charter, self._peer), parameters=len(vector), max_step=max_step, norm_bound=bound)
-        return tuple(plan.weights), lambda resumed: PeerMachine(plan, vector, resumed, weight)
+        neighbors = tuple(plan.weights)  # The plan has an averaging weight for each neighbor.
+        return neighbors, lambda resumed: PeerMachine(plan, vector, resumed, weight)
 
     def _in_groups(
         self, charter: Charter, seed: int, weight: int, max_step: float, bound: NormBound | None
@@ -107,20 +111,28 @@ class SimulatedPeer:
         masks = None
         if averaging.masks == "on":
             masks = MaskTerms(
-                suite("aes"), 32, averaging.clip, entropy.randbytes, averaging.max_change,
-                averaging.audit == "full", noise_of(charter), getattr(self._trainer, "ranges", 0),
-            )  # fmt: skip
+                suite("aes"),
+                bits=32,
+                clip=averaging.clip,
+                entropy=entropy.randbytes,
+                change_clip=averaging.max_change,
+                audit=averaging.audit == "full",
+                noise=noise_of(charter),
+                ranges=getattr(self._trainer, "ranges", 0),  # Only a trainer for sums of 8 bits has any.
+            )
         neighbors = tuple(plan.roster[other] for other in plan.neighbors)
         return neighbors, lambda resumed: GroupMachine(plan, keyring, vector, resumed, masks, weight)
 
     def spec(self, scenario: Scenario) -> PeerSpec:
         """Return the peer for the network."""
+        name = f"peer-{self._place}"
+        step_seconds = scenario.cost.step_seconds * scenario.slowness_of(self._place)
         return PeerSpec(
-            self._peer, f"peer-{self._place}", self._build, self._train, self._neighbors,
-            scenario.cost.step_seconds * scenario.slowness_of(self._place), model=self._model_after,
-        )  # fmt: skip
+            self._peer, name, self._build, self._train, self._neighbors, step_seconds, model=self._model_after
+        )
 
     def _model_after(self, vector: Vector, mixed: bool) -> Vector:
+        """Return the model in a vector. `mixed` says whether the vector is an average, and not this peer's own."""
         return self._trainer.model_after(vector, mixed)
 
     def keep_state(self, round: Round) -> None:
@@ -131,7 +143,8 @@ class SimulatedPeer:
 
     def _build(self, disk: Disk) -> Machine:
         """Return the machine at a start of the peer. After a return, the trainer is made again from its kept state."""
-        if disk.checkpoint is None and not disk.records:
+        is_first_start = disk.checkpoint is None and not disk.records
+        if is_first_start:
             return self._make_machine(None)
         self._trainer = self._make_trainer()
         self._trainer.begin(self._start)
@@ -143,10 +156,12 @@ class SimulatedPeer:
     def _train(
         self, peer: PeerId, round: Round, vector: Vector, seconds: float, mixed: bool
     ) -> tuple[Vector, float, int]:
-        del peer, seconds  # `Setup.steps` takes the time window into account already.
+        """Make a round's local steps. Return the vector to send, the loss, and the number of steps."""
+        del peer, seconds  # The trainer's number of steps was already chosen to fit into the round's time.
         trained = self._trainer.train(vector, round, mixed=mixed)
         if self._may_return:
-            for old in sorted(self._states)[:-1]:
+            all_but_latest = sorted(self._states)[:-1]
+            for old in all_but_latest:
                 del self._states[old]
             self._states[round] = self._trainer.state()
         sent = trained.vector
@@ -156,7 +171,10 @@ class SimulatedPeer:
 
 
 class CheckpointWatch(Check):
-    """Lets each peer keep its trainer's state whenever its machine writes a checkpoint."""
+    """Lets each peer keep its trainer's state whenever its machine writes a checkpoint.
+
+    It checks nothing. It is a `Check` because the network shows each step of each machine to those.
+    """
 
     def __init__(self, peers: Sequence[SimulatedPeer]) -> None:
         self._peers = peers

@@ -1,11 +1,18 @@
-"""Lies about whose updates are in the sum. `liars.py` gives them their names.
+"""Lies about whose updates are in the sum, for simulated peers that test the protocol. `liars.py` lists them by name.
 
-Each member *acknowledges* whose uploads it holds. From the acknowledgements of some members, the *live* ones, a leader
-*proposes* the *survivors*, whose updates are in the sum, and all *vote* on that. The functions here change the messages
-of an honest machine. The subclasses of `Session` replace its `Agree`, the stage that makes these steps. A member's
-*deputy* is the next member, who checks or replaces the sum of its chunk.
+Honest members agree on the *survivors*, whose updates are in the sum, in three steps:
+
+1. Each member *acknowledges* whose uploads it has received.
+2. A leader chooses whose acknowledgements count, the *live* members. It *proposes* the members that all of those name.
+   Everybody checks that the proposal follows from the signed acknowledgements.
+3. All *vote* on the proposal.
+
+The functions here rewrite the messages of an honest machine. `each_own` applies a change to the liar's own statements,
+toward the peers that it lies to, and signs them again. The classes replace the stage `Agree`, which makes these steps.
+A member's *deputy* is the next member, who checks or replaces the sum of its chunk.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pfl.core.machine import Effect, Send, SendBulk, WorkKey
@@ -20,7 +27,7 @@ from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 
 
 def equivocate(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Vote for other survivors toward some peers."""
+    """Send some peers a vote that lacks the first survivor."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
@@ -58,7 +65,7 @@ def name_more(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def two_sets(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Acknowledge, propose and vote differently toward some peers."""
+    """Toward some peers, leave the last member out of each acknowledgement, proposal and vote."""
 
     def fewer(places: tuple[int, ...]) -> tuple[int, ...]:
         return places[:-1] if len(places) > 1 else places
@@ -75,7 +82,10 @@ def two_sets(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def propose_two(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Propose all members toward some peers, and fewer toward the rest. Both follow from what is signed."""
+    """Propose all members as survivors toward some peers, while the others get a proposal of fewer.
+
+    Both proposals pass the check, because the one of all members does not count the liar's own acknowledgement.
+    """
 
     def change(content: Content) -> Content:
         if not isinstance(content, Proposal):
@@ -86,55 +96,58 @@ def propose_two(liar: Liar, effects: list[Effect]) -> list[Effect]:
     return each_own(liar, effects, change)
 
 
-class _SelectsFew(Agree):
-    """Proposes as few survivors as a sum may have, before all others can propose more.
+class _LyingAgree(Agree):
+    """A stage that signs a false acknowledgement, and at once a proposal that follows from it."""
 
-    It acknowledges only their uploads, so that its proposal follows from what is signed.
-    """
+    def _acknowledge_and_propose(self, uploaders: set[int], others: Mapping[int, set[int]]) -> list[Effect]:
+        """Acknowledge only `uploaders`, and propose survivors from that and the acknowledgements of these `others`.
 
-    def acknowledge(self) -> list[Effect]:
-        """See `Agree.acknowledge`."""
+        Callers first run the honest `acknowledge`, to close the uploads and set the deadlines, and drop its messages.
+        """
         context = self.context
         session = self.enrolled.id
-        members = self.enrolled.members
         terms = context.terms
-        acknowledgements = acknowledged(context.statements, session)
-        if self.holdings.is_closed or len(acknowledgements) < threshold(len(members)) - 1:
+        context.statements.forget(Acknowledged, session, terms.me)  # the honest one, which was never sent
+        counted = {**others, terms.me: uploaders}
+        live = tuple(sorted(counted))
+        survivors = shared(counted, self.enrolled.members, self.enrolled.aggregators)
+        acknowledgement = context.publish(Acknowledged(terms.round, session, tuple(sorted(uploaders))))
+        return [*acknowledgement, *context.publish(Proposal(terms.round, session, live, survivors))]
+
+
+class _SelectsFew(_LyingAgree):
+    """Acknowledges and proposes as few survivors as a sum may have, before any other leader can propose more."""
+
+    def acknowledge(self) -> list[Effect]:
+        """Lie as soon as enough others have acknowledged for a proposal. Until then, be honest."""
+        terms = self.context.terms
+        acknowledgements = acknowledged(self.context.statements, self.enrolled.id)
+        others_needed = threshold(len(self.enrolled.members)) - 1
+        if self.holdings.is_closed or len(acknowledgements) < others_needed:
             return super().acknowledge()
-        super().acknowledge()  # It closes the uploads, and sets the deadlines. What it would say is not sent.
-        context.statements.forget(Acknowledged, session, terms.me)
-        others = sorted(acknowledgements.keys() - {terms.me})
-        chosen = tuple(sorted([terms.me, *others[: terms.min_survivors - 1]]))
-        live = tuple(sorted([terms.me, *others[: threshold(len(members)) - 1]]))
+        super().acknowledge()
         self.holdings.is_closed = True
-        with_own = {who: set(chosen) if who == terms.me else acknowledgements[who] for who in live}
-        survivors = shared(with_own, members, self.enrolled.aggregators)
-        said = context.publish(Acknowledged(terms.round, session, chosen))
-        return [*said, *context.publish(Proposal(terms.round, session, live, survivors))]
+        others = sorted(acknowledgements.keys() - {terms.me})
+        fewest = {terms.me, *others[: terms.min_survivors - 1]}
+        return self._acknowledge_and_propose(fewest, {who: acknowledgements[who] for who in others[:others_needed]})
 
 
-class _LeavesOutDeputy(Agree):
-    """Acknowledges last, all uploads but that of its own deputy, and proposes the survivors at once."""
+class _LeavesOutDeputy(_LyingAgree):
+    """Acknowledges all uploads but that of its own deputy, and proposes the survivors at once."""
 
     def acknowledge(self) -> list[Effect]:
-        """See `Agree.acknowledge`."""
-        context = self.context
-        session = self.enrolled.id
+        """Lie once the others have acknowledged. Until then, say nothing."""
         members = self.enrolled.members
-        terms = context.terms
-        acknowledgements = acknowledged(context.statements, session)
-        if self.holdings.is_closed or len(acknowledgements) < len(members) - 2:  # One of the others may be dead.
+        acknowledgements = acknowledged(self.context.statements, self.enrolled.id)
+        others_needed = len(members) - 2  # One of the others may be dead.
+        if self.holdings.is_closed or len(acknowledgements) < others_needed:
             return []
         super().acknowledge()
-        if not self.holdings.is_closed:
+        if not self.holdings.is_closed:  # An honest member would still wait for uploads.
             return []
-        context.statements.forget(Acknowledged, session, terms.me)
-        _, deputy = self.enrolled.holders(self.enrolled.own_chunks[0])
-        acknowledgements[terms.me] = set(members) - {deputy}
-        live = tuple(sorted(acknowledgements))
-        survivors = shared(acknowledgements, members, self.enrolled.aggregators)
-        said = context.publish(Acknowledged(terms.round, session, tuple(sorted(acknowledgements[terms.me]))))
-        return [*said, *context.publish(Proposal(terms.round, session, live, survivors))]
+        own_chunk = self.enrolled.own_chunks[0]
+        _, deputy = self.enrolled.holders(own_chunk)
+        return self._acknowledge_and_propose(set(members) - {deputy}, acknowledgements)
 
 
 class Selecting(Session):
@@ -143,6 +156,7 @@ class Selecting(Session):
     stage: type[Agree] = _SelectsFew
 
     def _open(self) -> Holdings | None:
+        """Once the session has begun, put the lying stage where `Session` would put an honest `Agree`."""
         holdings = super()._open()
         began = self._enroll.began
         if holdings is not None and began is not None and self._agree is None:
@@ -157,7 +171,7 @@ class WithoutDeputy(Selecting):
 
 
 class Shunning(WithoutDeputy):
-    """A session in which the peer also gives nobody the chunk that its deputy sums, so that each lacks the other's."""
+    """A session in which the peer also withholds its upload from its deputy, so each seems to lack the other's."""
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
         """See `Session.computed`."""
@@ -169,8 +183,8 @@ class Shunning(WithoutDeputy):
 
     def _unless_for_deputy(self, effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
-        members = self.enrolled
         if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
             return [effect]
-        is_summed_by_deputy = members[message.chunk - 1] == self.terms.me  # The deputy is the next member.
+        # In a `Session`, `enrolled` lists the members. Member i sums chunk i, and is the deputy of member i - 1.
+        is_summed_by_deputy = self.enrolled[message.chunk - 1] == self.terms.me
         return [] if is_summed_by_deputy else [effect]
