@@ -36,7 +36,7 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation.averages import AveragesComputed
-from p2pfl.simulation.distance import NearHonestMean, Promise
+from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.faults import Lie, Schedule, decode_schedule, encode_schedule
 from p2pfl.simulation.fixed_point import FixedPoint
 from p2pfl.simulation.hosts import stream
@@ -53,6 +53,7 @@ from p2pfl.simulation.invariants import (
 from p2pfl.simulation.lies import salts
 from p2pfl.simulation.medians import MeansComputed, MediansComputed
 from p2pfl.simulation.mixes import MIXES
+from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.simnet import Director, Disk, Network, PeerSpec, SimulatedKeyring
 
 HORIZON = 6.0
