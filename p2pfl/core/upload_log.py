@@ -1,10 +1,12 @@
 """The records that a peer must keep over a crash: what it sent, what it signed, and its model.
 
-Even after restarts, a peer uploads at most one vector in a round, and votes for at most one set of survivors. So it
-writes a record to disk before it sends the first byte or the signature. Local steps are recorded before they are made,
-because they use up the privacy budget of single examples.
+In a round, the members of a group *upload* their masked updates to be summed; one run of that protocol is a *session*.
+Then they vote on the *survivors*, the members whose updates are in the sum. Two sums that differ by one member would
+reveal that member's update. So even after restarts, a peer uploads at most one vector in a round, and votes for at most
+one set of survivors. For that, it writes a record to disk before it sends the first byte or the signature.
 
-State machines decide what to record. `p2pfl.node.disk` decides how.
+Local steps are recorded before they are made, because they use up the privacy budget of single examples. Studies and
+the consortium's ledger have a record each, too. State machines decide what to record; `p2pfl.node.disk` decides how.
 """
 
 from collections.abc import Sequence
@@ -36,10 +38,10 @@ class Uploading:
 
 @dataclass(frozen=True, slots=True)
 class Stepped:
-    """The peer is about to make `steps` local steps in `round`; see `p2pfl.core.example_privacy`.
+    """The peer is about to make `steps` local steps in `round`.
 
-    All of them count, whether their effect is sent in this round, in a later one, or only as momentum. Steps that a
-    crash undoes count too.
+    All of them count against the privacy budget (`p2pfl.core.example_privacy`), whether their effect is sent in this
+    round, in a later one, or only as the optimizer's momentum. Steps that a crash undoes count too.
     """
 
     round: Round
@@ -63,9 +65,11 @@ class Checkpoint:
         round: the next round. The peer takes part in no earlier one.
         base: the last average that the peer adopted, float32 [parameters].
         update: the change by local training since then that is in no sum yet, float32 [parameters]; None for no change.
-        released: the round that released `base`; -1 for the initial model.
-        results: the signed chunks of that average, for peers that ask for it; empty unless it is from the last round.
-        mixed: whether `base` and `update` come from averaging the last trained vector; see `p2pfl.core.machine.Train`.
+        released: the round whose average `base` is; -1 if it is the initial model.
+        results: that average in the signed chunks in which it was summed, for peers that have missed it. They are kept
+            only if it is from the last round.
+        mixed: whether the model that this peer last trained went into `base`. It is false if that averaging failed.
+            Algorithms with momentum or corrections need to know this.
     """
 
     round: Round
@@ -78,7 +82,13 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """The peer is about to say that a study has ended after `round` sums, with this hash `chain` over all of them."""
+    """The peer is about to tell the others that a study, a statistical analysis made of masked sums, has ended.
+
+    Attributes:
+        round: how many sums the study took.
+        chain: a hash over all these sums, by which members see that they had the same totals.
+        answer: the study's result, encoded.
+    """
 
     round: Round
     chain: bytes
@@ -87,7 +97,7 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class NewEntries:
-    """The lines of entries that other members have sent, for the consortium's ledger."""
+    """Entries that other members have sent for the consortium's ledger, each as one encoded line."""
 
     lines: tuple[bytes, ...]
 
@@ -101,7 +111,7 @@ class Resume:
 
     Attributes:
         checkpoint: the last valid checkpoint.
-        above: the last round in which the peer may have taken part; -1 for none. It takes part only in later rounds.
+        above: the peer takes part only in rounds above this one, the last in which it may have taken part; -1 for none.
     """
 
     checkpoint: Checkpoint

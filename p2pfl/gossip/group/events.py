@@ -1,4 +1,15 @@
-"""The events of rounds in groups for the trace, as pure functions of a session."""
+"""Builds the trace events and the error texts of a peer that averages in groups. No function changes any state.
+
+The peer's state machine (`machine.py`) and its parts call these, so that the wording stays out of their logic. Members
+are given by their index in the roster (`who`), and `plan.names` has their names. The texts use these terms:
+
+    session     one group's run of the protocol that sums the members' models in a round
+    survivors   the members whose models are in that sum
+    star        on an overlay graph, the group that one member forms with its neighbors
+    committee   the one group that, after training, settles the last average for all other members
+    suspend     to leave a suspicious member out of the next few sessions
+    exclude     to leave a member out for good, because signatures prove that it lied (a `Conviction`)
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,7 +27,7 @@ from p2pfl.gossip.round.session import NO_SESSION, Session
 
 
 class MovedBack(Note):
-    """The note that this peer has taken over only a part of an average's step. In the trace it is a plain note."""
+    """The note of `moved_back`. It has a class so that callers can recognize it; the trace shows a plain note."""
 
 
 def round_ended(
@@ -28,7 +39,7 @@ def round_ended(
         plan: this peer's plan.
         session: the round's session, which has ended.
         training: the local steps that ended in the round.
-        standing: whether each other member seems to be there.
+        standing: how each other member appears to this peer, such as "late" or "unreachable".
         seconds: how long the round took.
     """
     names = plan.names
@@ -36,12 +47,14 @@ def round_ended(
     round_number = session.terms.round
     leader = session.leader()
     totals = session.totals
+    heard = tuple(names[who] for who in session.survivors or () if who != me)
+    absence_reasons = {names[who]: f"{why}; {standing[who]}" for who, why in session.absent().items() if who != me}
     reason = _why_alone(plan, round_number) if len(session.terms.group) <= 1 else ""
     return RoundEnded(
         round=round_number,
         seconds=round(seconds, 6),
-        heard=tuple(names[who] for who in session.survivors or () if who != me),
-        absent={names[who]: f"{why}; {standing[who]}" for who, why in session.absent().items() if who != me},
+        heard=heard,
+        absent=absence_reasons,
         loss=training.loss,
         spread=0.0,
         settling=round_number >= plan.rounds,
@@ -62,28 +75,36 @@ def round_ended(
 
 
 def _why_alone(plan: GroupPlan, round: Round) -> str:
+    """Return why this peer has no group in a round; empty if the plan gives no reason."""
     if plan.graph is not None:
         return "in no star this round"
     return "a committee settles the last average" if plan.has_committee(round) else ""
 
 
 def with_mean(plan: GroupPlan, ended: RoundEnded, members: Sequence[int], weight: int) -> RoundEnded:
-    """Return the record of a round whose average is the mean over several groups, with these members and weight."""
+    """Return a round's record, corrected for an average that is the mean over several groups.
+
+    `members` are all who are in that mean, and `weight` is their total weight, in units of 1 / WEIGHT_ONE.
+    """
     return replace(ended, heard=tuple(plan.names[who] for who in members if who != plan.me), weight=weight / WEIGHT_ONE)
 
 
 def refutations(plan: GroupPlan, session: Session) -> list[Note]:
-    """Return a note for each result that did not count in the check of the sums, with its signer."""
+    """Return a note for each signed sum that this peer did not accept when it checked the session's sums.
+
+    Vectors are summed in chunks, and the member that sums a chunk signs the result. The `verdict` says how the check
+    ended. If others confirmed a sum that this peer has refuted, the fault is in the checksums that the check used.
+    """
     notes = []
-    confirmed = {
+    confirmations = {
         Verdict.AGREED: "; another member got the same sum",
         Verdict.SETTLED: "; the others checked and adopted it",
     }
     for chunk, refuted, verdict in session.refutations:
         finding = "could not be checked" if refuted.is_unchecked else "was refuted"
         text = f"the sum of chunk {chunk} that {plan.names[refuted.signer]} signed {finding}: {refuted.why}"
-        if verdict in confirmed:
-            text += confirmed[verdict]
+        if verdict in confirmations:
+            text += confirmations[verdict]
             if not refuted.is_unchecked:
                 text += ", so a member signed wrong checksums"
         notes.append(Note(f"round {session.terms.round}: {text}"))
@@ -91,13 +112,13 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
 
 
 def why(conviction: Conviction) -> str:
-    """Return why a member is excluded."""
+    """Return why a member is excluded, as the rest of a sentence that begins with its name."""
     whose = "the signatures of several members" if conviction.needs_witnesses else "its own signatures"
     return f"{conviction.lie} in round {conviction.round}, which {whose} prove"
 
 
 def suspended_for_losses(round: Round, name: str, sums: int) -> Note:
-    """Return a note that this peer leaves a member out of some sums."""
+    """Return a note that a member is suspended, because several sums that depended on it were lost."""
     return Note(
         f"round {round}: again a sum was lost that depended on {name}, so this peer suspends it for the next "
         f"{sums} sums; if this goes on, ask its operator to run p2pfl doctor"
@@ -118,12 +139,12 @@ def waits(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Waitin
     Args:
         plan: this peer's plan.
         session: the round's session.
-        expected: the members who are there.
+        expected: the members who seem to be running, so that this peer expects them to take part.
     """
     absent = [who for who in session.absent() if who != plan.me]
-    # Those who are there wait as well. If all are, some of them have yet to say that they take part.
-    away = [who for who in absent if who not in expected] or absent
-    missing = tuple(plan.names[who] for who in away)
+    # A running member may be absent only because it waits, too. So it is named only if all absent members are running.
+    not_running = [who for who in absent if who not in expected]
+    missing = tuple(plan.names[who] for who in not_running or absent)
     return Waiting(session.terms.round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
 
 
@@ -142,7 +163,7 @@ def given_up(waiting: Waiting) -> RoundFailed:
 
 
 def suspended_for_standstill(round: Round, name: str, rounds: int) -> Note:
-    """Return a note that a member stays out of the next sessions, because that ended a standstill."""
+    """Return a note that a member is suspended, because rounds kept failing until a sum was made without it."""
     return Note(
         f"round {round}: after several failed rounds there was a sum without {name}, so it is suspended for {rounds} "
         "more; that may be chance, but if it happens again, check that member's links and program"
@@ -150,7 +171,7 @@ def suspended_for_standstill(round: Round, name: str, rounds: int) -> Note:
 
 
 def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
-    """Return a note that a member is left out of the next sessions, because it kept several from beginning."""
+    """Return a note that a member, or its star, is suspended, because it kept several sessions from beginning."""
     whom = f"the star of {name}" if is_star else name
     return Note(
         f"round {round}: {whom} did not get ready for several sessions, so this peer suspends it the next "
@@ -159,7 +180,7 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
 
 
 def moved_back(round: Round) -> MovedBack:
-    """Return a note that a round's average was out of bounds."""
+    """Return a note that an average was too far from the last one, so this peer took only a part of that step."""
     return MovedBack(
         f"round {round}: the average was farther away than the norm bound allows, and was moved back; a member "
         "contributed a false update, or the members' models are far apart"
@@ -167,7 +188,7 @@ def moved_back(round: Round) -> MovedBack:
 
 
 def unmeasured(round: Round) -> Note:
-    """Return a note that a round ran without the norm check."""
+    """Return a note that a round ran without the check that no member's update is too long."""
     return Note(
         f"round {round}: too few members had the same last average, so the lengths of the updates were not checked; "
         "if this goes on, a member may name a false one: tell the other operators"
@@ -175,7 +196,7 @@ def unmeasured(round: Round) -> Note:
 
 
 def common_cause(round: Round, names: Sequence[str], sums: int) -> Note:
-    """Return a note that this peer leaves out the member that was in all spoiled sums, or one of two."""
+    """Return a note that a member is suspended, because only the one or two `names` were in all faulty sums."""
     were, whose = ("was", "it") if len(names) == 1 else ("were", "one of them")
     return Note(
         f"round {round}: only {' and '.join(names)} {were} in all sums with an outlier or wrong checksums, so this "
@@ -205,7 +226,11 @@ def passed_over(round: Round, plan: GroupPlan) -> Note:
 
 
 def unscaled(round: Round) -> Note:
-    """Return a note that this peer has no average with the statistics of the columns, and sends its own no more."""
+    """Return a note that this peer may have to train on a table without scaling its columns.
+
+    Scaling needs the average of the members' column statistics. This peer has not got one, and does not send its own
+    statistics again, because a further sum could reveal them (`first_statistics.py`).
+    """
     return Note(
         f"round {round}: this peer has no average of the columns' statistics, and its own could be revealed now; "
         "unless the others have one, the model is trained without scaling, and a new training may do better"
@@ -213,10 +238,14 @@ def unscaled(round: Round) -> Note:
 
 
 def left_behind(released: Round) -> str:
-    """Return why a peer ends without being done."""
-    held = "is the initial one" if released < 0 else f"is from round {released}"
+    """Return the error text of a peer that has missed the last average of the training.
+
+    `released` is the round of the average that it has; negative if it has only the initial model.
+    """
+    origin = "is the initial one" if released < 0 else f"is from round {released}"
     return (
-        f"the training is over, and this peer did not get its last average: its model {held}; ask a member for the last"
+        f"the training is over, and this peer did not get its last average: its model {origin}; "
+        "ask a member for the last"
     )
 
 
@@ -226,7 +255,7 @@ def caught_up(round: Round, name: str | None = None, *, is_mean: bool = False) -
     Args:
         round: the round's number.
         name: of the member that sent it; None for the median or mean over all groups' averages.
-        is_mean: which of these two it is.
+        is_mean: without a `name`, whether it is the mean and not the median.
     """
     if name is None:
         return Note(f"caught up with the {'mean' if is_mean else 'median'} over the groups' averages of round {round}")

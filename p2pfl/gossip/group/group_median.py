@@ -1,19 +1,22 @@
-"""The median over the averages of all groups, so that liars in fewer than half of the groups decide nothing.
+"""Fetches the averages of all groups and takes their median, so that liars in a minority of groups decide nothing.
 
-When a group has released its average, its members announce it to all others, with its proof. For each other group, a
-peer finds a member that has the average (`source_search.py`), and gets it chunk by chunk (`group_average.py`). It takes
-the median of each value as soon as that is here from every group. So it holds a few chunks of each average, and never
-all of them. The machine calls `begin`, then `advance` after each input until `is_over`, and then `end`.
+After its own group's sum has ended, a peer does this for each other group:
 
-If a group is done just when the wait for it is over, some members count its average and others do not. Their medians
-then differ, but lie between the honest groups' averages, and after the next round in which all count the same averages,
-all have the same model again.
+1. It asks that group's members, one after the other, for the *proof* of their average: the signed digests of its
+   chunks. The first member to send a valid proof becomes the *source* (`source_search.py`).
+2. It requests the chunks from the source, a few at a time (`group_average.py`). A worker checks each against the proof.
+3. It takes the median of each value as soon as that is here from every group (`combined_average.py`).
 
-With `averaging.combine_groups`, the weighted mean is taken in the same way. It is what one sum of all would give.
+A group *counts* until the peer gives up waiting for it. If a group is done just when that wait ends, it counts for some
+members and not for others. Their medians then differ, but lie between the honest groups' averages, and after the next
+round in which the same groups count for all, all have the same model again.
+
+The peer's state machine calls `begin`, then `advance` after each input until `is_over`, and then `end`. Members are
+given by their `place` in the roster. With `averaging.combine_groups`, the weighted mean is taken in place of the
+median. It is what one sum of all members would give.
 """
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -25,6 +28,7 @@ from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.machine import Block, Compute, Effect, Emit, Send, Vector, WorkKey
 from p2pfl.core.trace import Note
 from p2pfl.core.wire import Chunk, Part, Proof, Want
+from p2pfl.gossip.group.combined_average import CombinedAverage
 from p2pfl.gossip.group.group_average import GroupAverage, Transfer
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
@@ -35,13 +39,14 @@ from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session
 from p2pfl.gossip.round.traffic import MIN_RATE
-from p2pfl.gossip.vectors import write_mean, write_median
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
 """How many groups a median is taken over. With five, two may contain a liar, or one may and two fail. With more than 32
 a peer would receive too much; groups can be large enough for any consortium to have fewer."""
 OPENED, COMBINED = "announced", "median"
 """The `WorkKey.step` of this file's two computations: checking a chunk, and combining values."""
+_AT_ONCE = -inf
+"""The `GroupAverage.look_at` of a group that the next `advance` must attend to, whatever the time is."""
 
 
 def tolerated(groups: int) -> int:
@@ -50,7 +55,7 @@ def tolerated(groups: int) -> int:
 
 
 def enough(groups: int) -> int:
-    """Return of how many of so many groups a median needs the averages: of more than half."""
+    """Return how many groups' averages a median needs: more than half."""
     return groups // 2 + 1
 
 
@@ -73,26 +78,23 @@ class GroupMedian:
         self._members = members
         self._keyring = keyring
         self._masks = masks
-        self._terms: tuple[Terms, ...] = ()
-        self._groups: list[GroupAverage] = []
-        self._group_of: dict[int, GroupAverage] = {}
-        """By member, the average of its group."""
-        self._median: Vector | None = None
-        """The median or mean as far as it is written, float32 [parameters]."""
-        self._combined = 0
-        """How many values of the median are there."""
-        self._is_combining = False
-        """Whether a computation of `_combine` is under way; there is one at a time."""
         self._failures: Counter[int] = Counter()
         """How often each member did not send what it had proved. Those with the fewest failures are asked first."""
         self._are_most_ahead = False
-        """Whether most members were in a later round when `advance` last looked."""
-        self._is_mean = False
-        """Whether this round takes the weighted mean, and not the median."""
-        self._now = 0.0
-        self._stage = 0.0
+        """Whether most members were in a later round when `advance` last looked. Then the waits are shorter."""
+
+        # `begin` sets the rest anew for each round.
         self.round: Round | None = None
         self.is_over = False
+        self._terms: tuple[Terms, ...] = ()
+        """The rules of each group's sum, against which proofs are checked."""
+        self._groups: list[GroupAverage] = []
+        self._group_of: dict[int, GroupAverage] = {}
+        """By member, the average of its group."""
+        self._result = _no_result()
+        self._now = 0.0
+        self._stage = 0.0
+        """How many seconds this peer waits for one answer."""
 
     @property
     def held(self) -> int:
@@ -104,35 +106,38 @@ class GroupMedian:
         """When to call `advance` if nothing comes in before."""
         return min([group.look_at for group in self._groups if self._now < group.look_at < inf], default=None)
 
+    @property
+    def _is_result_complete(self) -> bool:
+        return self._result.written == self._plan.parameters
+
     def in_mean(self) -> tuple[list[int], int] | None:
         """Return who is in the mean, and their weight in units of 1 / WEIGHT_ONE; None if there is no mean."""
-        if self.round is None or not self._is_mean or self._combined < self._plan.parameters:
+        if self.round is None or not self._result.is_mean or self._result.written < self._plan.parameters:
             return None
         counted = [group for group in self._groups if group.counts]
-        return sorted(who for group in counted for who in group.survivors), sum(group.weight for group in counted)
+        members = sorted(who for group in counted for who in group.survivors)
+        return members, sum(group.weight for group in counted)
 
     def begin(self, round: Round, session: Session | None, now: Seconds, stage: float, *, is_late: bool) -> None:
         """Begin to collect the averages of a round.
 
         Args:
             round: the round's number.
-            session: this peer's own in that round, which has ended; None if it took no part. If it has an average, the
-                median is written over that.
+            session: the sum of this peer's own group, which has ended; None if it took no part. If it has an average,
+                the median overwrites that vector.
             now: the time.
-            stage: how many seconds a stage of a round waits for an answer.
+            stage: how many seconds to wait for one answer.
             is_late: whether the others are so far ahead that this peer will catch up with a later median instead.
         """
         plan = self._plan
         average = None if session is None else session.average()
         self.round = round
         self.is_over = is_late
-        self._is_mean = plan.takes_mean(round)
         self._now = now
         self._stage = stage
-        self._combined = 0
-        self._is_combining = False
         self._terms = plan.all_terms(round)
-        self._median = np.empty(plan.parameters, np.float32) if average is None else average
+        values = np.empty(plan.parameters, np.float32) if average is None else average
+        self._result = CombinedAverage(values, is_mean=plan.takes_mean(round))
         self._groups = []
         for terms in self._terms:
             search = SourceSearch(
@@ -140,24 +145,31 @@ class GroupMedian:
             )
             self._groups.append(GroupAverage(terms.group, plan.parameters, search))
         self._group_of = {who: group for group in self._groups for who in group.members}
-        # No other group can count an average without a proof, and all are to count the same ones.
-        if session is not None and average is not None and (session.proof() or not self._is_mean):
-            own = self._group_of[plan.me]
-            own.parts = {0: average}
-            own.requested = plan.parameters
-            own.weight = 0 if session.totals is None else session.totals.weight
-            own.survivors = session.survivors or ()
+        if session is not None and average is not None:
+            self._take_own_average(session, average)
+
+    def _take_own_average(self, session: Session, average: Vector) -> None:
+        """Enter the average of this peer's own group, which need not be fetched."""
+        # For a mean, all members must count the same averages, and the others cannot count one without a proof.
+        if not session.proof() and self._result.is_mean:
+            return
+        own_group = self._group_of[self._plan.me]
+        own_group.parts = {0: average}  # one part with all values, from index 0 on
+        own_group.requested = self._plan.parameters
+        own_group.weight = 0 if session.totals is None else session.totals.weight
+        own_group.survivors = session.survivors or ()
 
     def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
-        """Return whether to give up a session, `seconds` old, because too few of its members are linked for a sum.
+        """Return whether this peer should give up its own group's sum, which has run for `seconds`, before `begin`.
 
-        The other groups wait for it, and cannot decide this themselves: a liar may stay linked to its own group alone.
-        A peer without links to most members keeps waiting, so that a minority does not get rounds ahead.
+        All other groups wait for that sum, and it cannot succeed if too few of its members are connected. Only its own
+        members can tell, because a liar may stay connected to them alone. But a peer that has lost its connections to
+        most members keeps waiting, so that a minority does not get rounds ahead.
         """
-        if not self._plan.collects(session.terms.round):
+        if not self._plan.collects(session.terms.round):  # This round takes neither a median nor a mean.
             return False
-        is_short = session.is_trained and len(session.linked) < self._plan.min_survivors
-        if not is_short or seconds < LAST_STAGES * stage:
+        lacks_members = session.is_trained and len(session.linked) < self._plan.min_survivors
+        if not lacks_members or seconds < LAST_STAGES * stage:
             return False
         return 2 * len(self._members.linked()) >= len(self._plan.roster)
 
@@ -165,26 +177,26 @@ class GroupMedian:
         """Return the median, and how the round ended with it.
 
         Args:
-            outcome: of this peer's own session.
-            has_left: whether its update may have left it.
+            outcome: how the sum of this peer's own group ended.
+            has_left: whether this peer may have sent its update, so that it must not send it again.
 
         Returns:
             The median, float32 [parameters], or None if too few groups announced an average; the outcome; and a note if
             a group's average does not count.
         """
-        median = self._median if self._combined == self._plan.parameters else None
+        median = self._result.values if self._is_result_complete else None
         if median is None:
             outcome = Outcome.VOID if has_left else Outcome.SKIP
         elif outcome is not Outcome.FULL:
-            outcome = Outcome.LATE
-        notes = self._notes(median is not None)
+            outcome = Outcome.LATE  # This peer adopts a result, although its own update may not be in it.
+        notes = self._notes_on_missing_groups(has_result=median is not None)
         self.round = None
-        self._median = None
+        self._result = _no_result()
         self._groups = []
         self._group_of = {}
         return median, outcome, notes
 
-    def _notes(self, is_there: bool) -> list[Effect]:
+    def _notes_on_missing_groups(self, *, has_result: bool) -> list[Effect]:
         groups = self._groups
         names = self._plan.names
         missing = [group for group in groups if not group.counts]
@@ -192,94 +204,83 @@ class GroupMedian:
             return []
         who = "; ".join(", ".join(names[place] for place in sorted(group.members)) for group in missing)
         count = f"{len(groups) - len(missing)} of {len(groups)} groups announced an average in time"
-        what = "mean" if self._is_mean else "median"
-        then = (
-            f"the {what} is over these" if is_there else f"that is too few for a {what}, so the model stays as it was"
-        )
+        what = "mean" if self._result.is_mean else "median"
+        if has_result:
+            then = f"the {what} is over these"
+        else:
+            then = f"that is too few for a {what}, so the model stays as it was"
         return [Emit(Note(f"round {self.round}: {count}; {then}; missing: {who}"))]
 
-    # What follows
+    # Requesting and combining
 
     def advance(self, now: Seconds) -> list[Effect]:
-        """Ask for what is missing, and combine what is there."""
+        """Request what is missing, and combine what has arrived."""
         self._now = now
         if self.round is None or self.is_over:
             return []
-        are_most_ahead = 2 * self._members.reached(Round(self.round + 1)) > len(self._plan.roster)
+        groups = self._groups_to_attend_to(self.round, now)
+        if not groups:
+            return []
+        effects: list[Effect] = []
+        for group in groups:
+            if group.is_awaited:
+                effects += self._request_from(group, now)
+            group.look_at = group.next_deadline(now)
+        return effects + self._combine_or_give_up()
+
+    def _groups_to_attend_to(self, round: Round, now: Seconds) -> list[GroupAverage]:
+        """Return the groups that have news or whose deadline has come. With many groups, most inputs concern one."""
+        are_most_ahead = 2 * self._members.reached(Round(round + 1)) > len(self._plan.roster)
         while self._members.recently_changed:
             self._wake_group_of(self._members.recently_changed.pop())
-        due = [group for group in self._groups if group.look_at <= now or are_most_ahead != self._are_most_ahead]
-        if not due:
-            return []
-        self._are_most_ahead = are_most_ahead
-        effects: list[Effect] = []
-        for group in due:
-            if group.is_awaited:
-                effects += self._pursue(group, now)
-            group.look_at = group.next_deadline(now)
-        counted = [group for group in self._groups if group.counts]
-        # Capture of the median: liars keep honest groups from announcing, until their own groups decide it.
-        needed = 1 if self._is_mean else enough(len(self._groups))
-        if len(counted) < needed:
-            self.is_over = True
-        # Combining begins once every group's average is here or has a source.
-        elif self._combined or all(group.transfer is not None or group.is_whole for group in counted):
-            effects += self._combine(counted)
-        return effects
+        if are_most_ahead != self._are_most_ahead:  # That changes the deadlines of all groups.
+            self._are_most_ahead = are_most_ahead
+            return self._groups
+        return [group for group in self._groups if group.look_at <= now]
 
     def _wake_group_of(self, place: int) -> GroupAverage | None:
-        """Return a member's group, and have the next `advance` look at it."""
+        """Return a member's group, and have the next `advance` attend to it."""
         if (group := self._group_of.get(place)) is not None:
-            group.look_at = -inf
+            group.look_at = _AT_ONCE
         return group
 
-    def _pursue(self, group: GroupAverage, now: Seconds) -> list[Effect]:
-        """Request a group's next chunks from its source; without a working source, ask who has the average."""
+    def _request_from(self, group: GroupAverage, now: Seconds) -> list[Effect]:
+        """Request a group's next chunks from its source; without a working source, ask a member for the proof."""
         transfer = group.transfer
         if transfer is not None:
             if self._members[transfer.source].linked and now < transfer.due:
                 chunks = group.request_chunks(transfer, due=now + self._stage)
                 return [self._want(transfer.source, transfer.released.session, chunk) for chunk in chunks]
             group.search.lose_source(transfer.source, now)
-            group.end_transfer(self._combined)
+            group.end_transfer(self._result.written)
         who = group.search.next_to_ask(now, are_most_ahead=self._are_most_ahead)
-        return [] if who is None else [self._want(who, NO_SESSION, 0)]  # Without a session, it asks for the proof.
+        return [] if who is None else [self._want(who, NO_SESSION, chunk=0)]
 
     def _want(self, who: int, session: bytes, chunk: int) -> Effect:
+        """Return a request for a chunk of a session's average. With `NO_SESSION`, it asks for the proof instead."""
         round = Round(0) if self.round is None else self.round
         return Send(self._plan.roster[who], Want(self._plan.charter, round, session, Part.ANNOUNCED, chunk))
 
-    def _combine(self, groups: Sequence[GroupAverage]) -> list[Effect]:
-        """Take the median of all values that are here from every group."""
-        median = self._median
-        if median is None or self._is_combining:
+    def _combine_or_give_up(self) -> list[Effect]:
+        """Combine further values of the groups that count, or give up if too few groups are left."""
+        counted = [group for group in self._groups if group.counts]
+        # A median needs most groups. Else liars could delay honest groups until their own groups decide it.
+        needed = 1 if self._result.is_mean else enough(len(self._groups))
+        if len(counted) < needed:
+            self.is_over = True
             return []
-        end = self._combined
-        pieces: list[tuple[Vector, list[Vector]]] = []  # stretches of the median, each with the groups' values for it
-        while end < len(median):
-            parts = [part for group in groups if (part := group.part_at(end)) is not None]
-            if len(parts) < len(groups):
-                break
-            size = min(map(len, parts))
-            pieces.append((median[end : end + size], [part[:size] for part in parts]))
-            end += size
-        if not pieces:
-            return []
-        self._is_combining = True
-        weights = [group.weight for group in groups]
-        write = partial(write_mean, weights=weights) if self._is_mean else write_median
+        has_begun = self._result.written > 0
+        if has_begun or all(group.transfer is not None or group.is_whole for group in counted):
+            return self._result.write_more(counted, WorkKey(COMBINED, self.round))
+        return []  # A group has no source yet, so it is still open whether it will count.
 
-        def combined() -> int:
-            for out, vectors in pieces:
-                write(out, vectors)
-            return end
-
-        return [Compute(WorkKey(COMBINED, self.round), combined, 4 * len(groups) * (end - self._combined))]
-
-    # What comes in
+    # Proofs and chunks that come in
 
     def on_proof(self, place: int, proof: Proof) -> bool:
-        """Take what a member says of its group's average; return whether this peer had asked for that.
+        """Take a member's answer to the request for a proof. With a valid proof, it becomes its group's source.
+
+        Returns:
+            Whether this peer has asked that member in this round. If not, the message is meant for another purpose.
 
         Raises:
             RemoteError: the statements prove no average of the member's group.
@@ -288,16 +289,17 @@ class GroupMedian:
         if group is None or not group.search.was_asked(place) or proof.round != self.round:
             return False
         is_answer = group.search.take_answer(place)
-        # Flooding: only an answer that this peer has asked for is checked.
+        # Signatures are dear to check. So a proof is checked once for each request, and only if it is still needed.
         if not is_answer or group.transfer is not None or group.is_whole:
             return True
-        group.search.rule_out(place)  # This stands unless its proof is checked below, and right.
-        if not proof.statements:
+        # The checks below may raise. So the member is ruled out first, and cleared again once it has passed them.
+        group.search.rule_out(place)
+        if not proof.statements:  # It has no average.
             group.search.ask_next_at(self._now)
             return True
         masks = self._plan.masks_in(proof.round, self._masks)
         released = verified_release(self._terms, self._keyring, proof.statements, masks)
-        # Replay, or double counting: one group's average is announced as another's.
+        # A liar could present the true proof of an earlier round, or of another group, which would then count twice.
         if released.round != self.round or not set(released.members) <= set(group.members):
             raise Malformed("announced an average that is not its group's")
         group.search.clear(place)
@@ -314,7 +316,7 @@ class GroupMedian:
         transfer = self._transfer_of(place, chunk)
         if transfer is None:
             return "this peer did not ask for this part of an average"
-        # Memory exhaustion: the proof fixes the length.
+        # The proof fixes the length, so a liar cannot make this peer allocate more.
         if chunk.length != transfer.released.format.size(chunk.chunk):
             raise Malformed("offered a part of an average whose length contradicts its proof")
         return None
@@ -325,10 +327,14 @@ class GroupMedian:
         transfer = None if group is None else group.transfer
         if transfer is None or transfer.source != place or self.is_over:
             return None
-        return transfer if chunk.chunk in transfer.coming and transfer.released.session == chunk.session else None
+        is_requested = chunk.chunk in transfer.coming and transfer.released.session == chunk.session
+        return transfer if is_requested else None
 
     def accepted(self, place: int, chunk: Chunk, now: Seconds) -> None:
-        """Give a chunk that begins to come in the time that it takes; once, or its sender could offer it for ever."""
+        """Extend the source's deadline by the time that a chunk takes, when it begins to send that chunk.
+
+        This is done once for each chunk. Otherwise a source could offer it again and again, and hold this peer up.
+        """
         transfer = self._transfer_of(place, chunk)
         if transfer is not None and chunk.chunk not in transfer.offered:
             transfer.offered.add(chunk.chunk)
@@ -346,24 +352,28 @@ class GroupMedian:
         return [Compute(key, partial(_opened, transfer.released, number, payload), len(payload))]
 
     def computed(self, key: WorkKey, result: object) -> None:
-        """Take the answer to a `Compute`.
+        """Take a worker's answer to a `Compute` of `received` or of `CombinedAverage.write_more`.
 
         Raises:
             Malformed: a chunk contradicts its proof.
         """
         if key.round != self.round or self.is_over:
             return
-        if isinstance(result, int):  # from `_combine`: how many values of the median are there now
-            self._combined = result
-            self._is_combining = False
-            self.is_over = self._combined == self._plan.parameters
-            for group in self._groups:
-                group.drop_parts_before(self._combined)
-                group.look_at = -inf
+        if isinstance(result, int):
+            self._take_written(end=result)
         elif isinstance(result, _Opened) and key.peer is not None:
             self._take_opened(key.peer, result)
 
+    def _take_written(self, end: int) -> None:
+        """Note that the result is written up to the index `end`, and free the groups' values for further chunks."""
+        self._result.note_written(end)
+        self.is_over = self._is_result_complete
+        for group in self._groups:
+            group.drop_parts_before(end)
+            group.look_at = _AT_ONCE
+
     def _take_opened(self, sender: int, opened: "_Opened") -> None:
+        """Keep a chunk that a worker has checked, or drop its sender as the source if the chunk is false."""
         group = self._wake_group_of(sender)
         if group is None or group.transfer is None or group.transfer.released is not opened.released:
             return  # Its transfer has ended meanwhile.
@@ -373,9 +383,21 @@ class GroupMedian:
         group.add_part(group.transfer, opened.chunk, opened.values, opened.weight)
 
 
+def _no_result() -> CombinedAverage:
+    """Return the placeholder for the time between rounds, which holds no memory."""
+    return CombinedAverage(np.empty(0, np.float32))
+
+
 @dataclass(frozen=True, slots=True)
 class _Opened:
-    """A chunk of an average, float32 [its values]; None if it is not what the members signed. Traces name the class."""
+    """A chunk of a group's average, checked and decoded. Traces show this class's name.
+
+    Attributes:
+        released: the proof against which it was checked.
+        chunk: its number.
+        values: float32 [its values]; None if it is not what the members signed.
+        weight: the group's total weight, as the chunk's header gives it.
+    """
 
     released: Released
     chunk: int
@@ -387,12 +409,12 @@ def _opened(released: Released, chunk: int, payload: Block) -> _Opened:
     """Check a chunk against its proof, and decode it."""
     layout = released.format
     part = layout.read(payload)
-    # Substitution: a true proof with other values.
     if digest(part) != released.digests[chunk]:
         return _Opened(released, chunk, None)
     first, end = bounds(layout.parameters, layout.chunks, chunk)
     values: Vector = np.empty(end - first, np.float32)
     try:
+        # `decode_into` writes into a whole vector, so the chunk is treated as chunk 0 of a vector that has no other.
         alone = replace(layout, parameters=end - first, chunks=1)
         totals, _ = alone.decode_into(values, 0, part, len(released.survivors))
     except RemoteError:

@@ -1,11 +1,16 @@
-"""What a peer puts into the sum of a round, and what the sum makes of its model.
+"""Hands this peer's model to the sum of each round, and updates the model with the average that comes back.
 
-In each round, `machine.py` calls `enter_round`; then `on_trained` when the local steps are done, or after training
-`offer_untrained`; and `adopt` when the *session*, the round's sum, has ended.
+`machine.py` makes three calls in each round:
 
-The model is a *base*, the last adopted average, plus an *update* from local steps (`model_state.py`). A round may
-average only a *part* of it (`part.py`). In its first rounds, a model of a table trains nothing, but *measures* the
-statistics of its columns, which may enter only one sum (`first_statistics.py`).
+1. `enter_round`;
+2. `on_trained` when the local steps are done, or `offer_untrained` in the last rounds, in which nobody trains;
+3. `adopt` when the *session* has ended, which is the group's run of the protocol that sums the models.
+
+Between rounds the model is in `state.carried`, as two vectors: the *base* is the last adopted average, and the *update*
+is what local steps have added and no sum has taken in yet. A round may average only a slice of the model, its *part*.
+
+A model of a table is special in its first rounds. It does not train, but computes the *statistics* of its columns, by
+which they are scaled. Two sums with different members would reveal these, so they must not be sent again later.
 """
 
 import math
@@ -30,10 +35,10 @@ from p2pfl.gossip.round.session import Outcome, Session
 
 
 class OwnModel:
-    """Hands a peer's model to each session, and changes `GroupState.carried` by the outcome.
+    """Takes this peer's model into a round's session, and the average out of it.
 
     Attributes:
-        cut_values: how many values of this round's own model were cut off, because they were beyond the range of a sum.
+        cut_values: how many values of this round's model were cut off, because they were beyond the range of a sum.
     """
 
     def __init__(self, state: GroupState, bounds: Bounds, training: LocalTraining, resume: Resume | None) -> None:
@@ -44,19 +49,17 @@ class OwnModel:
         self._training = training
         self._statistics = FirstStatistics(state.plan, state.carried.base, is_masked=state.masks is not None)
         if resume is not None:
-            # The earlier run may have uploaded if it took part in a round after its checkpoint, or adopted an average.
-            was_in_later_round = resume.above >= resume.checkpoint.round
-            self._statistics.is_spent = was_in_later_round or resume.checkpoint.released > NO_ROUND
+            self._statistics.is_spent = _may_have_uploaded(resume)
         self.cut_values = 0
         self._whole_model: Vector | None = None
-        """This round's own model, if only a part of it is averaged."""
+        """The model that was trained in this round. It is kept only if the round averages a part of it."""
         self._update_length = math.inf
-        """How far that model is from the base, as an L2 norm; infinity if that is not known."""
-        self._has_measured = False
-        """Whether this peer has measured the statistics of its columns."""
+        """The L2 distance of this round's trained model from the base; infinity if that is not known."""
+        self._has_computed_statistics = False
+        """Whether this peer has computed the statistics of its columns."""
 
     def enter_round(self, now: Seconds) -> list[Effect]:
-        """Settle the base of the round that the peer enters."""
+        """Forget the last round's model, and make sure that the new round cannot reveal this peer's statistics."""
         self._training.enter_round(now)
         self.cut_values = 0
         self._whole_model = None
@@ -64,51 +67,66 @@ class OwnModel:
         return self._guard_statistics(self._state.round)
 
     def _guard_statistics(self, round: Round) -> list[Effect]:
-        """Keep this peer from measuring its columns in a round in which that would show them."""
+        """Keep this peer from computing its statistics in a round whose sum could reveal them.
+
+        The trainer computes them only if the base is exactly the initial model. So in such a round, `base_for` returns
+        a base that is changed a little.
+        """
         carried = self._state.carried
         base = self._statistics.base_for(self._plan.terms(round), carried.base)
         if base is carried.base:
             return []
         self._state.carried = replace(carried, base=base, update=None)
-        return [Emit(events.unscaled(round))] if self._has_measured else []
+        return [Emit(events.unscaled(round))] if self._has_computed_statistics else []
 
     def offer_untrained(self, session: Session, now: Seconds) -> None:
-        """Give a session after training its vector.
+        """Give the session its vector in one of the last rounds, in which members only agree on a common model.
 
-        That is the base, which was released before. Only the first release without masks averages the model with its
-        update, as soon as no steps are under way.
+        Ordinarily that vector is the base. It is an earlier average, and so shows nothing new of this peer's data.
         """
         state = self._state
-        terms = session.terms
+        # It is false in two cases: on an overlay graph, and with the protections of the first release.
+        averages_bases = session.terms.after_training
         is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
-        if terms.after_training and state.round > 0 and is_masked_round:  # A masked sum has a limited range.
+        if averages_bases and state.round > 0 and is_masked_round:  # A masked sum has a limited range.
             within_range, _ = self._bounds.sendable(state.carried.base)
             session.trained(within_range, now)
-        elif terms.after_training or state.masks is not None:
+        elif averages_bases or state.masks is not None:
             session.trained(state.carried.base, now)
         elif not self._training.is_under_way:
+            # Without masks, both cases average the base plus the update. If steps still run, `on_trained` gives it.
             session.trained(state.carried.model, now)
 
     def on_trained(self, trained: Trained, now: Seconds, stage: float) -> list[Effect]:
-        """Give the session what local steps have made, or keep that for a later round."""
+        """Give the session the result of the local steps, or keep it for a later round if no sum can take it now.
+
+        Args:
+            trained: the result. Its steps may have begun in an earlier round, and from an earlier base.
+            now: the time.
+            stage: how many seconds a session waits for an answer. It is needed if the steps must be made again.
+        """
         state = self._state
-        plan = self._plan
-        start = self._training.end(trained, now)
-        base = state.carried.base
-        length = self._bounds.note_update(trained, start, state.carried)
-        has_statistics = self._statistics.are_due(start)
-        session = state.session
+        base_of_steps = self._training.end(trained, now)
+        update_length = self._bounds.note_update(trained, base_of_steps, state.carried)
+        has_statistics = self._statistics.are_due(base_of_steps)
+        if has_statistics and not trained.steps:
+            self._has_computed_statistics = True
         # An update that misses its round usually goes into a later one. Statistics do not: there, nobody else's might
         # hide them. Nor does any update where members may stop early, since training may have ended by then.
-        is_perishable = plan.stops_together or has_statistics
-        self._has_measured |= has_statistics and not trained.steps
-        if session is None or session.is_trained or session.outcome is not None:  # No sum can take it now.
-            state.carried = replace(state.carried, update=None if is_perishable else trained.vector - start)
+        is_only_for_its_round = self._plan.stops_together or has_statistics
+
+        session = state.session
+        if session is None or session.is_trained or session.outcome is not None:
+            # There is no session, or it has its vector already, or it has ended.
+            update = None if is_only_for_its_round else trained.vector - base_of_steps
+            state.carried = replace(state.carried, update=update)
             return []
-        if is_perishable and trained.round != state.round:  # The steps have missed their round, so train anew.
+        if is_only_for_its_round and trained.round != state.round:  # The steps have missed their round, so train anew.
             return self._training.begin(state.round, state.carried, now, stage)
+
         state.carried = replace(state.carried, update=None)
-        self._contribute(session, trained, self._training.move(trained.vector, start, base), length, now)
+        on_present_base = self._training.move(trained.vector, base_of_steps, state.carried.base)
+        self._contribute(session, trained, on_present_base, update_length, now)
         return state.enter(State.AVERAGING) if state.phase is State.TRAINING else []
 
     def _contribute(self, session: Session, trained: Trained, vector: Vector, length: float, now: Seconds) -> None:
@@ -119,45 +137,47 @@ class OwnModel:
         state = self._state
         plan = self._plan
         base = state.carried.base
-        if state.round > 0:  # What is wrong before is nobody's lie, but an error in the charter.
+        # A liar's average can push a model out of a sum's range. In round 0 there was none, so the charter is wrong.
+        if state.round > 0:
             vector, self.cut_values = self._bounds.sendable(vector)
         part = plan.part(state.round)
         sent = part.of(vector)
         self._whole_model = None if part.is_whole else vector
         is_as_trained = vector is trained.vector  # Neither moved to another base nor cut off.
         self._update_length = length if is_as_trained else math.inf
-        if state.masks is not None and state.masks.ranges:  # Words of 8 bits: the vector ends with their ranges.
+        # If changes are compressed to 8 bits, the vector ends with the ranges to which they are scaled (`scales.py`).
+        if state.masks is not None and state.masks.ranges:
             sent = sent if sent.flags.writeable else sent.copy()
             write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == plan.all_member_rounds)
         session.trained(sent, now, Metrics(trained.loss, trained.steps))
 
     def adopt(self, session: Session, outcome: Outcome, average: Vector | None) -> tuple[list[Effect], Vector | None]:
-        """Let a round's outcome take effect.
+        """Make the round's average the new base, as far as the bounds against false updates allow.
 
         Args:
             session: the round's session, which has ended.
             outcome: how the round ended.
-            average: what the round gave, float32 [values of the round's part]; None if it gave nothing.
+            average: float32 [values of the round's part]; None if there is none, or some of its chunks are lost.
 
         Returns:
-            Notes, and the average if it is far from the base and the session's group can be why.
+            Notes for the trace, and the *suspicious average*: the round's average if it is so far from the base that a
+            member of this peer's group may have sent a false update, and else None.
         """
         state = self._state
-        round = self._state.round
+        round = state.round
         has_uploaded = session.spent
         part = self._plan.part(round)
         has_statistics = self._statistics.are_due(state.carried.base)
         self._statistics.is_spent |= has_uploaded
+
+        # If some chunks of the average are lost, the base's values stand in for them.
         patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
-        # `released` is what the round gave, whole or in part. `adopted` is that within the bounds.
-        released = patched if average is None else average
-        adopted = released
-        distance = 0.0
+        received = patched if average is None else average
+        bounded, bounds_away = self._within_bounds(received, session)
         effects: list[Effect] = []
-        if released is not None:
-            adopted, distance = self._bounds.step(released, round, state.carried, self._distance_at_most(session))
-            if adopted is not released:
-                effects.append(Emit(events.moved_back(round)))
+        if bounded is not received:
+            effects.append(Emit(events.moved_back(round)))
+
         result = SumResult(
             round=round,
             outcome=outcome,
@@ -165,30 +185,55 @@ class OwnModel:
             is_still_training=self._training.is_under_way,
             contribution=session.contribution,
             has_left=has_uploaded,
-            average=None if average is None else adopted,
+            average=None if average is None else bounded,
             rounding_error=session.residual() if has_uploaded and outcome is not Outcome.SKIP else None,
-            patched=None if patched is None else adopted,
+            patched=None if patched is None else bounded,
         )
         state.carried = after_part(state.carried, result, part, self._whole_model)
         self._whole_model = None
-        if self._plan.stops_together or has_statistics:
+        if self._plan.stops_together or has_statistics:  # The update is only for this round; see `on_trained`.
             state.carried = replace(state.carried, update=None)
-        if has_statistics:  # before the checkpoint, so that a restart does not forget it
+        if has_statistics:  # Guard the next round already, so that the checkpoint has it if the peer restarts.
             effects += self._guard_statistics(Round(round + 1))
-        is_far = distance > FAR and self._can_group_be_cause(session)
-        return effects, released if is_far else None
+        is_suspicious = bounds_away > FAR and self._may_own_group_be_at_fault(session)
+        return effects, received if is_suspicious else None
 
-    def _can_group_be_cause(self, session: Session) -> bool:
-        """Return whether this peer's group can be why an average is far; a mean has other groups, too."""
+    def _within_bounds(self, average: Vector | None, session: Session) -> tuple[Vector | None, float]:
+        """Return the average, moved toward the base if it is too far, and its distance in units of the norm bound.
+
+        The *norm bound* is the longest step that one average may make. An average within all bounds is not copied.
+        """
+        if average is None:
+            return None, 0.0
+        state = self._state
+        return self._bounds.step(average, state.round, state.carried, self._distance_at_most(session))
+
+    def _distance_at_most(self, session: Session) -> float:
+        """Return an upper bound of the average's L2 distance from the base, by way of this peer's trained model."""
+        is_over_all_groups = self._plan.collects(self._state.round)  # The session knows only its own group's average.
+        if session.distance is None or is_over_all_groups:
+            return math.inf
+        return self._update_length + _distance_to_group_average(session)
+
+    def _may_own_group_be_at_fault(self, session: Session) -> bool:
+        """Return whether a far average may be the fault of this peer's group.
+
+        If it is the mean over several groups, that is so only if this group's own average is far, too.
+        """
         bound = self._bounds.steps.bound
         if bound is None or not self._plan.takes_mean(self._state.round):
             return True
-        # `session.distance` is a root mean square, from this peer's model to its group's average.
-        l2_distance = (session.distance or 0.0) * math.sqrt(session.terms.parameters)
-        return l2_distance > FAR * bound.radius(1)
+        return _distance_to_group_average(session) > FAR * bound.radius(1)  # the bound for a step of one round
 
-    def _distance_at_most(self, session: Session) -> float:
-        """Return how far the average is from the base at most: the own update, and from there to the average."""
-        if session.distance is None or self._plan.collects(self._state.round):
-            return math.inf
-        return self._update_length + session.distance * math.sqrt(session.terms.parameters)
+
+def _distance_to_group_average(session: Session) -> float:
+    """Return the L2 distance from this peer's trained model to its group's average; 0 if it is not known."""
+    root_mean_square = session.distance or 0.0
+    return root_mean_square * math.sqrt(session.terms.parameters)
+
+
+def _may_have_uploaded(resume: Resume) -> bool:
+    """Return whether a peer may have sent a vector before its restart."""
+    took_part_after_checkpoint = resume.above >= resume.checkpoint.round
+    has_adopted_an_average = resume.checkpoint.released > NO_ROUND
+    return took_part_after_checkpoint or has_adopted_an_average

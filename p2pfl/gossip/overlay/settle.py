@@ -1,17 +1,21 @@
-"""How peers that only average decide together that they agree, although none of them sees all vectors.
+"""Lets peers on an overlay graph find out together that their models agree, although each sees only its neighbors.
 
-Each peer knows how far its neighbors' vectors are from its own. Time is divided into windows of D + 1 rounds, where D
-is the diameter of the overlay. At the start of a window each peer takes the largest squared distance that it has just
-seen. In the following rounds it takes the maximum of what its neighbors announce. After D hops all peers hold the same
-number d, the largest squared distance over any link at the start of the window. Any two peers are at most D links
-apart, so by the triangle inequality any two vectors were within D sqrt(d) of each other, and the consensus distance was
-at most D^2 d. Averaging only decreases it. All peers reach the same verdict in the same round, and stop together.
+After training, peers go on averaging with their neighbors until the *consensus distance* is small: the mean squared
+distance of all models to their mean. `machine.py` gets an upper bound of it from `Settling`, and stops by that bound.
 
-This is a proof only if every link carried its update in every round of the window. So each update also says whether its
-sender, and everyone that the sender has heard of in this window, heard all neighbors. If a link on a shortest path
-fails, the peer at its near end knows, and it is fewer than D working hops away. So a peer that holds "complete" at the
-end of the window has a proof for all members. Without it, peers that hear each other still stop, based on the longest
-possible path, n - 1 links. Then none of them reports that all members agree.
+Rounds are grouped into *windows* of D + 1 rounds, where D is the diameter of the graph:
+
+1. In the first round, each peer measures the largest squared distance to a neighbor's model, its *spread*.
+2. In each of the next D rounds, it sends the largest spread that it knows to its neighbors, and takes the maximum.
+3. Now all peers have the same number d, the largest spread of all. Any two peers are at most D links apart, so their
+   models were within D sqrt(d), and the consensus distance was at most D^2 d. Averaging only decreases it.
+
+Step 3 holds only if no message was lost. So a flag `complete` travels with the spread, and a peer clears it when it
+misses a neighbor's message, or gets a cleared flag. A lost message on a shortest path to a peer always clears that
+peer's flag in time, because the member that missed it is fewer than D links away.
+
+A peer whose flag is cleared at the end uses the longest possible path, of n - 1 links, in place of D. That bound holds
+only for the peers that can still reach each other. They may stop by it, but do not report that all members agree.
 """
 
 from collections.abc import Sequence
@@ -20,11 +24,11 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What an update says about its window.
+    """What a peer tells its neighbors about the present window, in the message with its model.
 
     Attributes:
-        spread: the largest squared distance over a link that the sender knows of.
-        complete: whether the sender, and everyone that it has heard of, heard all neighbors.
+        spread: the largest spread that the sender knows of.
+        complete: whether no message was lost in this window, as far as the sender knows.
     """
 
     spread: float = 0.0
@@ -52,7 +56,7 @@ class Settling:
         diameter: the diameter of the overlay, in hops.
         members: the number of members of the consortium.
         step: how many rounds without training are done.
-        claim: what this peer's next update says.
+        claim: what this peer tells its neighbors in the next round.
         joined: the step at which this peer joined; more than 0 if it was away at the beginning. It has no verdict
             before the end of the first window that it saw from the start.
     """
@@ -63,28 +67,35 @@ class Settling:
     claim: Claim = Claim()
     joined: int = 0
 
+    @property
+    def _window(self) -> int:
+        """The number of rounds in a window."""
+        return self.diameter + 1
+
     def after_round(self, spread: float, heard: Sequence[Claim], complete: bool) -> "Settling":
         """Return the view after a round.
 
         Args:
             spread: the largest squared distance between this peer's vector and a neighbor's in the round.
-            heard: the claims in the neighbors' updates of the round.
-            complete: whether all neighbors were heard.
+            heard: the claims that the neighbors sent in the round.
+            complete: whether the messages of all neighbors arrived in the round.
         """
-        if self.step % (self.diameter + 1) == 0:
-            claim = Claim(spread, complete)
-        else:
-            known = [self.claim, *heard]
-            if self.step == self.joined:
-                # This peer's vector may be far from everything that the window has measured so far.
-                known.append(Claim(spread, complete=False))
-            claim = Claim(max(each.spread for each in known), complete and all(each.complete for each in known))
-        return replace(self, step=self.step + 1, claim=claim)
+        is_first_round_of_window = self.step % self._window == 0
+        if is_first_round_of_window:
+            return replace(self, step=self.step + 1, claim=Claim(spread, complete))
+        claims = [self.claim, *heard]
+        if self.step == self.joined:
+            # This peer joins in mid-window. Its model may be far from all those that the first round measured.
+            claims.append(Claim(spread, complete=False))
+        largest_spread = max(claim.spread for claim in claims)
+        is_complete = complete and all(claim.complete for claim in claims)
+        return replace(self, step=self.step + 1, claim=Claim(largest_spread, is_complete))
 
     def verdict(self) -> Verdict | None:
-        """Return what is known at the end of a window, and None within a window."""
-        window = self.diameter + 1
-        if self.step == 0 or self.step % window != 0 or self.step - window < self.joined:
+        """Return the bound at the end of a window that this peer saw from its start; None at any other time."""
+        has_window_ended = self.step != 0 and self.step % self._window == 0
+        start_of_window = self.step - self._window
+        if not has_window_ended or start_of_window < self.joined:
             return None
         hops = self.diameter if self.claim.complete else self.members - 1
         return Verdict(hops**2 * self.claim.spread, self.claim.complete)

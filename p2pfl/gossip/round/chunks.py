@@ -1,11 +1,14 @@
-"""Chunks of a vector, in the clear and under masks: how they are cut, summed, committed to and decoded.
+"""Cuts vectors into chunks, and averages, hashes and decodes these. A group sums its members' vectors chunk by chunk.
 
 A vector is cut into one chunk for each *aggregator*: a member that sums that chunk of all vectors. The sum is the
 chunk's *result*. Members sum whole models, or their changes from a common model, the *base*.
 
-Each chunk has a header of 16 bytes, so that chunks can be averaged by weight. In the clear a chunk is float32 [4 + its
-values]: the weight, the loss, the number of local steps, 1 if loss and steps are given or else 0, and then the values.
-Under masks a chunk is ring words behind a header with the same content (`p2pfl.crypto.masking.sum_header`).
+Each chunk begins with a header of 16 bytes, so that chunks can be averaged by weight. There are two encodings:
+
+    in the clear   float32 [4 + its values]: the weight, the loss, the number of local steps, 1 if loss and steps are
+                   given or else 0, and then the values
+    masked         a header with the same content (`p2pfl.crypto.masking.sum_header`), and then the values as *words*:
+                   fixed-point integers of 8, 16 or 32 bits. A `Ring` describes them
 """
 
 from collections.abc import Sequence
@@ -39,8 +42,9 @@ HEADER = HEADER_BYTES // 4
 COMMITTED_BYTES = 1 << 16
 """The size of the blocks that a commitment hashes, so that single blocks of a chunk can be checked."""
 _CACHED_BYTES = 4 * COMMITTED_BYTES
-"""What stays in a core's second-level cache."""
+"""How many bytes `digest` loads ahead at a time. So many stay in a core's second-level cache."""
 _BLOCK = 1 << 16
+"""How many values `averaged` holds in float64 at a time."""
 
 
 class Hashed(NamedTuple):
@@ -51,12 +55,14 @@ class Hashed(NamedTuple):
 
 
 class Checksums(NamedTuple):
-    """What one peer computes to check the result of a chunk; see `audit.py`. Each is empty where it computes none.
+    """The checksums with which one peer checks that a chunk's result is the sum of the members' uploads (`audit.py`).
+
+    An *upload* is the chunk that a member sent to the aggregator. A checksum is empty if this peer does not compute it.
 
     Attributes:
-        own: the checksum of its own upload.
-        signer: that of the upload of the member that signed the result.
-        result: that of the result.
+        own: the checksum of this peer's upload.
+        signer: the checksum of the upload of the member that signed the result.
+        result: the checksum of the result.
     """
 
     own: bytes = b""
@@ -70,7 +76,10 @@ def bounds(parameters: int, chunks: int, chunk: int) -> tuple[int, int]:
 
 
 def pair(aggregators: Sequence[int], chunk: int) -> tuple[int, int]:
-    """Return a chunk's aggregator and its deputy, the next one; they are the same if there is only one."""
+    """Return the two members that may sign a chunk's result: its aggregator, and as its deputy the next aggregator.
+
+    They are the same member if there is only one aggregator.
+    """
     return aggregators[chunk], aggregators[(chunk + 1) % len(aggregators)]
 
 
@@ -122,6 +131,7 @@ def digest(chunk: Payload) -> bytes:
     """
     view = chunk.data.cast("B")
     blocks = []
+    # The optional compiled extension can load bytes into the cache first, which makes hashing faster.
     loops = compiled() if len(view) > _CACHED_BYTES else None
     for begin in range(0, len(view), COMMITTED_BYTES):
         if loops is not None and begin % _CACHED_BYTES == 0:
@@ -141,6 +151,7 @@ def sane_digest(chunk: Vector, min_weight: int) -> bytes | None:
 
 
 def _has_possible_header(chunk: Vector, contributors: int, min_weight: int) -> bool:
+    """Return whether a header in the clear can be that of an average of so many honest members' chunks."""
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     is_possible_weight = contributors * min_weight / WEIGHT_ONE <= weight <= contributors
     are_possible_metrics = -MAX_LOSS <= loss <= MAX_LOSS and 0 <= steps <= MAX_STEPS and 0 <= has_metrics <= 1
@@ -149,17 +160,18 @@ def _has_possible_header(chunk: Vector, contributors: int, min_weight: int) -> b
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """How the chunks and results of one session are written.
+    """How the chunks and results of one group's sum are encoded.
 
     Attributes:
         parameters: length of the vector.
         chunks: how many chunks it is cut into.
-        ring: the encoding in which words are summed; None if chunks are summed in the clear.
+        ring: the encoding of masked values; None if chunks are summed in the clear.
         min_weight: the smallest weight that a member may have, in units of 1 / WEIGHT_ONE.
         base: the digest of the base, if changes from it are summed; empty if whole models are summed.
-        ranges: how many values at the end of the base are the ranges of changes; see `p2pfl.crypto.masking.scales`.
-        cuts_off: whether words beyond the range of a sum are cut off. If such a result is refused instead, one wrong
-            word in an upload costs its chunk, and nobody can tell whose it was.
+        ranges: if changes are compressed to 8 bits, how many values at the end of the base say how they are scaled
+            (`p2pfl.crypto.masking.scales`); else 0.
+        cuts_off: what happens to a word of a result that is too large for an honest sum. If true, it is clipped. If
+            false, the result is refused, so one wrong word loses the chunk, and nobody can tell who sent it.
     """
 
     parameters: int
@@ -177,11 +189,12 @@ class Format:
 
     @property
     def length(self) -> int:
-        """The bytes that `Released.open` needs: all results, after the base if they are sums of changes."""
-        return sum(map(self.size, range(self.chunks))) + (4 * self.parameters if self.base else 0)
+        """The bytes in which a whole average is sent: the base, if changes from it are summed, and all results."""
+        base_bytes = 4 * self.parameters if self.base else 0
+        return base_bytes + sum(map(self.size, range(self.chunks)))
 
     def units(self, base: Vector | None, chunk: int) -> Vector | None:
-        """Return by what members divide the values of a chunk, float32 [its values]; None if they do not."""
+        """Return the divisors that scale a chunk's changes for 8 bits, float32 [its values]; None without `ranges`."""
         if base is None or not self.ranges:
             return None
         return units(base, self.ranges, *bounds(self.parameters, self.chunks, chunk))
@@ -207,8 +220,8 @@ class Format:
             out: float32 [parameters], the average; if changes are summed, the base with the average change.
             chunk: the result's number.
             result: what `read` returned.
-            contributors: how many survivors there are.
-            own: float32 [parameters], to compare with the average, or average change. May be the same array as `out`.
+            contributors: how many members' chunks are in the result.
+            own: float32 [parameters], this peer's model or change, to measure its distance. It may be `out` itself.
             base: float32 [parameters], if changes from it are summed; it must have the digest in `self.base`.
 
         Returns:
@@ -219,23 +232,30 @@ class Format:
         """
         place = slice(*bounds(self.parameters, self.chunks, chunk))
         own_part = None if own is None else own[place]
-        if self.ring is not None:
-            data = result.data.cast("B")
-            totals = read_header(data, contributors, self.ring.members, self.min_weight)
-            divisor = totals.weight / WEIGHT_ONE
-            base_part = None if base is None else base[place]
-            scale = self.units(base, chunk)
-            return totals, decode_into(
-                self.ring, data, contributors, divisor, out[place], own_part, base_part, scale, cuts_off=self.cuts_off
-            )
+        if self.ring is None:
+            return self._decode_plain(out[place], result, contributors, own_part)
+        data = result.data.cast("B")
+        totals = read_header(data, contributors, self.ring.members, self.min_weight)
+        divisor = totals.weight / WEIGHT_ONE
+        base_part = None if base is None else base[place]
+        scale = self.units(base, chunk)
+        distance = decode_into(
+            self.ring, data, contributors, divisor, out[place], own_part, base_part, scale, cuts_off=self.cuts_off
+        )
+        return totals, distance
+
+    def _decode_plain(
+        self, out: Vector, result: Payload, contributors: int, own: Vector | None
+    ) -> tuple[Totals, float]:
+        """Do `decode_into` for a result in the clear. Here `out` and `own` have only the chunk's values."""
         plain: Vector = np.asarray(result, np.float32)
-        # Poisoning by an aggregator: NaN, huge values or an impossible weight.
+        # A dishonest aggregator could send NaN, huge values or an impossible weight.
         if not (is_sane(plain) and _has_possible_header(plain, contributors, self.min_weight)):
             raise RemoteError(f"a result that cannot be the average of {contributors} members' chunks")
         weight, loss, steps, has_metrics = plain[:HEADER].tolist()
-        distance = 0.0 if own_part is None else squared_distance(own_part, plain[HEADER:])
-        out[place] = plain[HEADER:]
+        distance = 0.0 if own is None else squared_distance(own, plain[HEADER:])
+        out[:] = plain[HEADER:]
         total_weight = round(weight * WEIGHT_ONE)
-        if has_metrics < 1:  # This flag is averaged, too, so a member has reported none.
+        if has_metrics < 1:  # The members' flags were averaged, so at least one member has reported no metrics.
             return Totals(total_weight), distance
         return Totals(total_weight, loss, steps), distance
