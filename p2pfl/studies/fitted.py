@@ -1,8 +1,15 @@
-"""The model that a study has fitted, and its file. `Fitted` is the model: a description (`About`) and a body.
+"""The model that a study has fitted: how it predicts, and how it is written to its file and read back.
 
-A *margin* is a prediction before its link function, such as log-odds. The body of a regression or a scorecard is
-`Additive`: its margin is a sum of coefficients times products of simple parts. Multinomial and ordinal regressions are
-a `ClassModel` of such sums. Trees are a `Forest`, stored in XGBoost's format with `About` among its attributes.
+`Fitted` is the whole model. It has a description of its columns (`About`), and one of three *bodies*:
+
+    Additive     a regression or a scorecard: a sum of `Term`s, each a coefficient times a product of `Part`s
+    ClassModel   a multinomial or ordinal regression, made of such sums
+    Forest       boosted trees, stored in XGBoost's format with `About` among its attributes
+
+A body computes *margins*: predictions on the scale of the link function, such as log-odds. Its input `x` has each
+column by name as float64 [rows], with NaN for a missing value, and for a category the index of each row's level.
+
+Model files come from other members. So the classes are `Settings`, pydantic models that check every field.
 """
 
 import json
@@ -27,6 +34,8 @@ from p2pfl.studies.rows import OTHER, Column, Rows, count
 
 ENDLESS = 1e300
 """Stands for an open end of a range, because JSON has no infinity."""
+MAX_BYTES = 1 << 28
+"""The largest model file that is read."""
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Range = Annotated[tuple[Finite, Finite], Field(strict=False)]
 Cubic = Annotated[tuple[Finite, Finite, Finite, Finite], Field(strict=False)]
@@ -36,7 +45,8 @@ class Spline(Settings):
     """A cubic polynomial below the first of the ascending `knots`, and another from each knot on.
 
     Attributes:
-        pieces: their factors of 1, t, t² and t³. t is the distance from the piece's knot; in the first, from the first.
+        pieces: for each polynomial, its factors of 1, t, t² and t³. t is the value minus the knot at which the piece
+            begins. The first piece has no such knot, and uses the one at which it ends.
     """
 
     knots: Annotated[tuple[Finite, ...], Field(strict=False, min_length=2, max_length=MAX_KNOTS + 2)]
@@ -62,12 +72,13 @@ class Spline(Settings):
 
 
 class Part(Settings):
-    """A function of one column. A category's values are the positions of its levels.
+    """A function of one column. It is an indicator if it has `ranges`, else a spline if it has one, else `function`.
 
     Attributes:
-        ranges: if given, the part is 1 for values in one of them, and else 0. A range includes only its lower end.
-        missing: whether such a part is also 1 for a missing value.
-        spline: if given, the part is this function.
+        function: applied to each value; empty to take the value as it is.
+        ranges: the indicator is 1 for values in one of them, and else 0. A range includes only its lower end. A
+            category's level with the index 2 has the range (2, 3).
+        missing: whether the indicator is also 1 for a missing value.
     """
 
     column: str
@@ -88,7 +99,12 @@ class Part(Settings):
 
 
 class Term(Settings):
-    """`coefficient` times the product of `parts`. `mean` is the product's pooled mean; `points` are a scorecard's."""
+    """One summand of a margin: `coefficient` times the product of `parts`. An interaction has several parts.
+
+    Attributes:
+        mean: the mean of that product over all members' training rows.
+        points: what the term adds to the score, if the model is a scorecard.
+    """
 
     name: str
     coefficient: Finite
@@ -103,7 +119,7 @@ class Additive(Settings):
     Attributes:
         link: the function that leads from a prediction to the margin.
         takes_missing: whether rows with missing values have a prediction.
-        unknown: rows for which one of these is 1 have none: the model has never seen their level.
+        unknown: indicators of the levels that no training row had. A row with such a level has no prediction.
     """
 
     link: Literal["identity", "logit", "log"]
@@ -113,14 +129,15 @@ class Additive(Settings):
     unknown: Annotated[tuple[Part, ...], Field(strict=False, max_length=100_000)] = ()
 
     def problems(self, x: Mapping[str, Array]) -> dict[str, Array]:
-        """Return which rows have no prediction, by the reason. `x` has the model's columns."""
+        """Return the reasons why rows have no prediction, each with bool [rows] for the rows that it applies to."""
         problems: dict[str, Array] = {}
         if not self.takes_missing:
             problems = {f"column {name!r}: missing": np.isnan(x[name]) for name in x}
         for part in self.unknown:
             reason = f"column {part.column!r}: a value that the model has not seen"
             problems[reason] = problems.get(reason, False) | (part.of(x[part.column]) > 0)
-        for part in {part for term in self.terms for part in term.parts if part.function}:
+        parts_with_function = {part for term in self.terms for part in term.parts if part.function}
+        for part in parts_with_function:
             is_undefined = ~np.isfinite(part.of(x[part.column])) & ~np.isnan(x[part.column])
             problems[f"column {part.column!r}: {part.function} is not defined"] = is_undefined
         return dict(sorted(problems.items()))
@@ -129,9 +146,9 @@ class Additive(Settings):
         """Return a term without its coefficient."""
         return np.asarray(math.prod(part.of(x[part.column]) for part in term.parts))
 
-    def margins(self, x: Mapping[str, Array], rows: int) -> Array:
+    def margins(self, x: Mapping[str, Array], row_count: int) -> Array:
         """Return each row's margin; NaN for rows with `problems`."""
-        margins = np.full(rows, self.intercept)
+        margins = np.full(row_count, self.intercept)
         with np.errstate(all="ignore"):
             for term in self.terms:
                 margins += term.coefficient * self.product(term, x)
@@ -139,9 +156,9 @@ class Additive(Settings):
             margins[has_problem] = np.nan
         return margins
 
-    def effects(self, x: Mapping[str, Array], rows: int) -> dict[str, Array]:
+    def effects(self, x: Mapping[str, Array], row_count: int) -> dict[str, Array]:
         """Return by how much each column moves the margin from its mean. The columns of an interaction share it."""
-        effects = {name: np.zeros(rows) for name in x}
+        effects = {name: np.zeros(row_count) for name in x}
         for term in self.terms:
             effect = term.coefficient * (self.product(term, x) - term.mean) / len(term.parts)
             for part in term.parts:
@@ -153,8 +170,9 @@ class ClassModel(Settings):
     """A regression for three or more classes. It has a margin for each, whose softmax is their probabilities.
 
     Attributes:
-        scores: in a multinomial model, the log-odds of each further class against the first; in an ordinal one, one.
-        thresholds: of an ordinal model, ascending: logit P(class <= k) = thresholds[k] - score.
+        scores: a multinomial model has one for each class but the first: its log-odds against the first class. An
+            ordinal model has a single score.
+        thresholds: None in a multinomial model. In an ordinal one, logit P(class <= k) = thresholds[k] - score.
     """
 
     scores: Annotated[tuple[Additive, ...], Field(strict=False, min_length=1, max_length=256)]
@@ -177,24 +195,26 @@ class ClassModel(Settings):
         """Return `Additive.problems`. All scores have the same parts."""
         return self.scores[0].problems(x)
 
-    def margins(self, x: Mapping[str, Array], rows: int) -> Array:
+    def margins(self, x: Mapping[str, Array], row_count: int) -> Array:
         """Return [rows, classes]; NaN for rows with `problems`."""
-        return self._margins_of(np.stack([score.margins(x, rows) for score in self.scores], -1))
+        return self._margins_of(np.stack([score.margins(x, row_count) for score in self.scores], -1))
 
-    def effects(self, x: Mapping[str, Array], rows: int) -> Array:
+    def effects(self, x: Mapping[str, Array], row_count: int) -> Array:
         """Return by how much each column moves each margin from its mean, as [rows, columns, classes]."""
-        scores = np.stack([score.margins(x, rows) for score in self.scores], -1)[:, None]  # [rows, 1, scores]
-        by_score = np.array([list(score.effects(x, rows).values()) for score in self.scores])
-        on_scores = by_score.reshape(len(self.scores), len(x), rows).T  # [rows, columns, scores]
-        without_column = self._margins_of(scores - on_scores)
+        # A margin need not be linear in the scores. So compare it with and without each column's effect on the scores.
+        scores = np.stack([score.margins(x, row_count) for score in self.scores], -1)[:, None]  # [rows, 1, scores]
+        by_score = np.array([list(score.effects(x, row_count).values()) for score in self.scores])
+        effects_on_scores = by_score.reshape(len(self.scores), len(x), row_count).T  # [rows, columns, scores]
+        without_column = self._margins_of(scores - effects_on_scores)
         return np.asarray(self._margins_of(scores) - without_column)
 
     def _margins_of(self, scores: Array) -> Array:
-        """Return [..., classes] for [..., scores]."""
+        """Return the margins [..., classes] for the values of the scores [..., scores]."""
         if self.thresholds is None:
-            of_first_class = scores[..., :1] * 0  # 0, but NaN stays
+            of_first_class = scores[..., :1] * 0  # 0, or NaN for a row without a prediction
             return np.concatenate([of_first_class, scores], -1)
-        # The log of the chance between two thresholds, in the form of `fitting/classes.py`, which loses no digits.
+        # A class's margin is log(sigmoid(upper - score) - sigmoid(lower - score)). That difference would lose digits,
+        # so it is computed as sigmoid(upper - score) * sigmoid(score - lower) * (1 - exp(lower - upper)).
         lower = np.array([-math.inf, *self.thresholds])
         upper = np.array([*self.thresholds, math.inf])
         with np.errstate(all="ignore"):
@@ -202,16 +222,14 @@ class ClassModel(Settings):
             return np.asarray(inside + np.log(-np.expm1(lower - upper)))
 
 
-MAX_BYTES = 1 << 28
-
-
 class About(Settings):
     """What a model reads and predicts.
 
     Attributes:
-        columns: its inputs. A category's value is its position in `values`; other values come after them.
+        columns: the type of each input. A category lists its levels; all unlisted ones share the next index.
         target: the column that it predicts, with the function that a formula applies to it.
-        classes: the names of its classes; empty for a number. Of two, the second is the event.
+        target_terms: the type of that column.
+        classes: the names of its classes; empty for a number. Of two, the second is the *event*, such as a default.
         held_out: the share of rows that it has not been trained on; see `p2pfl.studies.rows.held_out`.
     """
 
@@ -248,15 +266,16 @@ class Fitted:
         if not classes:
             return self.about.target.of(target.numbers())
         listed = self.about.target_terms.values or ()
-        places = {name: classes.index(name) if name in classes else 0 for name in listed}  # All but the event are 0.
+        # A model of one event against all other levels has no class for each of these. They all belong to class 0.
+        places = {name: classes.index(name) if name in classes else 0 for name in listed}
         return target.recoded([places.get(level, np.nan) for level in target.levels])
 
-    def margins(self, x: dict[str, Array], rows: int) -> Array:
+    def margins(self, x: dict[str, Array], row_count: int) -> Array:
         """Return [rows, 1], or [rows, classes] for more than two classes; NaN for rows without a prediction."""
         if isinstance(self.body, Additive):
-            return self.body.margins(x, rows)[:, None]
+            return self.body.margins(x, row_count)[:, None]
         if isinstance(self.body, ClassModel):
-            return self.body.margins(x, rows)
+            return self.body.margins(x, row_count)
         return self.body.margins(np.array([x[name] for name in self.body.names]).T)
 
     def from_margins(self, margins: Array) -> Array:
@@ -273,24 +292,24 @@ class Fitted:
         """Return `from_margins` for rows."""
         return self.from_margins(self.margins(self.inputs(rows), count(rows)))
 
-    def effects(self, x: dict[str, Array], rows: int) -> Array:
+    def effects(self, x: dict[str, Array], row_count: int) -> Array:
         """Return by how much each column moves each margin from its mean, as [rows, columns, margins]."""
         if isinstance(self.body, Additive):
-            by_column = np.array(list(self.body.effects(x, rows).values())).reshape(len(x), rows)
+            by_column = np.array(list(self.body.effects(x, row_count).values())).reshape(len(x), row_count)
             return by_column.T[:, :, None]
         if isinstance(self.body, ClassModel):
-            return self.body.effects(x, rows)
+            return self.body.effects(x, row_count)
         return self.body.effects(np.array([x[name] for name in self.body.names]).T)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the model in the form that every release reads."""
+        """Return the model as values for JSON, in the form that every release of p2pfl reads."""
         values = self.about.model_dump(mode="json", exclude_none=True)
         if isinstance(self.body, Forest):
             return self.body.to_xgboost({"p2pfl": json.dumps(values)})
         return values | {"model": self.body.model_dump(mode="json", exclude_none=True)}
 
     def to_file(self) -> dict[str, Any]:
-        """Return the content of the model's file: `to_json`, and for trees what XGBoost needs to read users' data."""
+        """Return the content of the model's file: `to_json`, with the names and levels that XGBoost needs for trees."""
         if isinstance(self.body, Forest):
             return exported(self.to_json(), self.about.columns)
         return self.to_json()
@@ -311,10 +330,11 @@ def read_fitted(values: Any, where: str) -> Fitted:
         InvalidConfig: the values are something else.
     """
     try:
-        model = _read_trees(values, where) if "learner" in values else _read_additive(values, where)
+        is_xgboost_format = "learner" in values
+        model = _read_trees(values, where) if is_xgboost_format else _read_additive(values, where)
     except (AttributeError, KeyError, TypeError, ValueError, RecursionError):
         model = None
-    if model is not None and len(model.about.classes) != 1:
+    if model is not None and len(model.about.classes) != 1:  # A model has no classes, or at least two.
         return model
     raise InvalidConfig(f"{where}: is no model of a study; name the {MODEL_FILE} of a regression, scorecard or trees")
 
@@ -324,6 +344,7 @@ def _read_trees(values: Any, where: str) -> Fitted | None:
     described = validate(About, json.loads(values["learner"]["attributes"]["p2pfl"]), where)
     plain = without_export(values, list(described.columns))
     forest = Forest.from_xgboost(plain)
+    # The values must be exactly what `to_json` or `to_file` gives for these trees.
     if values not in (plain, exported(plain, described.columns)):
         return None
     categories = tuple(terms.kind == "category" for terms in described.columns.values())

@@ -1,7 +1,9 @@
 """Summarizes a column of text for the other members: which of its values they learn, or why it is no category.
 
-A value is *common* if at least `MIN_COUNT` rows have it. The summary lists the common values, and those that the member
-has declared under `reading.columns`. A *mark* is a text that stands for a missing value, such as "n/a".
+From all members' summaries, a draft of the common table's columns is made. A value that few rows have could identify
+somebody. So a summary lists only the *common* values, which at least `MIN_COUNT` rows have, and those that the member
+has *declared* in its settings, under `reading.columns`. The *target*, the column to predict, has exceptions, because a
+model needs all of its classes. A *mark* is a text that stands for a missing value, such as "n/a".
 """
 
 import re
@@ -38,38 +40,48 @@ MIN_COMMON_OF_MANY = 0.8
 """The same share in a column with more than `MANY_VALUES` common values."""
 _LIKE_NUMBER = re.compile(r"[-+<>]? ?\d[\d.,]* ?[^\d\s.,]{1,8}|\d{1,2}[-/.](?:\d{1,2}|[^\W\d]{3})[-/.]\d\d")
 """A number with a unit, or a date without its century."""
-_WORDS = frozenset({"None", "none", "NONE", "nil", "Nil", "NIL", "无"})
-"""Marks of missing values that are values where a category has them often: no pain."""
+_VALUES_IF_COMMON = frozenset({"None", "none", "NONE", "nil", "Nil", "NIL", "无"})
+"""Marks that count as values if they are common in a column, as "none" is in a column about pain."""
 _MAYBE_VALUES = MARKS | {"None", "NA"}
-"""Marks of missing values that a category may mean as values, such as North America."""
+"""Marks that are read as missing, but get a hint, because they may be meant as values: "NA" for North America."""
 
 
 def summarize_category(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> Summarized:
-    """Summarize a column as a category. If the summary `stays_here`, it lists a target's rare classes, too."""
-    text = columns.text(name)
+    """Summarize a column as a category, or as unused if it is none.
+
+    Args:
+        columns: the member's table.
+        name: the column.
+        is_target: whether it is the column to predict.
+        stays_here: whether the summary is sent to nobody, as in a rehearsal. Then it lists all classes of a target.
+    """
+    text = columns.text(name)  # `text.values` are its distinct cells, and `text.codes` says which each row has.
     declared = columns.options.of(name)
-    rows = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))  # that have each text
-    common = {cell for cell, count in zip(text.values, rows.tolist(), strict=True) if count >= MIN_COUNT}
-    marks = ALL_MISSING.difference(declared.values, _WORDS & common).union(declared.missing)
-    is_value = np.array([cell not in marks for cell in text.values], np.bool_)
-    written = [cell for cell in text.values if cell not in marks]
-    values = [plain_text(cell) for cell in written]
+    counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
+    common = {cell for cell, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
+    meant_as_values = {*declared.values, *(_VALUES_IF_COMMON & common)}
+    marks = (ALL_MISSING - meant_as_values).union(declared.missing)
+
+    # Without the marks: the distinct cells as they are written, the same in normalized form, and their counts.
+    cells = [cell for cell in text.values if cell not in marks]
+    values = [plain_text(cell) for cell in cells]
+    value_counts = counts[np.array([cell not in marks for cell in text.values], np.bool_)]
 
     notes = []
     if values and all(map(_LIKE_NUMBER.fullmatch, values)):
         advice = "for numbers leave out the unit, and for dates write years with four digits"
         notes.append(Note("suspect", f"is read as text; {advice}"))
-    if declared.kind is None and (why := _why_no_category(name, values, rows[is_value], is_target=is_target)):
+    if declared.kind is None and (why := _why_no_category(name, values, value_counts, is_target=is_target)):
         if common - marks:
             notes.append(hint("if it is a category", name, "kind", '"category"'))
         return unused(why, notes)
 
-    may_leave = common
+    disclosable = common
     if is_target:
-        may_leave = _classes_that_may_leave(values, common | set(declared.values), stays_here=stays_here)
+        disclosable = _disclosable_classes(values, common | set(declared.values), stays_here=stays_here)
     shown = set(declared.values)
-    for cell, value in zip(written, values, strict=True):
-        if _fits_charter(value) and (cell in may_leave or value in may_leave):
+    for cell, value in zip(cells, values, strict=True):
+        if _fits_charter(value) and (cell in disclosable or value in disclosable):
             shown.add(value)
     if not shown:
         return unused(f"has no value in {MIN_COUNT} rows or more", notes)
@@ -80,48 +92,58 @@ def summarize_category(columns: Columns, name: str, *, is_target: bool, stays_he
         advice = f"merge or drop them, or list them in {setting(name, 'values', '[...]')}"
         notes.append(Note("suspect", f"{listed(rare)}: too rare to be told as classes; {advice}", setting="values"))
     notes += _hints_on_marks(columns, name, text, marks, shown)
+    has_unlisted_values = not set(map(folded, shown)).issuperset(map(folded, values))  # in any spelling
     summary = ColumnSummary(
         kind="category",
-        missing=missing_share(len(columns) - int(rows[is_value].sum()), len(columns)),
+        missing=missing_share(len(columns) - int(value_counts.sum()), len(columns)),
         values=tuple(sorted(shown)),
-        rare=not set(map(folded, shown)).issuperset(map(folded, values)),
+        rare=has_unlisted_values,
         exact=declared.values,
     )
     return Summarized(summary, notes)
 
 
-def _why_no_category(name: str, values: list[str], rows: NDArray[np.int64], *, is_target: bool) -> str | None:
-    """Return why texts, each in so many `rows`, are no values of a category; None if they are."""
-    if len(values) > MIN_COUNT and rows.max() == 1:
+def _why_no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_target: bool) -> str | None:
+    """Return why a column looks like keys or names; None if it is a category. `counts` has the rows of each value."""
+    if len(values) > MIN_COUNT and counts.max() == 1:
         return "looks like a key, with a different text in each row"
     if is_target:
         return None
-    rows_of_common = rows[rows >= MIN_COUNT]
-    common_values = len(rows_of_common)
-    if not common_values and len(values) <= MAX_CLASSES:
-        return None  # The caller says that no value is common.
-    needed_share = 0.0
-    if common_values > MANY_VALUES:
-        needed_share = MIN_COMMON_OF_MANY
-    elif len(values) > MAX_CLASSES:
-        needed_share = MIN_COMMON
-    are_spread = not 0 < common_values <= MAX_PROPOSED or rows_of_common.sum() < needed_share * rows.sum()
-    if are_spread or are_persons(name, values, MANY_VALUES):
+    if len(values) <= MAX_CLASSES and not (counts >= MIN_COUNT).any():
+        return None  # It is a category with too few rows, which the caller reports.
+    if _are_spread_thinly(counts) or are_persons(name, values, MANY_VALUES):
         return f"has {len(values)} values, like names or keys"
     return None
 
 
-def _classes_that_may_leave(values: list[str], common: set[str], *, stays_here: bool) -> set[str]:
-    """Return a target's common classes, and the rare ones without which a draft could not use it."""
+def _are_spread_thinly(counts: NDArray[np.int64]) -> bool:
+    """Return whether a column has no common values, or too many, or too few of its rows have one."""
+    common_counts = counts[counts >= MIN_COUNT]
+    if not 0 < len(common_counts) <= MAX_PROPOSED:
+        return True
+    if len(common_counts) > MANY_VALUES:
+        return bool(common_counts.sum() < MIN_COMMON_OF_MANY * counts.sum())
+    if len(counts) > MAX_CLASSES:
+        return bool(common_counts.sum() < MIN_COMMON * counts.sum())
+    return False
+
+
+def _disclosable_classes(values: list[str], common: set[str], *, stays_here: bool) -> set[str]:
+    """Return the classes of a target that the summary may list: the common ones, and some rare ones.
+
+    Of two classes, both are listed, since no model can be drafted with one. That does not hold for numbers, which may
+    be somebody's amounts. `ANSWERS` are the ways to write yes and no.
+    """
     has_amounts = any(is_number(value) and value not in ANSWERS for value in values)
     has_two_classes = len(values) <= 2 and not has_amounts
     if stays_here or has_two_classes:
         return common | set(filter(_fits_charter, values))
-    harmless = set(map(folded, common)) | ANSWERS  # other spellings of common classes, and yes and no
+    harmless = set(map(folded, common)) | ANSWERS  # `folded` makes other spellings of a common class equal to it.
     return common | {value for value in values if _fits_charter(value) and folded(value) in harmless}
 
 
 def _fits_charter(value: str) -> bool:
+    """Return whether a value can be written into the charter, the members' signed agreement."""
     return 0 < len(value) <= LONGEST_TEXT and value.isprintable()
 
 
@@ -135,6 +157,6 @@ def _hints_on_marks(
         if value in _MAYBE_VALUES and value in marks and value not in declared.missing:
             remark = f"{value!r} is read as missing in {columns.where(text.codes == code)}; if it is a value"
             hints.append(hint(remark, name, "values", f"[{value!r}]", "missing"))
-    for value in sorted(_WORDS.intersection(shown).difference(declared.values)):
+    for value in sorted(_VALUES_IF_COMMON.intersection(shown).difference(declared.values)):
         hints.append(hint(f"{value!r} is a value; if it stands for none", name, "missing", f"[{value!r}]"))
     return hints

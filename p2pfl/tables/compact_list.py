@@ -19,24 +19,34 @@ Item = TypeVar("Item", str, bytes)
 Rows = NDArray[np.int64]
 Flags = NDArray[np.bool_]
 PIECE = 1 << 16
-"""So many items at a time are Python's objects."""
+"""How many items are converted from or to Python objects at a time."""
 
 _STEP = 4
 """The bytes of each item that a pass of `_sorted_rows` compares."""
 _FIRST_BYTES = np.array([0, 0xFF000000, 0xFFFF0000, 0xFFFFFF00, 0xFFFFFFFF], np.uint32)
 """Masks for the first 0 to 4 bytes of a big-endian word."""
 _LENGTH_BITS = 3
+"""The bits that a length of 0 to 4 bytes takes in a sort key."""
 
 
 class Distinct(NamedTuple):
-    """The different items of a list, sorted by their bytes: one of the `rows` of each, and each row's place there."""
+    """The different items of a list, sorted by their bytes.
+
+    Attributes:
+        rows: for each different item, the index of one row that has it. For ["b", "a", "b"], that may be [1, 0].
+        place_of_row: for each row, which of the different items it has. In the example, that is [1, 0, 1].
+    """
 
     rows: Rows
     place_of_row: Rows
 
 
 class CompactList(Sequence[Item]):
-    """A list that cannot be changed. `array` has the type `large_string` or `large_binary`, and no nulls."""
+    """An immutable list, whose indices are called *rows*.
+
+    `array` has Arrow's type `large_string` or `large_binary`, and no nulls. Such an array has three buffers: one for
+    nulls, one with the offset at which each item begins, and one with the bytes of all items.
+    """
 
     def __init__(self, array: Any) -> None:
         self._array = array
@@ -113,7 +123,8 @@ class CompactList(Sequence[Item]):
     def distinct(self) -> Distinct:
         """Return the different items."""
         offsets = self._offsets()
-        data = np.frombuffer(self._array.buffers()[2] or b"", np.uint8)
+        _, _, data_buffer = self._array.buffers()
+        data = np.frombuffer(data_buffer or b"", np.uint8)
         order, is_new = _sorted_rows(data, offsets)
         place_of_row = np.empty(len(self), np.int64)
         place_of_row[order] = np.cumsum(is_new) - 1
@@ -123,8 +134,9 @@ class CompactList(Sequence[Item]):
         """Return where in Arrow's buffer each item begins, and the last one ends: [items + 1]."""
         if not len(self):
             return np.zeros(1, np.int64)
-        first = self._array.offset
-        return np.frombuffer(self._array.buffers()[1], np.int64, first + len(self) + 1)[first:]
+        _, offset_buffer, _ = self._array.buffers()
+        first = self._array.offset  # A slice of an array shares its buffers, and begins at this item.
+        return np.frombuffer(offset_buffer, np.int64, first + len(self) + 1)[first:]
 
 
 def compact_texts(texts: Iterable[str]) -> CompactList[str]:
@@ -148,35 +160,48 @@ def _array_of(items: Iterable[Any], kind: str) -> Any:
 
 
 def _sorted_rows(data: NDArray[np.uint8], offsets: Rows) -> tuple[Rows, Flags]:
-    """Return the rows in the order of their bytes, and which in that order differ from the one before.
+    """Return the rows in the order of their bytes, and for each in that order whether it differs from the one before.
 
-    Row i is `data[offsets[i] : offsets[i + 1]]`. Rows that are alike so far form a *group*. Each pass sorts the rows
-    of each group by their next four bytes. numpy sorts numbers, so this is several times as fast as Arrow's sort.
+    Row i is `data[offsets[i] : offsets[i + 1]]`. This is a radix sort from the first byte on. Rows whose bytes are
+    equal so far are neighbors in `order`, and form a *group*. Each pass sorts the rows within each group by their next
+    four bytes, which splits the groups. numpy sorts numbers, so this is several times as fast as Arrow's sort.
     """
     padded = np.concatenate([data, np.zeros(_STEP, np.uint8)])
-    word_at = np.ndarray(len(data) + 1, ">u4", padded, strides=1)  # the four bytes from each offset on
+    # An overlapping view: word_at[i] is the four bytes from data[i] on, as one big-endian number.
+    word_at = np.ndarray(len(data) + 1, ">u4", padded, strides=1)
     order = np.arange(len(offsets) - 1)
-    begins_group = order == 0
-    unsettled = order.copy()  # places in `order`
-    compared = 0
+    begins_group = order == 0  # At first, all rows are one group.
+    unsettled = order.copy()  # the positions in `order` whose group may still split
+    compared_bytes = 0
     while len(unsettled):
         rows = order[unsettled]
-        starts = offsets[rows] + compared
+        starts = offsets[rows] + compared_bytes
         lengths = np.minimum(offsets[rows + 1] - starts, _STEP).astype(np.uint8)
-        # A key has the group, the bytes, and their number, by which "a" comes before "a\0".
-        keys = np.cumsum(begins_group[unsettled], dtype=np.uint64) << (8 * _STEP)
-        keys |= word_at[starts] & _FIRST_BYTES[lengths]
-        keys <<= _LENGTH_BITS
-        keys |= lengths
+        keys = _sort_keys(begins_group[unsettled], word_at[starts], lengths)
         by_key = np.argsort(keys)
         order[unsettled] = rows[by_key]
         keys = keys[by_key]
 
+        # Rows with equal keys are the new groups. A row is settled once it is alone in its group, or has ended.
         differs = keys[1:] != keys[:-1]
         is_first = np.append(True, differs)
         is_last = np.append(differs, True)
         begins_group[unsettled] = is_first
-        may_go_on = lengths[by_key] == _STEP
-        unsettled = unsettled[may_go_on & ~(is_first & is_last)]
-        compared += _STEP
+        is_alone = is_first & is_last
+        has_ended = lengths[by_key] < _STEP
+        unsettled = unsettled[~(is_alone | has_ended)]
+        compared_bytes += _STEP
     return order, begins_group
+
+
+def _sort_keys(begins_group: Flags, words: NDArray[np.uint32], lengths: NDArray[np.uint8]) -> NDArray[np.uint64]:
+    """Return a number for each row, with these bits from high to low: its group, its next bytes, and their length.
+
+    The group comes first, so that rows stay within their groups. Of a row's word, only the first `lengths` bytes are
+    its own, and the others are set to 0. So the length is needed to tell "a" from "a" with a zero byte behind it.
+    """
+    keys = np.cumsum(begins_group, dtype=np.uint64) << (8 * _STEP)
+    keys |= words & _FIRST_BYTES[lengths]
+    keys <<= _LENGTH_BITS
+    keys |= lengths
+    return keys

@@ -1,4 +1,17 @@
-"""Finds the lines of a table that are none of its rows: empty ones, repeated headers, units, totals and remarks."""
+"""Finds the lines of a table that hold no data: empty ones, repeated headers, units, totals and remarks.
+
+Exports of spreadsheets often have such lines, and the reader (`columns.py`) leaves them out. For example:
+
+    name    town    weight  income
+                    kg      EUR       <- units
+    Ann     Bonn    61      900
+    ...
+    Total           5310    81200     <- totals; this line and all below it are the table's *foot*
+    Source: survey                    <- a remark
+
+A `table` here is an Arrow table whose columns are named "0", "1" and so on, by their index in the header's `names`.
+The two main functions return the positions of such lines by a description, such as "totals", which the user is shown.
+"""
 
 from collections.abc import Sequence
 from itertools import takewhile
@@ -19,10 +32,9 @@ Places = NDArray[np.int64]
 
 
 def empty_rows_and_headers(table: Any, names: Sequence[str]) -> dict[str, Places]:
-    """Return the positions of the empty lines and of repeated headers, by the words that a note uses for them.
+    """Return the positions of the empty lines and of repeated headers, by their description.
 
-    `table` is an Arrow table whose columns are named by their position in `names`. Unless it has all columns, too many
-    lines may be returned.
+    If `table` has only some of the file's columns, a line is judged by these alone, and so may be returned wrongly.
     """
     is_filled = _is_filled(table)
     lines = {"no content": np.flatnonzero(~is_filled)}
@@ -32,7 +44,7 @@ def empty_rows_and_headers(table: Any, names: Sequence[str]) -> dict[str, Places
 
 
 def units_and_totals(table: Any, names: Sequence[str]) -> dict[str, Places]:
-    """Return the positions of a line of units at the top, and of totals and remarks at the end, by what they have."""
+    """Return the positions of a line of units at the top, and of totals and remarks at the end, by description."""
     rows = np.flatnonzero(_is_filled(table))
     if len(rows) < 2:
         return {}
@@ -44,8 +56,9 @@ def units_and_totals(table: Any, names: Sequence[str]) -> dict[str, Places]:
         lines["units or labels"] = first_row
     last_rows = rows[1:][-MAX_FOOT:]
     foot = _foot(table, len(names), last_rows)
-    lines["totals"] = foot[:1]
+    lines["totals"] = foot[:1]  # A foot begins with its line of totals.
     lines["a remark below the totals"] = foot[1:]
+    # Without totals, a remark is known by its empty cells. With few columns, that could be a row of data.
     if not len(foot) and len(names) > 2:
         remarks = list(takewhile(lambda row: _is_remark(table, row), last_rows[::-1]))
         lines["a remark"] = np.array(remarks[::-1], np.int64)
@@ -66,11 +79,12 @@ def scalar_text(scalar: Any) -> str:
 
 
 def as_word(cell: str) -> str:
-    """Return a cell as `TOTALS` and `FIGURES` have it."""
+    """Return a cell in lower case and without a final colon, so that "Total:" can be looked up in `TOTALS`."""
     return cell.lower().rstrip(":\uff1a")
 
 
 def _is_filled(table: Any) -> NDArray[np.bool_]:
+    """Return which lines have content in any cell."""
     is_filled = np.zeros(len(table), np.bool_)
     for cells in table.columns:
         is_filled |= _has_content(cells)
@@ -102,6 +116,7 @@ def _has_units(table: Any, rows: Places) -> bool:
 
 
 def _is_remark(table: Any, row: int) -> bool:
+    """Return whether a line has a text that reads like a remark in its first cell, and nothing else."""
     first, *others = row_texts(table, row)
     return is_remark(first) and not any(others)
 
@@ -110,7 +125,7 @@ def _headers(table: Any, names: Sequence[str]) -> Places:
     """Return the rows that repeat the header, as where files were joined."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    same = np.full(len(table), len(names) > 1)
+    same = np.full(len(table), len(names) > 1)  # In a single column, the header's text could be a value.
     for place, cells in zip(table.column_names, table.columns, strict=True):
         if not is_text(cells) or not same.any():
             return np.empty(0, np.int64)
@@ -119,26 +134,33 @@ def _headers(table: Any, names: Sequence[str]) -> Places:
 
 
 def _foot(table: Any, width: int, last_rows: Places) -> Places:
-    """Return the foot of a table: its uppermost line of totals among `last_rows`, and all below it. It may be empty.
+    """Return the uppermost line of totals among `last_rows`, and all lines below it; nothing if there are no totals.
 
-    The search goes upward, and ends at an ordinary row. A line that fills all `width` columns always is one.
+    The search goes upward from the last line, and stops at the first row of data. `width` is the number of columns.
     """
     start = len(last_rows)
     for place in reversed(range(len(last_rows))):
         row = int(last_rows[place])
         cells = row_texts(table, row)
         words = {column: as_word(cell) for column, cell in enumerate(cells) if cell not in MISSING}
-        if len(words) == width:
+        if len(words) == width:  # A line without an empty cell is always taken for data.
             break
-        column = next((column for column, word in words.items() if word in TOTALS), None)
-        # If rows above have the word too, it is a value of that column.
-        has_totals = column is not None and not occurs(table.columns[column].slice(0, row), cells[column])
-        is_remark_or_average = len(words) <= 1 or not FIGURES.isdisjoint(words.values())
-        if has_totals:
+        is_remark_line = len(words) <= 1
+        has_other_figures = not FIGURES.isdisjoint(words.values())  # such as "Average" or "Count"
+        if _is_labeled_as_totals(table, row, cells, words):
             start = place
-        elif not is_remark_or_average:
+        elif not (is_remark_line or has_other_figures):
             break
     return last_rows[start:]
+
+
+def _is_labeled_as_totals(table: Any, row: int, cells: list[str], words: dict[int, str]) -> bool:
+    """Return whether a line has a word such as "Total" that no row above it has in that column, as a value."""
+    for column, word in words.items():
+        if word in TOTALS:
+            cells_above = table.columns[column].slice(0, row)
+            return not occurs(cells_above, cells[column])
+    return False
 
 
 def occurs(cells: Any, text: str) -> bool:

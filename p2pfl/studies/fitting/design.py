@@ -1,7 +1,15 @@
-"""The design matrix of a formula: a column for each number, level and cell of an interaction. None may be small.
+"""Builds the design matrix of a regression formula, with the same columns at every member.
 
-A *factor* is one variable of a formula, such as `job` or `log(age)`, and a *term* a product of factors. A `Part` says
-how to compute one column from a row. A level is *small* if few rows have it (`disclosure.py`), and *filled* if any has.
+A *factor* is one variable of a formula, such as `job` or `log(age)`, and a *term* a product of factors. A number gets
+one column, a category one for each level but its *reference*, and an interaction one for each combination. A `Part`
+computes one factor's value from a row; that of a level is an *indicator*, 1 for the level's rows and else 0.
+
+The coefficient of a level with few rows would reveal their outcomes. So the members first test all levels together;
+each `yield from` is such a step, made of masked sums. A level is
+
+    filled   if any member has a row with it. Other levels get no column
+    small    if some member would see only 1 to `min_rows` - 1 rows of the others in it. The study is then refused
+    rare     if it is small, and no member has many rows with it. With `--merge-rare`, it joins the reference instead
 """
 
 import itertools
@@ -25,7 +33,7 @@ from p2pfl.studies.rows import Rows, count, first_few, verify_rows
 from p2pfl.studies.tokens import column_text
 
 RARE_BELOW = 2
-"""A small level is rare if no member has so many times `min_rows` rows of it. Our choice."""
+"""A small level is rare if each member has fewer than `RARE_BELOW` * `min_rows` rows with it. Our choice."""
 Indicators = dict[str, Part]
 """The indicator of each level of a factor, by a name such as "job[baker]"."""
 Products = dict[str, tuple[Part, ...]]
@@ -57,7 +65,7 @@ class Design(NamedTuple):
         return [names[0] for names in self.levels.values()]
 
     def additive(self, link: Literal["identity", "logit", "log"], estimates: Array, means: Array) -> Additive:
-        """Return the model with these estimates, of which the first is the intercept. `means` are the columns'."""
+        """Return the model, given the estimates of the intercept and of each column, and the mean of each column."""
         terms = tuple(
             Term(name=name, coefficient=float(estimate), mean=float(mean), parts=parts)
             for (name, parts), estimate, mean in zip(self.columns.items(), estimates[1:], means, strict=True)
@@ -121,10 +129,10 @@ def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: 
 
     Args:
         member: this member.
-        formula: the model's.
-        rows: this member's.
+        formula: the model's formula.
+        rows: this member's rows.
         merge_rare: whether rare levels join the reference.
-        where: the study's filter, which the advice of a refusal extends.
+        where: the study's `--where`. A refusal suggests a longer one, which leaves the small levels out.
 
     Raises:
         NoAnswer: a level, an interval between knots, or a cell of an interaction, is small.
@@ -135,14 +143,10 @@ def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: 
     levels: dict[Factor, Indicators] = {}
     unknown: list[Part] = []
     notes = []
-    for factor, (indicators, _, is_small, is_filled) in categories.items():
-        rare = list(itertools.compress(indicators, is_small))
-        kept = list(itertools.compress(indicators, is_filled & ~is_small))
-        reference = kept[0]
-        levels[factor] = {name: indicators[name] for name in kept}
-        levels[factor][reference] = union([indicators[name] for name in (reference, *rare)])
-        unknown += itertools.compress(indicators.values(), ~is_filled)
-        notes.append(reference_note(reference, rare))
+    for factor, category in categories.items():
+        levels[factor], note = _kept_levels(category)
+        unknown += itertools.compress(category.indicators.values(), ~category.is_filled)
+        notes.append(note)
 
     splines = {}
     for factor in formula.inputs():
@@ -153,17 +157,29 @@ def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: 
     yield from _verify_intervals(member, intervals, rows)
     yield from _verify_interactions(member, formula, levels | intervals, rows)
 
-    terms = {}
     columns: Products = {}
+    columns_of_term = {}
     for at, term in enumerate(formula.terms):
-        choices = [_choices(factor, term, formula.terms[:at], levels, splines) for factor in term]
-        products = _products(choices)
-        terms[term_name(term)] = list(products)
+        earlier_terms = formula.terms[:at]
+        products = _products([_parts_in_term(factor, term, earlier_terms, levels, splines) for factor in term])
+        columns_of_term[term_name(term)] = list(products)
         columns |= products
     x = np.empty((len(columns), count(rows)))
     for at, parts in enumerate(columns.values()):
         x[at] = _product_values(parts, rows)
-    return Design(columns, x, tuple(unknown), notes, terms, {factor: list(each) for factor, each in levels.items()})
+    level_names = {factor: list(indicators) for factor, indicators in levels.items()}
+    return Design(columns, x, tuple(unknown), notes, columns_of_term, level_names)
+
+
+def _kept_levels(category: _Category) -> tuple[Indicators, str]:
+    """Return the levels with enough rows, and a note. The first is the reference, and takes in the rare ones."""
+    indicators = category.indicators
+    rare = list(itertools.compress(indicators, category.is_small))
+    large = list(itertools.compress(indicators, category.is_filled & ~category.is_small))
+    reference = large[0]
+    kept = {name: indicators[name] for name in large}
+    kept[reference] = union([indicators[name] for name in (reference, *rare)])
+    return kept, reference_note(reference, rare)
 
 
 def _tested_categories(member: StudyMember, formula: Formula, rows: Rows) -> Sums[dict[Factor, _Category]]:
@@ -180,7 +196,7 @@ def _tested_categories(member: StudyMember, formula: Formula, rows: Rows) -> Sum
 def _verify_levels(
     member: StudyMember, categories: Mapping[Factor, _Category], *, merge_rare: bool, where: str
 ) -> Sums[None]:
-    """Refuse small levels, unless they may join the reference. A coefficient would give their few rows' outcome."""
+    """Refuse small levels, unless they are rare and `merge_rare` lets them join the reference."""
     for factor, category in categories.items():
         if not (category.is_filled & ~category.is_small).any():
             raise NoAnswer(f"too few rows have each value of {factor.column}; leave the column out of the formula")
@@ -191,7 +207,8 @@ def _verify_levels(
     if not merge_rare:
         merging = "or if no member has many, join them with the reference by --merge-rare"
         raise NoAnswer(f"too few rows have {_listing(refused)}; {how_to_leave_out(refused, where)}, {merging}")
-    # A level is also small if one member has hundreds of rows, and the others two. It would falsify the reference.
+    # A level is also small if one member has hundreds of rows, and the others two. Merging it would distort the
+    # reference. So each member counts 1 for such a level, and the level is filled if any member has done so.
     many = RARE_BELOW * member.min_rows
     is_large_here = [category.is_small & (category.own_counts >= many) for category in categories.values()]
     large = yield from filled_cells_of(member, is_large_here)
@@ -201,7 +218,7 @@ def _verify_levels(
 
 
 def _marked_levels(listed: Mapping[Factor, Indicators], marks: Sequence[Array]) -> dict[Factor, list[str]]:
-    """Return the names of the marked levels, for the factors that have any."""
+    """Return the names of the marked levels, for the factors that have any. `marks` has bool [levels] for each."""
     pairs = zip(listed.items(), marks, strict=True)
     return {
         factor: list(itertools.compress(names, is_marked)) for (factor, names), is_marked in pairs if is_marked.any()
@@ -224,10 +241,13 @@ def how_to_leave_out(levels: Mapping[Factor, Sequence[str]], where: str) -> str:
             level = name.removeprefix(f"{factor.column}[").removesuffix("]")
             quoted = f"`{level}`" if "'" in level else f"'{level}'"
             conditions.append(f"{column_text(factor.column)} != {quoted}")
-    # A shell would run what stands between backticks, also within double quotes.
-    text = " and ".join(conditions)
-    argument = shlex.quote(text) if re.search(r'[`"$\\]|!(?!=)', text) else f'"{text}"'
-    return f"leave these rows out with --where {argument}"
+    return f"leave these rows out with --where {_quoted_for_shell(' and '.join(conditions))}"
+
+
+def _quoted_for_shell(text: str) -> str:
+    """Return a text in double quotes, which read best, unless a shell would expand or run a part of it there."""
+    is_unsafe = re.search(r'[`"$\\]|!(?!=)', text)
+    return shlex.quote(text) if is_unsafe else f'"{text}"'
 
 
 def _rows_in(indicators: Indicators, rows: Rows) -> Array:
@@ -259,40 +279,46 @@ def _verify_intervals(member: StudyMember, intervals: Mapping[Factor, Indicators
 def _verify_interactions(
     member: StudyMember, formula: Formula, levels: Mapping[Factor, Indicators], rows: Rows
 ) -> Sums[None]:
-    """Refuse an interaction with a small cell, whose coefficient would be about its few rows."""
+    """Refuse an interaction with a small *cell*, a combination of levels. Its coefficient would reveal its few rows."""
     cells: Products = {}
     term_of_cell: dict[str, str] = {}
     for term in formula.terms:
         if len(term) > 1:
-            # The cells of the references may have no column, but their sums follow from those of the other cells.
-            own_cells = _products([levels.get(factor) or {str(factor): part_of(factor)} for factor in term])
-            cells |= own_cells
-            term_of_cell |= dict.fromkeys(own_cells, term_name(term))
+            # Cells with a reference are tested too. They may have no column, but their sums follow from the others'.
+            parts_by_factor = [levels.get(factor) or _part_of_number(factor) for factor in term]
+            cells_of_term = _products(parts_by_factor)
+            cells |= cells_of_term
+            term_of_cell |= dict.fromkeys(cells_of_term, term_name(term))
     counts = np.array([np.count_nonzero(_product_values(parts, rows)) for parts in cells.values()], np.int64)
     is_small = yield from small_cells(member, counts)
-    if rare := list(itertools.compress(cells, is_small)):
-        terms = ", ".join(dict.fromkeys(term_of_cell[name] for name in rare))
-        raise NoAnswer(f"too few rows have {first_few(rare, 5)}; write + in the place of the interaction {terms}")
+    if small := list(itertools.compress(cells, is_small)):
+        terms = ", ".join(dict.fromkeys(term_of_cell[name] for name in small))
+        raise NoAnswer(f"too few rows have {first_few(small, 5)}; write + in the place of the interaction {terms}")
 
 
-def _choices(
+def _parts_in_term(
     factor: Factor,
     term: Sequence[Factor],
     earlier_terms: Sequence[Sequence[Factor]],
     levels: Mapping[Factor, Indicators],
     splines: Mapping[Factor, Basis],
 ) -> dict[str, Part]:
-    """Return the columns that a factor brings to a term."""
+    """Return the parts that a factor contributes to a term, by name: a spline's basis, a number, or levels."""
     if factor in splines:
         return splines[factor].columns
     if factor not in levels:
-        return {str(factor): part_of(factor)}
-    # R's rule: the reference has no column if an earlier term, or the intercept, stands for it.
-    rest = set(term) - {factor}
-    if not rest or any(rest <= set(earlier) for earlier in earlier_terms):
+        return _part_of_number(factor)
+    # As in R, the reference gets no column if the model already has the term without this factor. So in `age + age:job`
+    # the first job gets none, but in `age:job` alone it does. For a main effect, that term is the intercept.
+    other_factors = set(term) - {factor}
+    if not other_factors or any(other_factors <= set(earlier) for earlier in earlier_terms):
         _reference, *other_levels = levels[factor].items()
         return dict(other_levels)
     return levels[factor]
+
+
+def _part_of_number(factor: Factor) -> dict[str, Part]:
+    return {str(factor): part_of(factor)}
 
 
 def _products(choices: Sequence[Mapping[str, Part]]) -> Products:

@@ -1,4 +1,9 @@
-"""The study "balance": how far groups differ in each column, before and after weighting."""
+"""The study "balance": how far treatment groups differ in each column, before and after weighting the rows.
+
+It shows whether weights, such as those from propensity scores, make the groups comparable. It runs the study "describe"
+twice, without and with the weights, and puts the standardized mean differences of both runs side by side. Each member
+runs `compute` on its own rows, and each `yield from` pools figures of all members by masked sums.
+"""
 
 from collections import Counter
 from dataclasses import replace
@@ -52,31 +57,49 @@ class Balance(Study):
         groups, _ = yield from self.groups(member, rows)
         if len(groups) < 2:
             raise NoAnswer(f"fewer than two values of {self.by} have enough rows; choose another --by, or other rows")
-        # The weighted sums less the plain ones are about the rows whose weights are unusual.
-        few_differ = yield from few_rows_differ(member, [group[self.weights].numbers() for group in groups.values()])
+        # If only a few rows have unusual weights, the weighted sums minus the plain ones would reveal these rows.
+        weights_by_group = [group[self.weights].numbers() for group in groups.values()]
+        few_differ = yield from few_rows_differ(member, weights_by_group)
         if few_differ.any():
             raise NoAnswer(f"too few rows of a group differ from the others in {self.weights}; choose other --weights")
         before = yield from Describe(columns=self.columns, by=self.by, quantiles=()).compute(member, rows)
         after = yield from self._weighted().compute(member, rows)
 
-        weighted = {(column, level): difference for column, level, difference in after["differences"].rows}
-        levels = Counter(column for column, level in weighted if level is not None)
-        lines = [
-            [column, level, plain, weighted[column, level]]
-            for column, level, plain in before["differences"].rows
-            if level is None or levels[column] > 2  # Each of two levels has the difference of the whole column.
-        ]
         tables = [
-            Table("balance", "Standardized mean differences", ["column", "level", "before", "after"], lines),
+            _side_by_side(before["differences"], after["differences"]),
             replace(before["table1"], name="before", title="Before weighting", is_shown=False),
             replace(after["table1"], name="after", title="After weighting"),
         ]
         notes = list(dict.fromkeys([*before.notes, *after.notes]))
-        unbalanced = [column for (column, _), each in weighted.items() if isinstance(each, float) and each > BALANCED]
-        if unbalanced:
-            columns = ", ".join(map(str, dict.fromkeys(unbalanced)))
-            notes.append(f"After weighting, the groups differ by more than {BALANCED} in {columns}.")
+        if unbalanced := _unbalanced_columns(after["differences"]):
+            notes.append(f"After weighting, the groups differ by more than {BALANCED} in {', '.join(unbalanced)}.")
         return Answer(tables, notes)
 
     def _weighted(self) -> Describe:
+        """Return the study that describes the groups with the weights."""
         return Describe(columns=self.columns, by=self.by, weights=self.weights)
+
+
+def _side_by_side(before: Table, after: Table) -> Table:
+    """Return one table from the differences before and after weighting.
+
+    Both have a line for each column as a whole, whose level is None, and one more for each level of a category.
+    """
+    after_weighting = {(column, level): difference for column, level, difference in after.rows}
+    level_counts = Counter(column for column, level in after_weighting if level is not None)
+    lines = []
+    for column, level, difference in before.rows:
+        # In a category with two levels, both have the same difference as the whole column, so they are left out.
+        if level is None or level_counts[column] > 2:
+            lines.append([column, level, difference, after_weighting[column, level]])
+    return Table("balance", "Standardized mean differences", ["column", "level", "before", "after"], lines)
+
+
+def _unbalanced_columns(differences: Table) -> list[str]:
+    """Return the columns that differ by more than `BALANCED`, as a whole or in a level; each once."""
+    columns = [
+        str(column)
+        for column, _, difference in differences.rows
+        if isinstance(difference, float) and difference > BALANCED
+    ]
+    return list(dict.fromkeys(columns))

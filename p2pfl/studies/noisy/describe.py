@@ -1,16 +1,16 @@
-"""The study "describe" with noise. It takes three steps, each with all columns and groups at once.
+"""The study "describe" with noise for differential privacy: Table 1, with counts, means, deviations and quantiles.
 
-1. The survey finds the size of each group, and where each number lies. A closer look finds short tails.
-2. Each number is limited to a range, and summed with its square. That gives means and deviations.
-3. Each column is counted in a histogram, or by its levels. That gives quantiles, shares and missing values.
+Each member runs `compute` on its own rows. Each `yield from` pools sums of all members through the `Gate`, which adds
+the noise, and charges a *share* of the privacy budget. There are three steps, each with all columns and groups at once:
 
-Groups that drown in the noise get no column of their own. They share one more cell, and so count for all rows.
+1. The *survey* counts the rows of each group (`describe_groups.py`), and makes a coarse histogram of each number.
+2. Each number is limited to a range, and summed with its square. That gives means and deviations (`moments.py`).
+3. Each column is counted in bins, or by its levels. That gives quantiles, shares and missing values.
 
-The size of the noise is always given as its standard deviation, and named after what it is added to: `count_deviation`
-is that of the noise in one count.
+The size of the noise is always given as its standard deviation. A count *stands out* if it exceeds `STANDS_OUT` times
+that; a smaller one may be nothing but noise. Each figure also gets a line, with its error, in the table "intervals".
 """
 
-import itertools
 import math
 from collections.abc import Mapping
 from dataclasses import replace
@@ -22,82 +22,58 @@ from p2pfl.core.study import Array, Sums
 from p2pfl.studies.answer import Answer, Cell, Table
 from p2pfl.studies.kinds.describe import Describe, Key
 from p2pfl.studies.noisy.cells import groups_of
+from p2pfl.studies.noisy.describe_groups import Groups, large_groups
 from p2pfl.studies.noisy.errors import STANDS_OUT, Estimate, count_note, estimate_of, intervals_table, quantile_of
 from p2pfl.studies.noisy.gate import Gate
-from p2pfl.studies.noisy.needs import at_least
+from p2pfl.studies.noisy.moments import Limits, Moments, limits_of, noisy_moments
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.noisy.survey import (
     BELOW_ZERO,
     Cells,
     Histogram,
-    Survey,
     cells_between,
     closer_look,
     noisy_counts,
     rounded,
     survey,
 )
-from p2pfl.studies.rows import OTHER, SMALLEST, Column, Rows
+from p2pfl.studies.rows import OTHER, Column, Rows
 from p2pfl.studies.table_one import ALL, CategorySummary, LevelSummary, NumberSummary, Summary, percent
 
 SURVEY_SHARE = 0.12
+"""The share of the privacy budget for the survey."""
 CLOSER_SHARE = 0.06
-SHORT_TAIL = 3.3
-"""A number with a lower kurtosis has no long tail. That of a normal distribution is 3."""
-EVEN_TAILS = 0.3
-"""Its skewness must also be low, since the noise can hide the far end of a tail."""
-LEAST_GROUP = 10
-"""A group must have so many deviations of the survey's noise."""
+"""The share for the closer look: a second, finer histogram of each number, which shows whether its tails are short."""
+MOMENTS_WEIGHT = 1.5
+"""The rest is divided between steps 2 and 3. The sums of a number get so many times the share of a column's counts."""
 BIN_DEVIATIONS = 6
 """In a group of average size, a bin for quantiles has about so many times as many rows as its noise's deviation."""
-_SUMMED = np.array([0.3, 1, 0.6])
-"""The factors of 1, u and u² in a row's vector, where u is the value scaled to -1 ... 1. The mean needs u most."""
+_MIN_BINS, _MAX_BINS = 8, 256
+_NO_ESTIMATE: tuple[Cell, ...] = (None, None, None, None)
+"""The estimate, the error and the two ends of the interval, for a figure that the noise hides."""
 
 
-class _Groups(NamedTuple):
-    """The groups of an answer. The last one is all rows.
+class _Figure(NamedTuple):
+    """A quantile or a standard deviation, and the ends of its 95 % interval. Each is None if it is not known."""
+
+    value: Cell = None
+    low: Cell = None
+    high: Cell = None
+
+
+class _Counts(NamedTuple):
+    """The noisy counts of one column in one group.
 
     Attributes:
-        sizes: the noisy rows of each, by its name.
-        cells: in which the rows are summed.
-        has_cell: [groups, cells], 1 where a cell belongs to a group.
-        left_out: the listed levels of `by` that are too small.
+        bins: for a category, the rows with each level, of which the last is "(other)". For a number, the rows up to
+            the first edge of its histogram, those between each two edges, and those above the last.
+        present: the rows with any value.
+        deviation: of the noise in each bin.
     """
 
-    sizes: dict[str, int]
-    cells: Cells
-    has_cell: Array
-    left_out: list[str]
-
-    def totals(self, by_cell: Array, deviation: float) -> list[tuple[str, Array, float]]:
-        """Return each group's name, total and deviation of noise, given the totals [cells, ...] and their deviation."""
-        deviations = deviation * np.sqrt(self.has_cell.sum(1))
-        return list(zip(self.sizes, self.has_cell @ by_cell, deviations.tolist(), strict=True))
-
-
-class _Limits(NamedTuple):
-    """The range to which a number is limited."""
-
-    low: float
-    high: float
-
-    @property
-    def center(self) -> float:
-        return (self.low + self.high) / 2
-
-    @property
-    def reach(self) -> float:
-        return (self.high - self.low) / 2
-
-    def __str__(self) -> str:
-        return f"values limited to {self.low:.15g} ... {self.high:.15g}"
-
-
-class _Moments(NamedTuple):
-    """The mean of limited values, and their variance. Each is None if the noise hides it."""
-
-    mean: Estimate | None
-    variance: Estimate | None
+    bins: Array
+    present: int
+    deviation: float
 
 
 class NoisyDescribe(NoisyStudy[Describe]):
@@ -111,35 +87,31 @@ class NoisyDescribe(NoisyStudy[Describe]):
         columns = [rows[name] for name in self.terms.columns]
         numbers = {column.name: column.values for column in columns if not column.levels}
         surveyed = yield from survey(gate, SURVEY_SHARE, numbers, [groups_of(rows, self.terms.by)])
-        groups = self._groups(rows, surveyed)
-        limits, moments = yield from self._limited_moments(gate, numbers, surveyed.histograms, groups)
+        groups = large_groups(rows, self.terms.by, surveyed, self.epsilon)
+        histograms = surveyed.histograms
 
-        expected_count_deviation = gate.multiplier(gate.left) * math.sqrt(len(columns))
-        # The groups divide a bin's rows among them, and each group's count gets noise of its own.
-        rows_per_bin = BIN_DEVIATIONS * (expected_count_deviation * groups.cells.size)
-        points = {name: _points_of(surveyed.histograms[name], limits[name], rows_per_bin) for name in numbers}
-        cells = [_table_of(column, points.get(column.name), groups.cells) for column in columns]
-        counts, cell_deviation = yield from noisy_counts(gate, "counts", gate.left, cells)
+        limits, moments = yield from self._limited_moments(gate, numbers, histograms, groups)
+
+        # Step 3 takes the rest of the budget. The groups divide a bin's rows among them, and each gets its own noise.
+        expected_deviation = gate.multiplier(gate.left) * math.sqrt(len(columns))
+        rows_per_bin = BIN_DEVIATIONS * (expected_deviation * groups.cells.size)
+        edges = {name: _bin_edges(histograms[name], limits[name], rows_per_bin) for name in numbers}
+        to_count = [_cells_to_count(column, edges.get(column.name), groups.cells) for column in columns]
+        totals, deviation = yield from noisy_counts(gate, "counts", gate.left, to_count)
 
         summaries: dict[Key, Summary] = {}
         intervals: list[list[Cell]] = []
         beyond_limits = []
-        for column, in_cells in zip(columns, counts, strict=True):
+        for column, total in zip(columns, totals, strict=True):
             name = column.name
-            by_cell = in_cells.reshape(groups.cells.size, -1)
-            for group, totals, count_deviation in groups.totals(by_cell, cell_deviation):
+            for group, counts in _counts_by_group(total, deviation, groups).items():
                 key = Key(name, group)
-                with_value, missing = totals[:-1], totals[-1]
-                present = groups.sizes[group]
-                if missing > STANDS_OUT * count_deviation:
-                    present = max(present - round(missing), 0)
                 if column.levels:
-                    summaries[key], lines = _category_summary(column, present, with_value, count_deviation)
+                    summaries[key], lines = _category_summary(column, counts)
                 else:
-                    quantiles = self._quantiles(points[name], with_value, count_deviation, surveyed.histograms[name])
-                    summaries[key], lines = _number_summary(present, moments[key], limits[name], quantiles)
-                    below_limits, above_limits = with_value[[0, -1]]
-                    if group == ALL and max(below_limits, above_limits) > STANDS_OUT * count_deviation:
+                    quantiles = self._quantiles(edges[name], counts, histograms[name])
+                    summaries[key], lines = _number_summary(counts.present, moments[key], limits[name], quantiles)
+                    if group == ALL and _has_many_beyond_limits(counts):
                         beyond_limits.append(name)
                 intervals += [[name, group, *line] for line in lines]
 
@@ -149,66 +121,38 @@ class NoisyDescribe(NoisyStudy[Describe]):
             *for_programs,
             intervals_table(["column", "group", "figure"], intervals),
         ]
-        return Answer(tables, self._notes(groups, cell_deviation, limits, beyond_limits))
+        return Answer(tables, self._notes(groups, deviation, limits, beyond_limits))
 
     def _limited_moments(
-        self, gate: Gate, numbers: Mapping[str, Array], histograms: Mapping[str, Histogram], groups: _Groups
-    ) -> Sums[tuple[dict[str, _Limits], dict[Key, _Moments]]]:
+        self, gate: Gate, numbers: Mapping[str, Array], histograms: Mapping[str, Histogram], groups: Groups
+    ) -> Sums[tuple[dict[str, Limits], dict[Key, Moments]]]:
         """Return the limits of each number, and the moments of its limited values in each group."""
         if not numbers:
             return {}, {}
         closer = yield from closer_look(gate, CLOSER_SHARE / len(numbers), numbers, histograms)
-        # The sums of a number get half as much again as the counts of a column.
-        share = gate.left * 1.5 * len(numbers) / (1.5 * len(numbers) + len(self.terms.columns))
+        share = gate.left * MOMENTS_WEIGHT * len(numbers) / (MOMENTS_WEIGHT * len(numbers) + len(self.terms.columns))
         sum_deviation = gate.multiplier(share) * math.sqrt(len(numbers) * groups.cells.size)
-        limits = {name: _limits_of(histograms[name], closer.get(name), sum_deviation) for name in numbers}
-        moments = yield from _moments(gate, share, numbers, limits, groups)
+        limits = {name: limits_of(histograms[name], closer.get(name), sum_deviation) for name in numbers}
+        moments = yield from noisy_moments(gate, share, numbers, limits, groups)
         return limits, moments
 
-    def _groups(self, rows: Rows, surveyed: Survey) -> _Groups:
-        """Return the groups that are large enough.
-
-        Raises:
-            TooNoisy: none is, or the survey has not found a number's range.
-        """
-        by = self.terms.by
-        (sizes,) = surveyed.counts
-        least = LEAST_GROUP * surveyed.deviation
-        what = f"rows with any value of {by}" if by else "rows"
-        surveyed.verify(self.epsilon, at_least(least, what, sizes.max(), surveyed.deviation))
-        all_rows = {ALL: max(round(surveyed.rows), 0)}
-        if not by:
-            return _Groups(all_rows, groups_of(rows, by), np.ones((1, 1)), [])
-        is_large = sizes >= least
-        large = int(is_large.sum())
-        named = {
-            f"{by} = {level}": round(size) for level, size in zip(rows[by].levels, sizes, strict=True) if size >= least
-        }
-        cell_of_level = np.where(is_large, is_large.cumsum() - 1, large)
-        cells = Cells(rows[by].recoded(cell_of_level.tolist()), large + 1)
-        has_cell = np.vstack([np.eye(large, large + 1), np.ones(large + 1)])
-        return _Groups(named | all_rows, cells, has_cell, list(itertools.compress(rows[by].listed_levels, ~is_large)))
-
-    def _quantiles(self, points: Array, counts: Array, deviation: float, surveyed: Histogram) -> dict[str, list[Cell]]:
-        """Return each quantile with its interval, given the rows up to each point and above the last."""
-        if counts.sum() < 2 * STANDS_OUT * deviation * math.sqrt(len(counts)):
-            return {percent(share): [None, None, None] for share in self.terms.quantiles}
-
-        def shares_below(tables: Array) -> Array:
-            return np.asarray(tables.cumsum(-1)[..., :-1] / tables.sum(-1, keepdims=True))
-
-        below = estimate_of(shares_below, counts, deviation)
+    def _quantiles(self, edges: Array, counts: _Counts, surveyed: Histogram) -> dict[str, _Figure]:
+        """Return the study's quantiles of a number in a group, each by its name in the tables."""
+        if counts.bins.sum() < 2 * STANDS_OUT * counts.deviation * math.sqrt(len(counts.bins)):  # mostly noise
+            return {percent(share): _Figure() for share in self.terms.quantiles}
+        below = estimate_of(_shares_up_to_edges, counts.bins, counts.deviation)
+        plain_edges = np.where(edges == BELOW_ZERO, 0, edges)
         first, last = surveyed.ends()
         quantiles = {}
         for share in self.terms.quantiles:
-            quantile, low, high = quantile_of(share, np.where(points == BELOW_ZERO, 0, points), below)
-            # Beyond the survey's ends it would be a guess, such as a negative income.
-            is_known = isinstance(quantile, float) and first <= quantile <= last
-            quantiles[percent(share)] = [quantile if is_known else None, low, high]
+            value, low, high = quantile_of(share, plain_edges, below)
+            # Beyond the values that the survey has seen, it would be a guess, such as a negative income.
+            is_known = isinstance(value, float) and first <= value <= last
+            quantiles[percent(share)] = _Figure(value if is_known else None, low, high)
         return quantiles
 
     def _notes(
-        self, groups: _Groups, deviation: float, limits: Mapping[str, _Limits], beyond_limits: list[str]
+        self, groups: Groups, deviation: float, limits: Mapping[str, Limits], beyond_limits: list[str]
     ) -> list[str]:
         notes = [
             f"{count_note(deviation)} So counts do not add up, and none is shown below 0.",
@@ -221,136 +165,96 @@ class NoisyDescribe(NoisyStudy[Describe]):
             notes.append("Quantiles come from a histogram, and need not be values that occur.")
         if beyond_limits:
             notes.append(f"Many values of {', '.join(beyond_limits)} lie beyond the limits, so rely on the quantiles.")
-        if len(groups.sizes) > 2:
+        if len(groups.sizes) > 2:  # With all rows as one entry, there are at least two groups to compare.
             notes.append("Noise makes SMD larger, and it has no interval. It is the mean over all pairs of groups.")
         return notes
 
 
-def _limits_of(histogram: Histogram, closer: Histogram | None, sum_deviation: float) -> _Limits:
-    """Return round limits for a number. Wider ones bring more noise, and narrower ones lose more of a long tail.
+def _bin_edges(histogram: Histogram, limits: Limits, rows_per_bin: float) -> Array:
+    """Return the edges of a number's bins, from one limit to the other. A bin has about so many rows of all groups."""
+    bins = int(np.clip(math.fsum(histogram.rows) / rows_per_bin, _MIN_BINS, _MAX_BINS))
+    # The survey's ends are edges too, so that a quantile in the outermost bin is not spread out up to a limit.
+    ends = [rounded(end, limits.reach * 1e-9) for end in histogram.ends()]
+    around_zero = [BELOW_ZERO, 0]  # Zeros get a bin of their own, because many columns have mostly zeros.
+    edges = [*histogram.cuts(bins), *ends, *around_zero, limits.low, limits.high]
+    return np.unique(np.clip(edges, limits.low, limits.high))
 
-    Their *reach* is their distance from the center. It is what the tails need, or more if the noise stays small.
 
-    Args:
-        histogram: the survey's.
-        closer: that of the closer look, if the number had one.
-        sum_deviation: of the noise in the sum over all rows, for a reach of 1.
+def _cells_to_count(column: Column, edges: Array | None, groups: Cells) -> Cells:
+    """Return each row's cell in a flattened table [groups, bins + 1], whose last column is for missing values.
+
+    `edges` is None for a category, whose bins are its levels.
     """
-    if closer and closer.kurtosis < SHORT_TAIL and abs(closer.skewness) < EVEN_TAILS:
-        center, spread = closer.center, closer.spread
-        needed_reach = _reach_of_short_tails(histogram, closer)
+    if edges is None:
+        bin_of_row, bins = column.values, len(column.levels)
     else:
-        center, spread = histogram.center, histogram.spread
-        needed_reach = _reach_of_long_tails(histogram)
-    # With this reach, the noise in the mean is a fifth of its sampling error.
-    affordable_reach = 0.2 * spread * math.sqrt(math.fsum(histogram.rows)) / sum_deviation
-    reach = max(needed_reach, affordable_reach, SMALLEST)
-    return _Limits(rounded(center - reach, reach / 10), rounded(center + reach, reach / 10))
+        bin_of_row, bins = cells_between(edges, column.values) + 1, len(edges) + 1
+    width = bins + 1
+    place_of_row = np.where(np.isnan(column.values), bins, bin_of_row)
+    return Cells(groups.of_row * width + place_of_row, groups.size * width)
 
 
-def _reach_of_short_tails(histogram: Histogram, closer: Histogram) -> float:
-    """Return a reach that goes twice as far as the closer look's ends, and at least to the survey's."""
-    return max(2 * _farthest(closer.ends(), closer.center), _farthest(histogram.ends(), closer.center))
+def _counts_by_group(total: Array, deviation: float, groups: Groups) -> dict[str, _Counts]:
+    """Return a column's counts in each group, given the noisy total of the table of `_cells_to_count`."""
+    counts = {}
+    for group, totals, group_deviation in groups.totals(total.reshape(groups.cells.size, -1), deviation):
+        bins, missing = totals[:-1], totals[-1]
+        present = groups.sizes[group]
+        if missing > STANDS_OUT * group_deviation:
+            present = max(present - round(missing), 0)
+        counts[group] = _Counts(bins, present, group_deviation)
+    return counts
 
 
-def _reach_of_long_tails(histogram: Histogram) -> float:
-    """Return a reach that goes one cell beyond the survey's ends. That cell may be narrow, so at least twice as far."""
-    center = histogram.center
-    low, high = histogram.ends(more_cells=1)
-    return max(high - center, center - low, 2 * _farthest(histogram.ends(), center))
+def _shares_up_to_edges(bins: Array) -> Array:
+    """Return the share of the rows up to each edge, [..., edges], given the rows in each bin, [..., edges + 1]."""
+    return np.asarray(bins.cumsum(-1)[..., :-1] / bins.sum(-1, keepdims=True))
 
 
-def _farthest(ends: tuple[float, float], center: float) -> float:
-    """Return the distance from `center` to the farther of two ends."""
-    return max(abs(end - center) for end in ends)
-
-
-def _moments(
-    gate: Gate, share: float, numbers: Mapping[str, Array], limits: Mapping[str, _Limits], groups: _Groups
-) -> Sums[dict[Key, _Moments]]:
-    """Return the moments of each number in each group. A row without a value adds nothing."""
-    vectors = []
-    for name, values in numbers.items():
-        u = ((values - limits[name].center) / limits[name].reach).clip(-1, 1)
-        vectors.append(np.c_[np.ones(len(u)), u, u * u] * _SUMMED)
-    cells, sizes = [groups.cells.of_row] * len(numbers), [groups.cells.size] * len(numbers)
-    total = yield from gate.counts("means", share, cells, sizes, vectors, math.sqrt(math.fsum(_SUMMED * _SUMMED)))
-    return {
-        Key(name, group): _moments_of(sums / _SUMMED, sum_deviation / _SUMMED, limits[name])
-        for name, by_cell in zip(numbers, total.value, strict=True)
-        for group, sums, sum_deviation in groups.totals(by_cell, total.deviation)
-    }
-
-
-def _moments_of(sums: Array, sum_deviations: Array, limits: _Limits) -> _Moments:
-    """Return the moments, given the sums of 1, u and u², and the deviations of their noise."""
-    rows, sum_of_u, sum_of_squares = sums.tolist()
-    if rows < STANDS_OUT * sum_deviations[0]:
-        return _Moments(None, None)
-    of_rows, of_mean, of_squares = (sum_deviations / rows).tolist()  # relative to the rows
-    mean = sum_of_u / rows
-    variance = sum_of_squares / rows - mean**2
-    error = math.sqrt(max(variance, of_squares) / rows + of_mean**2 + (mean * of_rows) ** 2)
-    estimate = Estimate(np.array(limits.center + limits.reach * mean), np.array(limits.reach * error))
-    variance_deviation = math.hypot(of_squares, 2 * mean * of_mean, (variance - mean**2) * of_rows)
-    if variance < STANDS_OUT * variance_deviation:
-        return _Moments(estimate, None)
-    # The squares are at most about 1, so their variance is at most about their mean.
-    error = math.sqrt(variance / rows + variance_deviation**2)
-    return _Moments(estimate, Estimate(np.array(limits.reach**2 * variance), np.array(limits.reach**2 * error)))
-
-
-def _points_of(histogram: Histogram, limits: _Limits, rows_per_bin: float) -> Array:
-    """Return the edges of the histogram for quantiles. Its bins have about so many rows, of all groups together."""
-    bins = int(np.clip(math.fsum(histogram.rows) / rows_per_bin, 8, 256))
-    # With the survey's ends, a quantile in the outermost bin is not spread out up to a limit.
-    inner = [*histogram.cuts(bins), *(rounded(end, limits.reach * 1e-9) for end in histogram.ends())]
-    zeros = [BELOW_ZERO, 0]  # They have a bin of their own, because many columns have mostly zeros.
-    return np.unique(np.clip([*inner, *zeros, *limits], *limits))
-
-
-def _table_of(column: Column, points: Array | None, groups: Cells) -> Cells:
-    """Return the cells of a column: for each group its levels or bins, and then its missing values."""
-    if points is None:
-        places, size = column.values, len(column.levels) + 1
-    else:
-        places, size = cells_between(points, column.values) + 1, len(points) + 2
-    return Cells(groups.of_row * size + np.where(np.isnan(column.values), size - 1, places), groups.size * size)
+def _has_many_beyond_limits(counts: _Counts) -> bool:
+    """Return whether a number's rows below its lower limit, or those above its upper limit, stand out."""
+    below, above = counts.bins[0], counts.bins[-1]
+    return bool(max(below, above) > STANDS_OUT * counts.deviation)
 
 
 def _number_summary(
-    present: int, moments: _Moments, limits: _Limits, quantiles: Mapping[str, list[Cell]]
+    present: int, moments: Moments, limits: Limits, quantiles: Mapping[str, _Figure]
 ) -> tuple[NumberSummary, list[list[Cell]]]:
     """Return the summary of a number in a group, and its lines of the table "intervals"."""
-    mean = moments.mean.cells(*limits) if moments.mean else [None] * 4
-    deviation: list[Cell] = [None] * 4
-    if moments.variance:
-        low, high = moments.variance.interval(least=0)
-        deviation = [math.sqrt(moments.variance.value), None, math.sqrt(low), math.sqrt(high)]
-    lines = [[f"mean of {limits}", *mean], ["their deviation", *deviation]]
-    lines += [[name, quantile, None, low, high] for name, (quantile, low, high) in quantiles.items()]
-    return NumberSummary(present, mean[0], deviation[0], [each[0] for each in quantiles.values()]), lines
+    mean, *error_of_mean = moments.mean.cells(limits.low, limits.high) if moments.mean else _NO_ESTIMATE
+    deviation = _standard_deviation(moments.variance)
+    lines: list[list[Cell]] = [[f"mean of {limits}", mean, *error_of_mean]]
+    for name, figure in {"their deviation": deviation, **quantiles}.items():
+        lines.append([name, figure.value, None, figure.low, figure.high])  # These have no standard error.
+    return NumberSummary(present, mean, deviation.value, [each.value for each in quantiles.values()]), lines
 
 
-def _category_summary(
-    column: Column, present: int, counts: Array, deviation: float
-) -> tuple[CategorySummary, list[list[Cell]]]:
+def _standard_deviation(variance: Estimate | None) -> _Figure:
+    """Return the square root of a variance, and of the ends of its interval."""
+    if variance is None:
+        return _Figure()
+    low, high = variance.interval(least=0)
+    return _Figure(math.sqrt(variance.value), math.sqrt(low), math.sqrt(high))
+
+
+def _category_summary(column: Column, counts: _Counts) -> tuple[CategorySummary, list[list[Cell]]]:
     """Return the summary of a category in a group, and its lines of the table "intervals"."""
-    levels = column.levels if counts[-1] > STANDS_OUT * deviation else column.listed_levels
-    counts = counts[: len(levels)]
-    shares: list[list[Cell]] = [[None] * 4] * len(levels)
-    if counts.sum() > STANDS_OUT * deviation * math.sqrt(len(levels)):
-        estimates = estimate_of(lambda tables: tables / tables.sum(-1, keepdims=True), counts, deviation)
-        shares = [Estimate(*each).cells(0, 1) for each in zip(*estimates, strict=True)]
+    has_other_level = counts.bins[-1] > STANDS_OUT * counts.deviation
+    levels = column.levels if has_other_level else column.listed_levels
+    rows_by_level = counts.bins[: len(levels)]
+    shares = [list(_NO_ESTIMATE)] * len(levels)
+    if rows_by_level.sum() > STANDS_OUT * counts.deviation * math.sqrt(len(levels)):
+        estimates = estimate_of(lambda tables: tables / tables.sum(-1, keepdims=True), rows_by_level, counts.deviation)
+        shares = [Estimate(value, error).cells(least=0, most=1) for value, error in zip(*estimates, strict=True)]
     summaries = []
     lines = []
-    for level, rows, share in zip(levels, counts.tolist(), shares, strict=True):
-        summaries.append(LevelSummary(level, max(round(rows), 0), share[0]))
-        lines.append([f"share of {level}", *share])
-    return CategorySummary(present, summaries), lines
+    for level, rows, (share, *error_of_share) in zip(levels, rows_by_level.tolist(), shares, strict=True):
+        summaries.append(LevelSummary(level, max(round(rows), 0), share))
+        lines.append([f"share of {level}", share, *error_of_share])
+    return CategorySummary(counts.present, summaries), lines
 
 
-def _labelled(table_one: Table, limits: Mapping[str, _Limits]) -> Table:
+def _labelled(table_one: Table, limits: Mapping[str, Limits]) -> Table:
     """Return Table 1 with the limits in the label of each mean, and without the brackets of absent deviations."""
     labels = {f"{name}, mean (SD)": f"{name}, mean (SD) of {each}" for name, each in limits.items()}
     lines = [

@@ -1,7 +1,10 @@
-"""Drafts the columns of a noisy study from a file's header, and reads its rows with the strict reader.
+"""Reads a member's file for a noisy study, one with differential privacy. That happens at two times.
 
-Other members see the draft, so nothing in it comes from a row. A column is a category if people have listed its values,
-in `--levels` or in the member's `reading`. All other columns are numbers.
+1. `draft_noisy`, when a member proposes the study. Other members see the draft, so it uses only the file's header, and
+   no row. A column is a category if people have listed its values, in `--levels` or under `reading` in the member's
+   settings. All other columns are numbers.
+2. `read_strictly`, when the study runs. Noise hides what one row adds to a sum, but not what it does to other rows. So
+   this uses the *strict* reader, which guesses no encoding or number format from the rows.
 """
 
 from collections.abc import Sequence
@@ -21,19 +24,20 @@ from p2pfl.tables.strict_cells import keys_in, places_in
 
 
 def draft_noisy(study: Study, paths: Sequence[Path], options: ReadOptions) -> tuple[Study, Schema]:
-    """Return the study with the columns of its model, if it has one, and what its columns hold.
+    """Return the study with its columns filled in, and its schema: the type of each column that it reads.
 
     Raises:
         InvalidConfig: the study is not offered with noise, a header lacks a column, or the terms do not fit.
     """
-    noisy_of(study)
+    noisy_of(study)  # Raises if this kind of study is not offered with noise.
+    # Without noise, columns that the user has not named would now be chosen by looking at the rows.
     study = study.completed(_refuse_to_choose_columns)
     names = study.all_needs().names()
     if unused := sorted(set(study.levels) - set(names)):
         raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
     for path in paths:
         verify_header(path, names, options)
-    schema = {name: _drafted(study, name, options) for name in names}
+    schema = {name: _column_terms(study, name, options) for name in names}
     noisy_of(study).verify_terms(schema)
     return study, schema
 
@@ -42,7 +46,8 @@ def _refuse_to_choose_columns() -> NoReturn:
     raise InvalidConfig("a study with noise cannot choose its columns by the rows; name them with --columns")
 
 
-def _drafted(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
+def _column_terms(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
+    """Return a column's type: a category with the values that people have listed, or else a number."""
     declared = options.of(name)
     if levels := study.levels.get(name, declared.values):
         return listing(name, levels)
@@ -56,27 +61,32 @@ def _drafted(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
 def read_strictly(
     study: Study, path: Path, schema: Schema, options: ReadOptions, person: str | None
 ) -> tuple[Rows, Array | None]:
-    """Return all rows of a file, and their persons for `NoisyStudy.takes_part`.
+    """Return all rows of a file, and whose they are, so that each person can be limited to one row.
 
     Args:
-        study: the terms. An outcome that they do not list is missing.
-        path: the table.
-        schema: its columns.
-        options: the member's `reading`.
+        study: the study that reads the file.
+        path: the file.
+        schema: the type of each column to read.
+        options: the member's settings under `reading`.
         person: the column that says whose row it is; None if each row is a person.
+
+    Returns:
+        The rows, and int64 [rows] that are equal for the rows of one person; None in its place without `person`.
 
     Raises:
         InvalidConfig: the header does not fit, or the file as a whole is damaged.
     """
     table = read_strict_table(path, [*schema, person] if person else [*schema], options)
-    outcomes = (*study.needs().outcome_names(), getattr(study, "target", ""))
+    target = getattr(study, "target", "")  # Only some kinds of study have this setting.
+    outcomes = (*study.needs().outcome_names(), target)
     rows = {}
     for name, terms in schema.items():
-        if terms.values:
+        if terms.values:  # A category: each row gets the index of its value in that list.
             values = places_in(table.text(name), terms.values, options.of(name))
         else:
             values = table.numbers(name, terms.notation)
         column = Column(name, values, terms)
+        # A value that is not listed counts as missing in an outcome, and as "(other)" in any other column.
         rows[name] = column.without_unlisted() if name in outcomes else column
     persons = keys_in(table.text(person), options.of(person)) if person else None
     return rows, persons
