@@ -1,4 +1,9 @@
-"""`p2pfl contributions`: what each member of a training has given, and what it gets or pays."""
+"""`p2pfl contributions`: what each member of a training has given, and what it gets or pays.
+
+Each member pays a *fee* into a pool. The pool first covers each member's *cost*, a price for each of its rounds. The
+rest is divided by *shares*, which follow from each member's *value*: how good a model its data gives alone. A member
+reports its value itself, so the command can also write the evidence for an auditor, and check such evidence.
+"""
 
 from dataclasses import asdict
 from pathlib import Path
@@ -41,11 +46,7 @@ def contributions(
             raise InvalidConfig("--check needs only its folder; leave out the job and --output")
         _check(check, as_json=as_json)
         return
-    words = words or []
-    names_only_folder = len(words) == 1 and Path(words[0]).is_dir()
-    if len(words) not in (1, 2) or names_only_folder:
-        raise InvalidConfig("name the member's folder and the job: p2pfl contributions FOLDER JOB")
-    folder, job_id = words if len(words) == 2 else (".", words[0])
+    folder, job_id = _folder_and_job(words or [])
     job = Consortium(folder).job(job_id)
     if output is not None:
         from p2pfl.report.contribution_audit import write_evidence
@@ -60,7 +61,18 @@ def contributions(
         say(f"next: the auditor runs p2pfl contributions --check {quoted(output)}")
 
 
+def _folder_and_job(words: list[str]) -> tuple[str, str]:
+    """Return the member's folder and the job's id, given the arguments `[FOLDER] JOB`."""
+    match words:
+        case [folder, job_id]:
+            return folder, job_id
+        case [job_id] if not Path(job_id).is_dir():
+            return ".", job_id
+    raise InvalidConfig("name the member's folder and the job: p2pfl contributions FOLDER JOB")
+
+
 def _check(folder: Path, *, as_json: bool) -> None:
+    """As an auditor, compute a member's value again from the folder that `--output` wrote, and print the result."""
     from p2pfl.report.contribution_audit import check_evidence
 
     evidence = check_evidence(folder)
@@ -69,13 +81,31 @@ def _check(folder: Path, *, as_json: bool) -> None:
         return
     say(f"{evidence.member}'s value {evidence.value:.4f} follows from the model that it named before the sum")
     say(f"the same hashes and sums are signed by {', '.join(evidence.witnesses)}")
+    # The folder cannot show that its members are the real ones. So the auditor must confirm the consortium's codes.
     say_all(
         [f"ask another member whether version {number} has the code {code}" for number, code in evidence.codes.items()]
     )
     say("verified")
 
 
+def statement_lines(statement: "Statement") -> list[str]:
+    """Return the lines to print: a table with a row for each member, this member's benefit, and caveats."""
+    lines = []
+    if statement.members:
+        header = ["member", "value", "rounds", "share", "cost", "fee", "payment", "sent", "processor"]
+        rows = [[name, *_cells(part)] for name, part in statement.members.items()]
+        lines += _aligned([header, *rows])
+        lines.append("a member receives a positive payment, and pays a negative one")
+    if statement.benefit is not None:  # how much better the common model is than the one this member trained alone
+        both = f"{statement.together:.4f} together, {statement.alone:.4f} alone"
+        lines.append(f"your benefit, which only you see: {statement.benefit:+.4f} {statement.metric} ({both})")
+    lines += [f"warning: {warning}" for warning in statement.warnings]
+    lines += [f"- {limit}" for limit in statement.limits]
+    return lines
+
+
 def _cells(part: "Part") -> list[str]:
+    """Return the figures of one member's row, in the order of the header."""
     return [
         "-" if part.value is None else f"{part.value:.3f}",
         str(part.rounds),
@@ -88,14 +118,11 @@ def _cells(part: "Part") -> list[str]:
     ]
 
 
-def statement_lines(statement: "Statement") -> list[str]:
-    """Return a statement for a terminal."""
-    rows = [["member", "value", "rounds", "share", "cost", "fee", "payment", "sent", "processor"]]
-    rows += [[name, *_cells(part)] for name, part in statement.members.items()]
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    table = ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
-    lines = [*table, "a member receives a positive payment, and pays a negative one"] if statement.members else []
-    if statement.benefit is not None:
-        both = f"{statement.together:.4f} together, {statement.alone:.4f} alone"
-        lines.append(f"your benefit, which only you see: {statement.benefit:+.4f} {statement.metric} ({both})")
-    return [*lines, *(f"warning: {each}" for each in statement.warnings), *(f"- {each}" for each in statement.limits)]
+def _aligned(rows: list[list[str]]) -> list[str]:
+    """Return a table's lines, with the first column aligned to the left, and the others to the right."""
+    name_width, *widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = []
+    for name, *figures in rows:
+        padded = [figure.rjust(width) for figure, width in zip(figures, widths, strict=True)]
+        lines.append("  ".join([name.ljust(name_width), *padded]))
+    return lines

@@ -1,14 +1,27 @@
-"""`p2pfl topology`: what a topology costs, how fast it mixes, and how many colluders learn one member's update."""
+"""`p2pfl topology`: what a topology costs, how fast it mixes, and how many colluders learn one member's update.
+
+A topology says who averages with whom. `p2pfl.lab.topology` has two analyses, each with its own report. One is for
+*schedules*: topologies that change from round to round, have one-way links, or are the user's own class. The other is
+for fixed graphs, and for the groups and stars in which members sum their updates under masks.
+"""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pfl.commands.common import page, refuse_options, say, show
 from p2pfl.core.errors import InvalidConfig
 
+if TYPE_CHECKING:
+    from p2pfl.lab.topology.report import TopologyReport
+    from p2pfl.lab.topology.schedule_report import ScheduleReport
+
 topology_app = typer.Typer()
+
+DEFAULT_GROUP_SIZE = 8
+EQUAL_WEIGHTS = 1.0
+"""The default of `--alpha-min`: the smallest weight in a sum is as large as the largest."""
 
 
 @topology_app.command(
@@ -71,7 +84,6 @@ def topology(
             say(f"{listed_name:<22}{what}")
         return
     settings = dict(map(parse_change, options or ()))
-    # A *schedule* is a topology that changes from round to round, has one-way links, or is the user's own class.
     if is_schedule(name):
         if weights is not None:
             verify_weights(name, weights)
@@ -82,25 +94,38 @@ def topology(
             name, peers, seed=seed, colluders=colluders, parameters=parameters, options=settings
         )
         report_json, table = schedule.to_json(), render_schedule(schedule)
+        if plot is not None:
+            _plot_schedule(schedule, plot)
     else:
         graph = analyze(
             name,
             peers,
             seed=seed,
-            group_size=8 if group_size is None else group_size,
+            group_size=DEFAULT_GROUP_SIZE if group_size is None else group_size,
             colluders=colluders,
-            alpha_min=1.0 if alpha_min is None else alpha_min,
+            alpha_min=EQUAL_WEIGHTS if alpha_min is None else alpha_min,
             parameters=parameters,
             weights=weights,
             options=settings,
         )
         report_json, table = graph.to_json(), render_topology(graph)
-    if plot is not None:
-        from p2pfl.lab.topology.figures import schedule_figure, topology_figure
-        from p2pfl.report.drawing import png
-
-        plot.write_bytes(png(schedule_figure(schedule) if is_schedule(name) else topology_figure(graph)))
+        if plot is not None:
+            _plot_graph(graph, plot)
     if as_json:
         typer.echo(report_json)
     else:
         show(table)
+
+
+def _plot_schedule(report: "ScheduleReport", path: Path) -> None:
+    from p2pfl.lab.topology.figures import schedule_figure
+    from p2pfl.report.drawing import png
+
+    path.write_bytes(png(schedule_figure(report)))
+
+
+def _plot_graph(report: "TopologyReport", path: Path) -> None:
+    from p2pfl.lab.topology.figures import topology_figure
+    from p2pfl.report.drawing import png
+
+    path.write_bytes(png(topology_figure(report)))

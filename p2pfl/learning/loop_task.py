@@ -1,4 +1,8 @@
-"""A task with a training loop of its own. Importing this module does not load torch."""
+"""`LoopTask`, which users subclass to train with a loop of their own. Importing this module does not load torch.
+
+With an ordinary `Task`, p2pfl holds the examples and runs the training steps. A `LoopTask` does both itself, and p2pfl
+only averages its model between rounds. `LoopData` stands in where the rest of p2pfl expects a task's examples.
+"""
 
 from __future__ import annotations
 
@@ -55,18 +59,22 @@ class LoopTask(Task):
 
 
 class LoopData(Examples):
-    """Stands for the examples of a `LoopTask`, which only the task sees.
+    """A placeholder for the examples of a `LoopTask`. It has their number, but cannot return any of them.
+
+    It also carries the task object on which `data` was called, so that the trainer need not open the data again.
 
     Args:
-        task: a copy of the task that has opened its data.
+        task: that object.
         count: the number of training examples; 0 if the task does not tell.
     """
 
     settings: Mapping[str, Any]
     _count: int
     _opened: list[LoopTask]
+    """The task, until `opened` hands it out. It is in a list because this object's attributes cannot be reassigned."""
 
     def __init__(self, task: LoopTask, count: int) -> None:
+        # `Examples` is a frozen dataclass, so the attributes are set through `vars`.
         vars(self).update(settings=task.settings, _count=count, _opened=[task], targets=None)
 
     def __len__(self) -> int:
@@ -78,15 +86,15 @@ class LoopData(Examples):
 
     @property
     def is_plain(self) -> bool:
-        """See `Examples.is_plain`."""
+        """Whether the examples are two tensors in memory: never."""
         return False
 
     def opened(self) -> LoopTask | None:
-        """Return the task that has opened the data; only once, because training changes it."""
+        """Hand out the task that has opened the data. Later calls return None, because training changes the task."""
         return self._opened.pop() if self._opened else None
 
     def take(self, chosen: Tensor) -> tuple[Any, Any]:
-        """Refuse.
+        """Refuse to return single examples, which only the task has.
 
         Raises:
             InvalidConfig: always.

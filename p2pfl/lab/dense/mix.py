@@ -1,12 +1,13 @@
-"""Mixing: each peer's vector becomes a weighted sum of its neighbors' vectors.
+"""Mixing, for a simulation of many peers in one process: each peer's vector becomes a weighted sum of its neighbors'.
 
-This is a product of a sparse matrix and a large dense one. `embedding_bag` over lists of neighbors is the fastest way:
-for a ring it takes twice as long as copying the tensor, and for ten random neighbors 5 times. A sparse CSR product
-takes twice as long as `embedding_bag`, and `index_add_` 10 to 50 times.
+This is the product of a sparse matrix [n, n] of weights and a large dense one [n, columns], whose rows are the peers'
+vectors. `embedding_bag` over lists of neighbors is the fastest way: for a ring it takes twice as long as copying the
+tensor, and for ten random neighbors 5 times. A sparse CSR product takes twice as long as `embedding_bag`, and
+`index_add_` 10 to 50 times.
 """
 
 from contextlib import nullcontext
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -28,7 +29,8 @@ ONE_THREAD_BYTES = 4 << 20
 DENSE_SHARE, DENSE_ROW = 0.25, 64
 """A matrix is multiplied as a dense one if it has more nonzero entries than this share of all, and than this number per
 row. Measured for n = 1000: a dense product takes 51 ms; neighbor lists take 28 ms for 150 entries per row, and 50 ms
-for 300. Small matrices always use lists, because then variants that run side by side get the same bits as alone."""
+for 300. Small matrices always use lists. So a small experiment gives the same bits whether it runs alone, or as one
+block of a larger matrix."""
 
 
 class Rows(Protocol):
@@ -43,6 +45,45 @@ class Rows(Protocol):
         """Their weights, float64 [n, k]."""
 
 
+class _Product(NamedTuple):
+    """One product to compute: `target` becomes the matrix times `source`. Both are [n, columns]."""
+
+    source: Tensor
+    target: Tensor
+
+
+class _RowRange(NamedTuple):
+    """The rows from `start` to `end` of a product: one piece of work for a thread."""
+
+    product: _Product
+    start: int
+    end: int
+
+
+class _NeighborLists:
+    """The nonzero entries of a matrix, row after row. Row i has those from `_starts[i]` to `_ends[i]`."""
+
+    def __init__(
+        self, indices: NDArray[np.int64], weights: NDArray[np.float64], device: torch.device, dtype: torch.dtype
+    ) -> None:
+        is_nonzero = weights != 0.0
+        counts = is_nonzero.sum(1)
+        ends = np.cumsum(counts)
+        self._columns = torch.from_numpy(indices[is_nonzero]).to(device)
+        self._values = torch.from_numpy(weights[is_nonzero]).to(dtype).to(device)
+        self._starts = torch.from_numpy(ends - counts).to(device)
+        self._ends = ends.tolist()
+
+    def multiply(self, source: Tensor, start: int, end: int) -> Tensor:
+        """Return the rows from `start` to `end` of the matrix times `source`, as a new tensor."""
+        first_entry = self._ends[start - 1] if start else 0
+        entries = slice(first_entry, self._ends[end - 1])
+        offsets = self._starts[start:end] - first_entry
+        return functional.embedding_bag(
+            self._columns[entries], source, offsets, mode="sum", per_sample_weights=self._values[entries]
+        )
+
+
 class Mixer:
     """Applies one mixing matrix to flat tensors and to scalars.
 
@@ -55,83 +96,71 @@ class Mixer:
         indices = matrix.indices
         weights = matrix.weights
         self.n = len(indices)
-        # The nonzero entries, row after row: row i has `columns` and `values` from starts[i] to ends[i].
-        # `_apply` has three ways: one row if all are equal, a dense product, or ordinarily these lists.
-        used = weights != 0.0
-        counts = used.sum(1)
-        ends = np.cumsum(counts)
-        columns = torch.from_numpy(indices[used])
-        values = torch.from_numpy(weights[used]).to(dtype)
-        starts = torch.from_numpy(ends - counts)
         self._are_rows_equal = bool((indices == indices[0]).all() and (weights == weights[0]).all())
         self._dense: Tensor | None = None
+        """The matrix [n, n], if it is multiplied as a dense one."""
         if self._are_rows_equal:  # Only the first row is kept.
-            columns = columns[: counts[0]]
-            values = values[: counts[0]]
-            starts = starts[:1]
-            ends = ends[:1]
-        elif len(columns) > max(DENSE_SHARE * self.n, DENSE_ROW) * self.n:
-            dense = torch.zeros(self.n, self.n, dtype=dtype)
-            rows = torch.from_numpy(np.repeat(np.arange(self.n), counts))
-            self._dense = dense.index_put_((rows, columns), values, accumulate=True).to(device)
-        self._columns = columns.to(device)
-        self._values = values.to(device)
-        self._starts = starts.to(device)
-        self._ends = ends.tolist()
+            indices, weights = indices[:1], weights[:1]
+        elif np.count_nonzero(weights) > max(DENSE_SHARE * self.n, DENSE_ROW) * self.n:
+            self._dense = _dense_matrix(indices, weights, dtype).to(device)
+        self._lists = _NeighborLists(indices, weights, device, dtype)
 
     def mix(self, flat: Tensor, space: Space, out: Tensor | None = None) -> Tensor:
         """Return a flat tensor in which peer i has the sum over j of w_ij times the vector of peer j.
 
+        A *flat tensor* has all peers' models, in one block [n, ...] for each tensor of the model. `space` knows these.
         The result is written to `out`, which must not overlap `flat`, or to a new tensor.
         """
         result = torch.empty_like(flat) if out is None else out
         views = zip(space.views(flat), space.views(result), strict=True)
-        self._apply([(source.view(self.n, -1), target.view(self.n, -1)) for source, target in views])
+        self._apply([_Product(source.view(self.n, -1), target.view(self.n, -1)) for source, target in views])
         return result
 
     def mix_scalars(self, scalars: Tensor) -> Tensor:
         """Return the mixed scalars of all peers, [n]."""
         result = torch.empty_like(scalars)
-        self._apply([(scalars.view(self.n, 1), result.view(self.n, 1))])
+        self._apply([_Product(scalars.view(self.n, 1), result.view(self.n, 1))])
         return result
 
     @torch.no_grad()
-    def _apply(self, pairs: list[tuple[Tensor, Tensor]]) -> None:
-        """For each pair of tensors [n, columns], write the product of the matrix and the first to the second."""
+    def _apply(self, products: list[_Product]) -> None:
+        """Compute the products, in the way that fits this matrix."""
         if self._dense is not None:
-            for source, target in pairs:
+            for source, target in products:
                 torch.mm(self._dense, source, out=target)
         elif self._are_rows_equal:
-            for source, target in pairs:
-                target[:] = self._sum(source, 0, 1)
+            for source, target in products:
+                target[:] = self._lists.multiply(source, start=0, end=1)
         else:
-            self._apply_by_ranges(pairs)
+            self._apply_by_ranges(products)
 
-    def _apply_by_ranges(self, pairs: list[tuple[Tensor, Tensor]]) -> None:
+    def _apply_by_ranges(self, products: list[_Product]) -> None:
         """Compute a range of rows at a time, on several threads if the tensors are large."""
 
-        def work(_: int, part: tuple[Tensor, Tensor, int, int]) -> None:
-            source, target, start, end = part
-            target[start:end] = self._sum(source, start, end)
+        def compute(_thread: int, rows: _RowRange) -> None:
+            source, target = rows.product
+            target[rows.start : rows.end] = self._lists.multiply(source, rows.start, rows.end)
 
-        parts: list[tuple[Tensor, Tensor, int, int]] = []
-        for source, target in pairs:
-            count = self._rows_at_a_time(source)
-            parts += [(source, target, start, min(start + count, self.n)) for start in range(0, self.n, count)]
-        is_small = sum(source.nbytes for source, _ in pairs) < ONE_THREAD_BYTES
-        use_threads = not is_small and all(source.is_cpu for source, _ in pairs)
+        ranges: list[_RowRange] = []
+        for product in products:
+            count = self._rows_at_a_time(product.source)
+            ranges += [_RowRange(product, start, min(start + count, self.n)) for start in range(0, self.n, count)]
+        is_small = sum(product.source.nbytes for product in products) < ONE_THREAD_BYTES
+        use_threads = not is_small and all(product.source.is_cpu for product in products)
+        # `share` divides the ranges among our threads. For small work, torch's own threads are switched off, too.
         with one_thread_each() if is_small else nullcontext():
-            share(parts, work, torch.get_num_threads() if use_threads else 1)
+            share(ranges, compute, torch.get_num_threads() if use_threads else 1)
 
     def _rows_at_a_time(self, source: Tensor) -> int:
         """Return how many rows are computed at a time."""
         return max(1, RANGE_BYTES // (source.shape[1] * source.element_size())) if source.is_cpu else self.n
 
-    def _sum(self, source: Tensor, start: int, end: int) -> Tensor:
-        """Return rows `start` to `end` of the product, as a new tensor."""
-        first = self._ends[start - 1] if start else 0
-        last = self._ends[end - 1]
-        return functional.embedding_bag(
-            self._columns[first:last], source, self._starts[start:end] - first, mode="sum",
-            per_sample_weights=self._values[first:last],
-        )  # fmt: skip
+
+def _dense_matrix(indices: NDArray[np.int64], weights: NDArray[np.float64], dtype: torch.dtype) -> Tensor:
+    """Return the matrix [n, n] with these `Rows`. If a row lists a peer twice, its weights are added."""
+    n = len(indices)
+    is_nonzero = weights != 0.0
+    rows = torch.from_numpy(np.repeat(np.arange(n), is_nonzero.sum(1)))
+    columns = torch.from_numpy(indices[is_nonzero])
+    values = torch.from_numpy(weights[is_nonzero]).to(dtype)
+    return torch.zeros(n, n, dtype=dtype).index_put_((rows, columns), values, accumulate=True)

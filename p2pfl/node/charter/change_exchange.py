@@ -1,10 +1,13 @@
-"""Members of a charter in force pass on the drafts of its next version, with what members have said about them.
+"""Spreads the drafts of the next charter among the members, so that all see the same proposals and signatures.
 
-A *visit* brings two members up to date: the visitor asks for a list of the other's drafts, each with a hash, fetches
-those that differ, and sends its own. `drafts` keeps them.
+The *charter* is the members' signed agreement, and several drafts of its next version can be open at once. A `Change`
+is one draft with its signatures and its *stances*: the signed statements that propose, withdraw or refuse it.
 
-Peers of release 0.1 and *guests*, who are invited and not members yet, know one draft only, and speak
-`p2pfl.node.charter.protocol`. For them, `store_for` and `take` choose the draft that each of them means.
+Each member *visits* the others from time to time. The visitor asks for the list of the other's drafts, each with a
+digest. It fetches those whose digest differs from its own, merges them, and sends back those that still differ.
+
+Two kinds of peers speak an older protocol (`p2pfl.node.charter.protocol`), which knows only one draft: peers of release
+0.1, and *guests*, who are invited but not members yet. For them, `store_for` and `take` work out which draft is meant.
 """
 
 import hashlib
@@ -49,54 +52,136 @@ from p2pfl.node.network.budget import Allowance
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 CHANGES = "/p2pfl/changes/1"
+_NO_SUCH_DRAFT = ChangeCopy(text="", kept=(), stances=())
+_NO_OBJECTION = Verdict(reason="")
 
 
 class ChangeExchange:
     """Passes this member's drafts on, and takes those of the others.
 
     Args:
-        drafts: returns this member's drafts.
-        tell: called with a line when a member sends a draft that does not fit.
+        drafts: returns this member's drafts. They have the `present` charter, and this member's `name`.
+        tell: shows the operator a line. It is called when a member sends a draft that does not fit.
 
     Attributes:
-        states: for each member, the hash (`state_of`) of each copy of a draft that it was last known to have.
+        states: for each member, which drafts it had after the last visit. Each is given by `state_of`, a hash of the
+            draft's terms and signatures.
     """
 
     def __init__(self, drafts: Callable[[], Drafts], tell: Callable[[str], None]) -> None:
         self._drafts = drafts
         self._tell = tell
         self._allowances: dict[PeerId, Allowance] = {}
+        """For each member, a limit on the rate of its questions."""
         self._last_sent: dict[PeerId, str] = {}
         """For each peer of release 0.1, the id of the draft that it has last sent."""
         self.states: dict[PeerId, set[bytes]] = {}
 
+    async def serve(self, stream: DuplexStream) -> None:
+        """Answer a member's questions on one stream of `CHANGES`, until it ends."""
+        if stream.peer not in self._drafts().present.roster():
+            return
+        allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
+        while question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy):
+            match question:
+                case ChangesRequest():
+                    digests = tuple(
+                        (draft_id, _digest(change)) for draft_id, change in self._drafts_to_pass_on().items()
+                    )
+                    await send(stream, ChangeList(digests))
+                case ChangeRequest(draft_id):
+                    change = self._drafts_to_pass_on().get(draft_id)
+                    await send(stream, _NO_SUCH_DRAFT if change is None else _copy(change))
+                case ChangeCopy():
+                    await allowance.spend(OFFER_COST)
+                    await self._take_copy(question, stream.peer)
+                    await send(stream, _NO_OBJECTION)
+
+    async def visit(self, transport: PeerTransport, peer: PeerId) -> None:
+        """Bring the drafts of a connected member and ours to the same state, as far as it answers in time."""
+        # A failed visit is simply repeated later. The time limit keeps a slow member from delaying the other visits.
+        with suppress(RemoteError, TransportError), trio.move_on_after(QUESTION_SECONDS):
+            try:
+                stream = await transport.open_stream(peer, CHANGES)
+                exchange = self._exchange_all
+            except Unreachable:  # a peer of release 0.1
+                stream = await transport.open_stream(peer, PROTOCOL)
+                exchange = self._exchange_one
+            try:
+                await exchange(stream)
+            except InvalidConfig as error:
+                self._report_refusal(peer, error)
+            finally:
+                await stream.reset()
+
+    async def _exchange_all(self, stream: DuplexStream) -> None:
+        """Fetch the member's drafts that differ from ours, and then send ours that differ from its own."""
+        theirs = dict((await ask(stream, ChangesRequest(), ChangeList)).changes)
+        ours = {bytes.fromhex(change.id): _digest(change) for change in self._drafts().all()}
+        for draft_id, digest in theirs.items():
+            if ours.get(draft_id) != digest:
+                copy = await ask(stream, ChangeRequest(draft_id), ChangeCopy)
+                if copy.text:  # It is empty in `_NO_SUCH_DRAFT`.
+                    await self._take_copy(copy, stream.peer)
+        passed_on = self._drafts_to_pass_on()
+        for draft_id, change in passed_on.items():
+            if theirs.get(draft_id) != _digest(change):
+                await ask(stream, _copy(change), Verdict)
+        self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
+
+    async def _take_copy(self, copy: ChangeCopy, sender: PeerId) -> None:
+        """Merge a member's copy of a draft into ours, or report why it does not fit."""
+        try:
+            theirs = parse_any_charter(copy.text, "its copy")
+            await trio.to_thread.run_sync(self._drafts().take, theirs, sender, copy.kept, copy.stances)
+        except InvalidConfig as error:  # must not keep the other drafts from being passed on
+            self._report_refusal(sender, error)
+
+    def _report_refusal(self, sender: PeerId, error: InvalidConfig) -> None:
+        name = next((member.name for member in self._drafts().present.members if member.peer_id == sender), sender)
+        self._tell(f"next charter of {name}: {error}")
+
+    def _drafts_to_pass_on(self) -> dict[bytes, Change]:
+        """Return the drafts that others may fetch, by id. Withdrawn and refused ones too, so that all learn of that."""
+        drafts = self._drafts()
+        present_hash = drafts.present.hash().hex()
+        changes = [
+            change for change in drafts.all() if change.state != "replaced" and change.charter.continues == present_hash
+        ]
+        # The list is limited, and a member could fill it with closed drafts. So these are the first to be left out.
+        closed = [change for change in changes if change.state not in ("open", "in force")]
+        active = [change for change in changes if change.state in ("open", "in force")]
+        listed = [*closed, *active][-MAX_CHANGES:]
+        return {bytes.fromhex(change.id): change for change in listed}
+
+    # The older protocol, for guests and peers of release 0.1
+
     def guests(self) -> set[PeerId]:
         """Return who may connect without being a member: to join an open draft, and for nothing else."""
         drafts = self._drafts()
-        invited = {peer for change in drafts.open() for peer in _let_in(change)}
+        invited = {peer for change in drafts.open() for peer in _admitted_peers(change)}
         return invited - set(drafts.present.roster())
 
     def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
-        """Return the one draft that a guest or a peer of release 0.1 means, whose copy is in the state `known`."""
+        """Return the files of the draft that a guest or a peer of release 0.1 most likely means; None if there is none.
+
+        Args:
+            peer: who asks.
+            known: the `state_of` of the copy that this peer has; `NOTHING` if it has none.
+        """
         drafts = self._drafts()
-        # Release 0.1 stops for any version that its members have signed, so it gets none that binds nobody.
-        in_force = [change for change in drafts.all() if change.state == "in force"]
-        binding = [
-            change
-            for change in in_force
-            if drafts.name in change.signed or has_majority(change.charter, drafts.present)
-        ]
+        binding = [change for change in drafts.all() if _is_binding(change, drafts)]
         changes = [*drafts.open(), *binding]
         if peer not in drafts.present.roster():
-            changes = [change for change in changes if peer in _let_in(change)]
+            changes = [change for change in changes if peer in _admitted_peers(change)]
         last_sent = self._last_sent.get(peer) if known != NOTHING else None
 
-        def fit(change: Change) -> tuple[bool, bool, bool, int]:
-            """Prefer the draft in the peer's state, then the one that it sent, then a signed one, then the newest."""
+        def preference(change: Change) -> tuple[bool, bool, bool, int]:
+            """Prefer the draft that equals the peer's copy, then the last it sent, one signed here, the newest."""
             is_same = state_of(change.charter) == known
             return is_same, change.id == last_sent, drafts.name in change.signed, change.record.arrived
 
-        best = max(changes, key=fit, default=None)
+        best = max(changes, key=preference, default=None)
         return None if best is None else best.store
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
@@ -115,56 +200,6 @@ class ChangeExchange:
             raise InvalidConfig("the change to which you were invited is withdrawn or refused")
         return store.take(theirs, sender)
 
-    async def serve(self, stream: DuplexStream) -> None:
-        """Answer a member's questions on one stream of `CHANGES`, until it ends."""
-        if stream.peer not in self._drafts().present.roster():
-            return
-        allowance = self._allowances.setdefault(stream.peer, Allowance(RATE, BURST))
-        while question := await next_question(stream, allowance, ChangesRequest, ChangeRequest, ChangeCopy):
-            match question:
-                case ChangesRequest():
-                    states = tuple((key, _digest(change)) for key, change in self._drafts_to_pass_on().items())
-                    await send(stream, ChangeList(states))
-                case ChangeRequest(key):
-                    change = self._drafts_to_pass_on().get(key)
-                    await send(stream, ChangeCopy("", (), ()) if change is None else _copy(change))
-                case ChangeCopy():
-                    await allowance.spend(OFFER_COST)
-                    await self._take_copy(question, stream.peer)
-                    await send(stream, Verdict(""))
-
-    async def visit(self, transport: PeerTransport, peer: PeerId) -> None:
-        """Bring the drafts of a connected member and ours to the same state, as far as it answers in time."""
-        # Links break, and a member may answer slowly to hold up the visits to all others: the next look comes soon.
-        with suppress(RemoteError, TransportError), trio.move_on_after(QUESTION_SECONDS):
-            try:
-                stream = await transport.open_stream(peer, CHANGES)
-                exchange = self._exchange_all
-            except Unreachable:  # a peer of release 0.1
-                stream = await transport.open_stream(peer, PROTOCOL)
-                exchange = self._exchange_one
-            try:
-                await exchange(stream)
-            except InvalidConfig as error:
-                self._refused(peer, error)
-            finally:
-                await stream.reset()
-
-    async def _exchange_all(self, stream: DuplexStream) -> None:
-        """Fetch the member's drafts that differ from ours, and then send ours that differ from its own."""
-        theirs = dict((await ask(stream, ChangesRequest(), ChangeList)).changes)
-        ours = {bytes.fromhex(change.id): _digest(change) for change in self._drafts().all()}
-        for key, state in theirs.items():
-            if ours.get(key) != state:
-                copy = await ask(stream, ChangeRequest(key), ChangeCopy)
-                if copy.text:
-                    await self._take_copy(copy, stream.peer)
-        passed_on = self._drafts_to_pass_on()
-        for key, change in passed_on.items():
-            if theirs.get(key) != _digest(change):
-                await ask(stream, _copy(change), Verdict)
-        self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
-
     async def _exchange_one(self, stream: DuplexStream) -> None:
         """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
         if text := await fetch_draft(stream):
@@ -174,40 +209,30 @@ class ChangeExchange:
                 await offer_draft(stream, render_charter(ours))
             self.states[stream.peer] = {state_of(ours)}
 
-    async def _take_copy(self, copy: ChangeCopy, sender: PeerId) -> None:
-        try:
-            theirs = parse_any_charter(copy.text, "its copy")
-            await trio.to_thread.run_sync(self._drafts().take, theirs, sender, copy.kept, copy.stances)
-        except InvalidConfig as error:  # must not keep the other drafts from being passed on
-            self._refused(sender, error)
 
-    def _refused(self, sender: PeerId, error: InvalidConfig) -> None:
-        name = next((member.name for member in self._drafts().present.members if member.peer_id == sender), sender)
-        self._tell(f"next charter of {name}: {error}")
+def _is_binding(change: Change, drafts: Drafts) -> bool:
+    """Return whether a draft is fully signed, and either by this member, or with most present members in it.
 
-    def _drafts_to_pass_on(self) -> dict[bytes, Change]:
-        """Return what is passed on: closed drafts too, so that others learn of the withdrawal or refusal."""
-        drafts = self._drafts()
-        continued = drafts.present.hash().hex()
-        changes = [
-            change for change in drafts.all() if change.state != "replaced" and change.charter.continues == continued
-        ]
-        # Attack: a member pushes the others' drafts out of the list with closed ones of high numbers.
-        changes.sort(key=lambda change: change.state in ("open", "in force"))  # these come last, and so stay
-        return {bytes.fromhex(change.id): change for change in changes[-MAX_CHANGES:]}
+    A peer of release 0.1 stops for any fully signed draft. So it must not get one that a minority has made by itself.
+    """
+    if change.state != "in force":
+        return False
+    return drafts.name in change.signed or has_majority(change.charter, drafts.present)
 
 
-def _let_in(change: Change) -> set[PeerId]:
+def _admitted_peers(change: Change) -> set[PeerId]:
     """Return who may connect for a draft: its members, and whoever has its invitation."""
     invitation = change.store.invitation
-    return {*change.charter.roster(), *(() if invitation is None else guest_ids(invitation.secret))}
+    guests = () if invitation is None else guest_ids(invitation.secret)
+    return {*change.charter.roster(), *guests}
 
 
 def _digest(change: Change) -> bytes:
-    """Return a hash of a draft's state and of the responses to it. Copies with the same hash need no exchange."""
-    said = [[response.member, response.verb] for response in change.record.stances]
-    return hashlib.sha256(canonical([state_of(change.charter), said])).digest()
+    """Return a hash of a draft's terms, signatures and stances. Copies with the same hash need no exchange."""
+    stances = [[response.member, response.verb] for response in change.record.stances]
+    return hashlib.sha256(canonical([state_of(change.charter), stances])).digest()
 
 
 def _copy(change: Change) -> ChangeCopy:
+    """Return a draft as a message: its text, the present members who stay in it (`kept`), and its stances."""
     return ChangeCopy(render_charter(change.charter), change.record.kept, change.record.stances)

@@ -1,10 +1,14 @@
-"""Reads and writes the messages of `p2pfl.core.wire` on lanes, the one-way streams of `transport`.
+"""Reads and writes the messages of `p2pfl.core.wire` on *lanes*, the one-way streams between two peers.
 
     frame = length of the header | header | payload | trailer
 
-The header is the encoded message. Only bulk messages have a payload. The trailer is the payload's digest; newer
-protocol versions leave it out for some messages (`has_digest`). Readers charge their work to the sender's `Allowance`
-(see `budget`). `whole_frame` and `first_frame` do the same as the others without waiting, for small messages.
+The header is the encoded message. Only *bulk* messages, such as a chunk of a model, have a payload. The trailer is the
+payload's digest; newer protocol versions leave it out for some messages (`has_digest`).
+
+Ordinarily each lane has a task that calls the async functions here. Small frames have a fast path without that task:
+`whole_frame` and `first_frame` convert between frames and bytes, and never wait.
+
+Reading costs processor time, which is charged to the sender's `Allowance`. A sender that exceeds it is read slowly.
 """
 
 import hmac
@@ -35,19 +39,9 @@ WRITE_BYTES = 256 * 1024
 """Payloads up to this size, in bytes, are copied into one write with their header. Larger ones are written without a
 copy. It is the size of a frame of the stream multiplexer."""
 SMALL_PAYLOAD = 64 * 1024
-"""Payloads up to this size, in bytes, may be sent and received without a task of their lane. A guess."""
+"""Payloads up to this size, in bytes, may take the fast path. A guess."""
 _VERSION_AT = 1
 """The position in a header of the one byte that holds the protocol version."""
-
-
-def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
-    """Return the bytes that `write_bulk` writes for the same arguments."""
-    return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer, version)))
-
-
-def _trailer(message: Message, payload: memoryview, computed: bytes, version: int) -> bytes:
-    """Return what follows the payload: its digest, which may be `computed` already, or nothing in newer versions."""
-    return (computed or digest(payload)) if has_digest(message, version) else b""
 
 
 async def write_message(lane: OutgoingLane, *messages: Message, version: int = VERSION) -> None:
@@ -85,36 +79,14 @@ async def write_bulk(
         await lane.write(trailer)
 
 
-def first_frame(
-    data: memoryview, max_header: int, allowance: Allowance, versions: Versions
-) -> tuple[Message, memoryview, int] | None:
-    """Decode the frame with which `data` begins. The other arguments are those of `read_bulk_header`.
+def whole_frame(message: Message, payload: memoryview, trailer: bytes, version: int) -> bytes:
+    """Return the bytes that `write_bulk` writes for the same arguments."""
+    return b"".join((encode_header(message, version), payload, _trailer(message, payload, trailer, version)))
 
-    Returns:
-        Its message, its payload as a part of `data`, and its length. None if it is incomplete, large or invalid, or
-        if the sender has to rest: the functions that read from a lane deal with all that.
-    """
-    header_bytes = int.from_bytes(data[:LENGTH_BYTES], "big")
-    payload_start = LENGTH_BYTES + header_bytes
-    cost = 1 + header_bytes / HEADER_BYTES
-    if header_bytes > max_header or payload_start > len(data) or not allowance.has_room(cost):
-        return None
-    try:
-        message = decode_header(bytes(data[LENGTH_BYTES:payload_start]), versions)
-    except RemoteError:
-        return None
-    size = payload_length(message)
-    payload = data[payload_start : payload_start + size]
-    end = payload_start + size
-    if size > SMALL_PAYLOAD or end > len(data):
-        return None
-    version = data[LENGTH_BYTES + _VERSION_AT]
-    if size and has_digest(message, version):
-        if not hmac.compare_digest(data[end : end + DIGEST_BYTES], digest(payload)):
-            return None
-        end += DIGEST_BYTES
-    allowance.note(cost)
-    return message, payload, end
+
+def _trailer(message: Message, payload: memoryview, computed: bytes, version: int) -> bytes:
+    """Return what follows the payload: its digest, which may be `computed` already, or nothing in newer versions."""
+    return (computed or digest(payload)) if has_digest(message, version) else b""
 
 
 async def read_message(
@@ -155,13 +127,13 @@ async def read_bulk_header(
     header = bytearray(header_length(prefix, max_header))
     await _fill(lane, memoryview(header))
     if allowance is not None:
-        await allowance.spend(1 + len(header) / HEADER_BYTES)
+        await allowance.spend(_decoding_cost(len(header)))
     message = decode_header(header, versions)
     return message, has_digest(message, header[_VERSION_AT])
 
 
 async def read_payload(lane: IncomingLane, message: Message, *, is_hashed: bool = True) -> Block:
-    """Read the payload of an accepted message, and check its digest if it has one.
+    """Read the payload of an accepted message, and check the digest that follows it if it `is_hashed`.
 
     Raises:
         Malformed: the digest does not match the payload.
@@ -193,8 +165,49 @@ async def skip_payload(
         piece = min(left, len(scratch))
         await _fill(lane, scratch[:piece])
         if allowance is not None:
-            await allowance.spend(piece / SKIPPED_BYTES)
+            await allowance.spend(piece / SKIPPED_BYTES)  # Each `SKIPPED_BYTES` cost as much as one message.
         left -= piece
+
+
+def first_frame(
+    data: memoryview, max_header: int, allowance: Allowance, versions: Versions
+) -> tuple[Message, memoryview, int] | None:
+    """Decode the frame with which `data` begins, if that is possible at once. For the rest, see `read_bulk_header`.
+
+    Returns:
+        Its message, its payload as a view into `data`, and the frame's length in bytes. None if it is incomplete,
+        large or invalid, or if the allowance demands a pause. The caller then leaves the frame to the async functions,
+        which wait or raise the error.
+    """
+    header_bytes = int.from_bytes(data[:LENGTH_BYTES], "big")
+    payload_start = LENGTH_BYTES + header_bytes
+    cost = _decoding_cost(header_bytes)
+    if header_bytes > max_header or payload_start > len(data) or not allowance.has_room(cost):
+        return None
+    try:
+        message = decode_header(bytes(data[LENGTH_BYTES:payload_start]), versions)
+    except RemoteError:
+        return None
+
+    size = payload_length(message)
+    end = payload_start + size
+    if size > SMALL_PAYLOAD or end > len(data):
+        return None
+    payload = data[payload_start:end]
+
+    version = data[LENGTH_BYTES + _VERSION_AT]
+    if size and has_digest(message, version):
+        trailer = data[end : end + DIGEST_BYTES]
+        if not hmac.compare_digest(trailer, digest(payload)):
+            return None
+        end += DIGEST_BYTES
+    allowance.note(cost)
+    return message, payload, end
+
+
+def _decoding_cost(header_bytes: int) -> float:
+    """Return what a header costs its sender's allowance: 1 for any message, and 1 more for each `HEADER_BYTES`."""
+    return 1 + header_bytes / HEADER_BYTES
 
 
 async def _fill(lane: IncomingLane, view: memoryview) -> None:

@@ -1,4 +1,9 @@
-"""The callback for Lightning's `Trainer`."""
+"""The callback with which a script that uses Lightning's `Trainer` takes part in a federated training.
+
+The callback counts the trainer's steps. After each round's share of them, `TrainerRounds` hands the model to the
+member's *peer*, a separate process that averages it with the other members' models, and loads the average. The peer
+also stores the state of the optimizers and the like, and gives it back if the script or the peer is restarted.
+"""
 
 import math
 import sys
@@ -38,9 +43,9 @@ class LightningCallback(Callback):
         self._rounds: TrainerRounds | None = None
         """None outside of `fit`."""
         self._losses: list[Tensor] = []
-        """Of this round's batches."""
+        """The loss of each batch of this round."""
         self._global_step = 0
-        """The trainer's, after the last batch."""
+        """`trainer.global_step` as it was after the previous batch."""
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join, and wait for the first round's model."""
@@ -52,6 +57,7 @@ class LightningCallback(Callback):
             )
         counters = Counters(trainer)
         schedules = [config.scheduler for config in trainer.lr_scheduler_configs]
+        # The objects whose state the peer stores after each round.
         keep = [counters, *trainer.optimizers, *schedules]
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             keep.append(scaler)
@@ -63,11 +69,14 @@ class LightningCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any, **__: Any
     ) -> None:
-        """Count the step, and end a complete round. The trainer validates and saves after this, and so the average."""
+        """Count the batch's steps, and if the round is complete, replace the model by the members' average.
+
+        Lightning validates and writes its checkpoints after this hook, so these see the average.
+        """
         if self._rounds is None or self._rounds.is_finished:
             return
         if isinstance(outputs, Mapping) and isinstance(outputs.get("loss"), Tensor):
-            # Lightning has divided it by the number of batches in a step.
+            # With gradient accumulation, Lightning has divided the loss by the number of batches in a step.
             self._losses.append(outputs["loss"].detach().float().mean() * trainer.accumulate_grad_batches)
         self._rounds.progress.steps += self._steps_of_batch(trainer, pl_module)
         self._global_step = trainer.global_step
@@ -93,14 +102,17 @@ class LightningCallback(Callback):
             self._rounds = None
 
     def _steps_of_batch(self, trainer: Trainer, module: LightningModule) -> int:
-        """Return how many of `_planned_steps` the last batch has made."""
-        if module.automatic_optimization or _planned_steps(trainer) == trainer.max_steps:
-            return trainer.global_step - self._global_step
-        return 1  # Epochs are planned in batches, however often the module steps its optimizers in each.
+        """Return the progress of the last batch, in the unit of `_planned_steps`.
+
+        That unit is ordinarily an optimizer step, as `global_step` counts them. The exception is a module that steps
+        its optimizers itself, any number of times in a batch. Unless `max_steps` limits it, Lightning plans in batches.
+        """
+        is_planned_in_steps = module.automatic_optimization or _planned_steps(trainer) == trainer.max_steps
+        return trainer.global_step - self._global_step if is_planned_in_steps else 1
 
 
 class Counters:
-    """The trainer's `current_epoch` and `global_step`, which modules and schedules go by. They survive a restart.
+    """Saves and restores the trainer's `current_epoch` and `global_step`, on which modules and schedules depend.
 
     An epoch that was interrupted begins anew, as after Lightning's own checkpoints.
     """
@@ -111,13 +123,13 @@ class Counters:
     def state_dict(self) -> dict[str, int]:
         """Return the counters at the end of a batch."""
         trainer = self._trainer
-        epoch_loop = trainer.fit_loop.epoch_loop
-        epochs = trainer.current_epoch + 1 if epoch_loop._num_ready_batches_reached() else trainer.current_epoch
+        was_last_batch_of_epoch = trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+        epochs = trainer.current_epoch + 1 if was_last_batch_of_epoch else trainer.current_epoch
         return {"epochs": epochs, "global_step": trainer.global_step}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Set the counters of a trainer that has not made a step yet. Lightning has no public way to do so."""
-        if self._trainer.global_step:  # Only the peer has started again.
+        if self._trainer.global_step:  # The peer was restarted while this script ran on, so the counters are right.
             return
         loop = self._trainer.fit_loop
         loop.epoch_progress.increment_by(state["epochs"])
@@ -127,5 +139,6 @@ class Counters:
 
 
 def _planned_steps(trainer: Trainer) -> int | None:
+    """Return how many steps the trainer will make in all; None if it has no limit."""
     steps = trainer.estimated_stepping_batches
     return None if steps in (math.inf, _NO_LIMIT) else int(steps)

@@ -1,7 +1,15 @@
-"""The link to the peer as several ranks share it: rank 0 talks to the peer, and passes each request on to the others.
+"""Lets the ranks of a distributed training script share one connection to their member's peer.
 
-The peer gets rank 0's tensors and metrics, the mean of all ranks' losses, and the *kept state* of each rank: the states
-of the objects in `keep`, as bytes.
+The *peer* is the process that averages models with the other members. It sends the script a *request*, such as to train
+a round, and gets an *answer*. Only rank 0 is connected to it, and passes each request on to the other ranks. Requests
+and answers are dicts, and this file touches three of their keys:
+
+    tensors   the model. All ranks load that of a request. Only rank 0's goes into the answer
+    loss      in the answer after training. The peer gets the mean over the ranks
+    kept      the *kept state*: the encoded state of optimizers and the like, which the peer stores for a restart.
+              If it differs between ranks, the peer gets all of them, packed under the key `OF_RANKS`
+
+Ranks run different branches of most methods. A broadcast sends at rank 0, and receives at all others.
 """
 
 import struct
@@ -55,23 +63,16 @@ class RanksLink:
         return bool(self._group.broadcast_json(self._peer is not None and self._peer.connect()))
 
     def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
-        """Send the ranks' answer, and return the next request. Except at rank 0, its tensors only go to `load`."""
-        if "loss" in answer:
+        """Send the ranks' answer, `load` the tensors of the next request, and return it; None if the peer has ended.
+
+        Except at rank 0, the returned request has no tensors.
+        """
+        if "loss" in answer:  # The ranks have trained.
             answer = {**answer, **self._loss_and_kept_state(answer["loss"], answer["kept"])}
         if self._peer is None:
             return self._receive_request(load)
         request = self._peer.exchange(answer, load)
-        if request is None:
-            self._group.broadcast_json(None)
-            return None
-        kept_states = _kept_states_by_rank(request["kept"], self._group.size)
-        values = {key: value for key, value in request.items() if key not in ("tensors", "kept")}
-        self._group.broadcast_json({"values": values, "kept sizes": [len(state) for state in kept_states]})
-        self._send_tensors(request["tensors"])
-        for rank, state in enumerate(kept_states):
-            if rank != 0 and state:
-                self._group.send(np.frombuffer(state, np.uint8), rank)
-        return request | {"kept": kept_states[0]}
+        return self._send_request(request)
 
     def load_last_average(self, load: Load) -> None:
         """Give all ranks the model with which the peer has ended."""
@@ -96,12 +97,14 @@ class RanksLink:
         summaries = [_Summary(*_SUMMARY.unpack(packed)) for packed in self._group.all_gather(own)]
         losses = [summary.loss for summary in summaries if summary.has_loss]
         mean_loss = sum(losses) / len(losses) if losses else None
-        # Under DistributedDataParallel all optimizers are equal. One copy then serves, also another number of ranks.
+        # Under DistributedDataParallel all ranks have the same state. Then only rank 0's is stored, and the script can
+        # be restarted with another number of ranks.
         if len({summary.kept_hash for summary in summaries}) > 1:
             kept = self._gather_kept_states(kept, [summary.kept_size for summary in summaries])
         return {"loss": mean_loss, "kept": kept}
 
     def _gather_kept_states(self, kept: bytes, sizes: list[int]) -> bytes:
+        """Send each rank's kept state to rank 0. Return all of them packed together there, and nothing elsewhere."""
         own = np.frombuffer(bytearray(kept), np.uint8)  # torch wants memory that it could write to
         if self._peer is None:
             self._group.send(own, 0)
@@ -109,8 +112,26 @@ class RanksLink:
         others = [self._group.receive(sizes[rank], rank) for rank in range(1, self._group.size)]
         return encode({OF_RANKS: [torch.from_numpy(state) for state in (own, *others)]}, "the ranks' states")
 
+    def _send_request(self, request: dict[str, Any] | None) -> dict[str, Any] | None:
+        """At rank 0, pass a request on: its plain values, its tensors, and to each rank that rank's kept state.
+
+        Returns the request with rank 0's own kept state. None, for a peer that has ended, is passed on, too.
+        """
+        if request is None:
+            self._group.broadcast_json(None)
+            return None
+        kept_states = _kept_states_by_rank(request["kept"], self._group.size)
+        values = {key: value for key, value in request.items() if key not in ("tensors", "kept")}
+        self._group.broadcast_json({"values": values, "kept sizes": [len(state) for state in kept_states]})
+        self._send_tensors(request["tensors"])
+        for rank, state in enumerate(kept_states):
+            if rank != 0 and state:
+                self._group.send(np.frombuffer(state, np.uint8), rank)
+        return request | {"kept": kept_states[0]}
+
     def _receive_request(self, load: Load) -> dict[str, Any] | None:
-        head = self._group.broadcast_json(None)
+        """At any other rank, receive what `_send_request` sends."""
+        head = self._receive_json()
         if head is None:
             return None
         self._receive_tensors(load)
@@ -119,14 +140,16 @@ class RanksLink:
         return {**head["values"], "tensors": {}, "kept": kept}
 
     def _send_tensors(self, tensors: Mapping[str, RawTensor]) -> None:
+        """At rank 0, broadcast a list that describes the tensors, and then the bytes of each."""
         self._group.broadcast_json([[name, raw.dtype, raw.shape, raw.data.size] for name, raw in tensors.items()])
         for raw in tensors.values():
             self._group.broadcast(raw.data)
 
     def _receive_tensors(self, load: Load) -> None:
+        """At any other rank, receive what `_send_tensors` sends, and load it in batches."""
         batch = {}
         batch_bytes = 0
-        for name, dtype, shape, size in self._group.broadcast_json(None):
+        for name, dtype, shape, size in self._receive_json():
             batch[name] = RawTensor(dtype, tuple(shape), np.empty(size, np.uint8))
             self._group.broadcast(batch[name].data)
             batch_bytes += size
@@ -136,6 +159,10 @@ class RanksLink:
                 batch_bytes = 0
         load(batch)
 
+    def _receive_json(self) -> Any:
+        """At any other rank, return the value that rank 0 broadcasts."""
+        return self._group.broadcast_json(None)  # Only rank 0's argument matters.
+
 
 def _kept_states_by_rank(kept: bytearray, ranks: int) -> list[bytearray]:
     """Return each rank's part of what the peer has stored.
@@ -144,7 +171,7 @@ def _kept_states_by_rank(kept: bytearray, ranks: int) -> list[bytearray]:
         InvalidConfig: it has a state for each rank, but of another number of ranks.
     """
     states = decode(bytes(kept)).get(OF_RANKS) if kept else None
-    if states is None:
+    if states is None:  # There is one state for all ranks, or none.
         return [kept] * ranks
     if len(states) != ranks:
         raise other_number_of_ranks(len(states), ranks)

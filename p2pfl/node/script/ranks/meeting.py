@@ -1,7 +1,10 @@
-"""Finds out whether the ranks of a script join as one member, and connects them if they do.
+"""Connects the *ranks* of a training script, its processes under `torchrun`, when they call `p2pfl.join`.
 
-They meet in the store of `torch.distributed`, a table of keys that all ranks reach. A process joins by itself in two
-cases: the ranks name the folders of different members; or only one rank calls `p2pfl.join`.
+Ordinarily all ranks train for one member. Then rank 0 talks to that member's *peer*, the process that averages models
+with the other members, and passes everything on to the other ranks (`link.py`). A rank connects to a peer by itself in
+two cases: if the ranks name the folders of different members, or if no other rank calls `p2pfl.join`.
+
+The ranks find out which case it is through the store of `torch.distributed`, a key-value table that all of them reach.
 """
 
 import itertools
@@ -27,13 +30,17 @@ from p2pfl.node.script.shards import is_sharded
 from p2pfl.node.script.torch_weights import TorchWeights
 
 ALONE_SECONDS = 60.0
-"""How long the rank that comes first waits for a second, before it takes it that the script joins from one only."""
+"""How long the first rank to call `p2pfl.join` waits for another rank, before it joins alone."""
 SILENCE = timedelta(minutes=5)
 """After so long without a heartbeat, a rank's machine counts as gone."""
 _LONGEST_WAIT = timedelta(days=30)
-"""For rank 0, while that waits for the other members. A failure is noticed by the heartbeat, and not by this."""
+"""How long ranks wait for rank 0, which may itself wait for other members. The heartbeat detects failures sooner."""
 _POLL_SECONDS = 0.02
+_DECISION = "who"
+"""The key in the store that says who joins: `_ALL_RANKS` or `_ONE_RANK`. The first value that is written stays."""
+_ALL_RANKS, _ONE_RANK = "all", "one"
 _NO_MEMBER = "none"
+"""What a rank reports as its member if its machine does not have the member's folder."""
 _calls = itertools.count()
 """Numbers the calls of `p2pfl.join` in this process. Each has keys of its own in the store."""
 
@@ -56,33 +63,43 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
             yield link
         return
     weights.is_first_rank = rank == 0
-    # The peer is stopped last. That can take a while, and the other ranks should not have to wait for the reason.
-    with ExitStack() as ends, connected_ranks(store, rank, size) as group:
-        peer = ends.enter_context(open_link(folder, job)) if group.rank == 0 else None
+    # `peer_stack` is entered first, so that it is left last. Stopping the peer can take a while, and the other ranks
+    # should learn before that why rank 0 leaves.
+    with ExitStack() as peer_stack, connected_ranks(store, rank, size) as group:
+        peer = peer_stack.enter_context(open_link(folder, job)) if group.rank == 0 else None
         yield RanksLink(group, peer)
 
 
 def _do_all_ranks_join(store: Store) -> bool:
-    """Return False if this rank has waited for a second in vain. The first to write the key `who` decides."""
+    """Return whether the script calls `p2pfl.join` on all ranks. It is taken to do so as soon as two ranks arrive.
+
+    Raises:
+        InvalidConfig: this rank arrives after the first has stopped waiting.
+    """
     rank = dist.get_rank()
     has_come_first = store.add("arrivals", 1) == 1
     if not has_come_first:
-        if store.compare_set("who", "", "all") != b"all":
+        if _decide(store, _ALL_RANKS) != _ALL_RANKS:
             raise InvalidConfig(
                 f"rank {rank} calls p2pfl.join over {ALONE_SECONDS:.0f} s after another, which has joined alone; "
                 "call torch.distributed.barrier() before it"
             )
         return True
     deadline = time.monotonic() + ALONE_SECONDS
-    while not store.check(["who"]) and time.monotonic() < deadline:
+    while not store.check([_DECISION]) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-    if store.compare_set("who", "", "one") == b"all":
+    if _decide(store, _ONE_RANK) == _ALL_RANKS:
         return True
     warnings.warn(
         f"p2pfl.join: no other rank has joined, so only rank {rank} gets the averages; call p2pfl.join on every rank",
         stacklevel=1,
     )
     return False
+
+
+def _decide(store: Store, proposal: str) -> str:
+    """Write the decision on who joins, unless another rank has written it already. Return the one that holds."""
+    return store.compare_set(_DECISION, "", proposal).decode()
 
 
 def _are_one_member(store: Store, folder: Path, rank: int, size: int) -> bool:
@@ -118,7 +135,11 @@ def _verify_not_sharded(weights: TorchWeights) -> None:
 
 @contextmanager
 def connected_ranks(store: Store, rank: int, size: int) -> Iterator[Group]:
-    """Yield a group of all ranks. On leaving, tell the others why; or raise the reason of one that has ended before."""
+    """Yield a group of all ranks, and watch meanwhile that none of them fails.
+
+    A rank that leaves the block tells the others why. If the block breaks because another rank has ended, this raises
+    `RoundFailed` with that rank's reason.
+    """
     heartbeat_group = Group(PrefixStore("heartbeat", store), rank, size, SILENCE)
     group = Group(PrefixStore("rounds", store), rank, size, _LONGEST_WAIT)
     heartbeat = Heartbeat(heartbeat_group)
