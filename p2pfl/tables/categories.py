@@ -149,8 +149,9 @@ def _spelling_text(respellings: dict[str, str]) -> str:
     read = f"{', '.join(quoted(text) for text, _ in pairs)}{more}"
     meant = ", ".join(quoted(value) for _, value in pairs)
     if all(text.casefold() == value.casefold() for text, value in respellings.items()):
-        differ, are = ("differs", "is") if len(respellings) == 1 else ("differ", "are")
-        return f"{read} {differ} from {meant} in letter case only, and {are} read as that"
+        if len(respellings) == 1:
+            return f"{read} differs from {meant} in letter case only, and is read as that"
+        return f"{read} differ from {meant} in letter case only, and are read as that"
     return f"{read} is read as {meant}"
 
 

@@ -20,6 +20,8 @@ NESTING = 3
 _WORD = r"([^\s;]{0,200}[^\s;.,:])"
 _TEXT = r"((?:(?!\. )[^;]){1,2000}?)"
 _END_OF_CLAUSE = r"([.;] |\.?$)"
+_NOUN = re.compile(r"(the|a|[\d,]+) [a-z]+|row \d+")
+"""A noun with its article or its number, such as "the filter", "20 rows" or "row 7"."""
 _SEPARATORS = {";": "\N{FULLWIDTH SEMICOLON}", ".": "。"}
 
 
@@ -113,4 +115,5 @@ def _next_piece(text: str, position: int, phrases: list[_Phrase], nesting: int) 
 
 def _translated_filling(filling: str, nesting: int) -> str:
     """Translate what fills a gap, if that may be a message. One or two words are more likely a column's name."""
-    return _translated(filling, nesting - 1) if nesting and filling.count(" ") >= 2 else filling
+    may_be_message = filling.count(" ") >= 2 or _NOUN.fullmatch(filling) is not None
+    return _translated(filling, nesting - 1) if nesting and may_be_message else filling

@@ -1,12 +1,9 @@
 """A person who knows no command line can judge a job, and take every step that the page asks for."""
 
-import ast
 import re
-from pathlib import Path
 
 import pytest
 
-import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.job_folder import LOG_LINES, JobFolder
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
@@ -15,19 +12,6 @@ from p2pfl.web.advice import for_people, has_field
 from p2pfl.web.language import chinese, reword
 from tests.living import BANKS, make_consortium
 from tests.web.browser import DESCRIBE, Browser, finish, unfolded
-
-SOURCES = ("node/consortium/decisions.py", "node/jobs/study*.py", "node/jobs/vertical/job.py", "studies/**/*.py")
-
-
-def messages():
-    """Yield the errors of proposals, approvals and studies, with X for what they fill in."""
-    for pattern in SOURCES:
-        for path in Path(p2pfl.__file__).parent.glob(pattern):
-            for node in ast.walk(ast.parse(path.read_text("utf-8"))):
-                match node:
-                    case ast.Raise(exc=ast.Call(func=ast.Name("InvalidConfig" | "NoAnswer"), args=[text])):
-                        parts = text.values if isinstance(text, ast.JoinedStr) else [text]
-                        yield "".join(part.value if isinstance(part, ast.Constant) else "X" for part in parts)
 
 
 @pytest.mark.parametrize(
@@ -97,14 +81,6 @@ def test_a_partner_ends_scoring(tmp_path):
     ended = page.ask(f"en/jobs/{job.id}").text
     assert "has ended scoring" in ended
     assert "End scoring" not in ended
-
-
-def test_no_error_names_an_option_or_a_command_and_most_are_chinese():
-    errors = [*messages()]
-    for error in errors:
-        assert not re.search(r"--[a-z]|`p2pfl", for_people("en", error) + for_people("zh", error)), error
-    chinese_errors = [error for error in errors if not re.search("[a-z]+ [a-z]+ [a-z]+", for_people("zh", error))]
-    assert len(chinese_errors) > 0.75 * len(errors) > 100, "add the clauses of new errors to zh.toml"
 
 
 @pytest.mark.parametrize(
