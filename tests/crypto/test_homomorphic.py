@@ -67,7 +67,7 @@ def test_the_product_agrees_with_pythons_integers_and_has_the_stated_noise():
 
 
 def test_the_floods_are_centered_and_hide_the_stated_noise_to_40_bits():
-    random = ring_lwe._Random(suite("aes"), np.random.default_rng(3).bytes)
+    random = ring_lwe.Noise(suite("aes"), np.random.default_rng(3).bytes)
     floods = random.flooded(np.zeros((3, 100_000), np.int64)).view(np.int32)
     assert abs(floods.mean()) < 0.1
     assert floods.std() == pytest.approx(ring_lwe.FLOOD_UNITS * np.sqrt(ring_lwe.FLOOD_TERMS / 12), rel=0.01)
@@ -108,7 +108,7 @@ def test_unsafe_uses_are_refused():
     with pytest.raises(ValueError, match="no number"):
         holder.encrypt(np.full(5, np.nan))
     with pytest.raises(ArithmeticError, match="not exact"):
-        ring_lwe._backward(ring_lwe._forward(np.full(N, 0.3)))
+        ring_lwe.inverse_transform(ring_lwe.transform(np.full(N, 0.3)))
 
 
 def test_paillier_gives_the_exact_product_and_checks_what_it_gets():

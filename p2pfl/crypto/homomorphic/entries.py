@@ -22,13 +22,13 @@ from p2pfl.crypto.homomorphic.ring_lwe import (
     KEY_WORDS,
     WORD,
     N,
+    Noise,
     VectorHolder,
-    _backward,
-    _carried,
-    _dots,
-    _forward,
-    _Random,
+    carried,
+    dots,
+    inverse_transform,
     public_polynomials,
+    transform,
 )
 from p2pfl.crypto.suite import Suite
 
@@ -67,9 +67,9 @@ class EntryReader:
     def __init__(self, suite: Suite, salt: bytes, size: int, keys: Array, entropy: Entropy) -> None:
         self.salt = salt
         self.size = size
-        self._random = _Random(suite, entropy)
+        self._noise = Noise(suite, entropy)
         self._a = public_polynomials(suite, salt, size)  # [limbs, 1 + blocks, N]
-        self._a0 = _forward(self._a[:, 0]).conj()  # Conjugated, because a hint needs the transposed multiplication.
+        self._a0 = transform(self._a[:, 0]).conj()  # Conjugated, because a hint needs the transposed multiplication.
         self._b0 = keys.reshape(-1, N).astype(np.float64)  # [k * limbs, N]
 
     def read(self, places: Array, encrypted: Array) -> tuple[Array, Array]:
@@ -77,7 +77,7 @@ class EntryReader:
 
         `encrypted` is c at these `places` [n], uint32 [n, k].
         """
-        r = self._random.ternary(len(places), N)
+        r = self._noise.ternary(len(places), N)
         hints = np.array([self._hint(place, its_r) for place, its_r in zip(places.tolist(), r, strict=True)])
         r_b0 = (self._b0 @ r.T.astype(np.float64)).astype(np.int64)  # Sums stay below 2^44, so they are exact.
         limbs = r_b0.reshape(-1, 3, len(places)).transpose(1, 2, 0).copy()  # [limbs, n, k]
@@ -90,17 +90,17 @@ class EntryReader:
         # Coefficient `offset` of a s is the sum over t of a[offset - t] s[t]. Where that wraps around, X^N is -1.
         # All of a is negated, so that the work is the same for each place.
         row = np.concatenate([-a, a], axis=1)[:, N + offset : offset : -1]
-        limbs = row + _backward(self._a0 * _forward(r))
-        limbs[0] += self._random.error(N)
+        limbs = row + inverse_transform(self._a0 * transform(r))
+        limbs[0] += self._noise.error(N)
         return _rounded_top(limbs)
 
 
 def owner_shares(hints: Array, secrets: Array) -> Array:
     """Return the owner's shares, uint32 [n, k], for the reader's `hints` [n, N]."""
-    return (-_dots(hints, secrets)).astype(np.uint32)
+    return (-dots(hints, secrets)).astype(np.uint32)
 
 
 def _rounded_top(limbs: Array) -> Array:
     """Return the numbers in int64 `limbs` [3, ...], rounded to their top limb. The limbs are overwritten."""
     limbs[1] += WORD // 2
-    return np.asarray(_carried(limbs)[2])
+    return np.asarray(carried(limbs)[2])

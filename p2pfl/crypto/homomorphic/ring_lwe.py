@@ -41,7 +41,7 @@ _TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
 """The factors with which an ordinary FFT of half the length multiplies modulo X^N + 1."""
 
 
-class _Random:
+class Noise:
     """The secret distributions. Each call draws new entropy."""
 
     def __init__(self, suite: Suite, entropy: Entropy) -> None:
@@ -67,15 +67,15 @@ class _Random:
         # The flood's mean becomes half a unit of the top limb, so that cutting off the lower limbs rounds.
         limbs[2] -= FLOOD_TERMS * FLOOD_UNITS // 2
         limbs[1] += WORD // 2
-        return np.asarray(_carried(limbs)[2])
+        return np.asarray(carried(limbs)[2])
 
 
-def _forward(x: Array) -> Array:
+def transform(x: Array) -> Array:
     """Return the transform [..., N / 2] in which the ring's product is pointwise."""
     return np.asarray(scipy.fft.fft((x[..., : N // 2] + 1j * x[..., N // 2 :]) * _TWIST, overwrite_x=True))
 
 
-def _backward(z: Array) -> Array:
+def inverse_transform(z: Array) -> Array:
     """Return the integers [..., N] whose transform is `z`, which is overwritten."""
     z = scipy.fft.ifft(z, overwrite_x=True)
     z *= _TWIST.conj()
@@ -87,14 +87,14 @@ def _backward(z: Array) -> Array:
     return np.asarray(whole.astype(np.int64))
 
 
-def _carried(limbs: Array) -> Array:
+def carried(limbs: Array) -> Array:
     """Return int64 limbs of any sign and size as uint32 limbs of the same number modulo 2^96."""
     limbs[1] += limbs[0] >> 32
     limbs[2] += limbs[1] >> 32
     return limbs.astype(np.uint32)
 
 
-def _dots(words: Array, ternaries: Array) -> Array:
+def dots(words: Array, ternaries: Array) -> Array:
     """Return words [k, N] times ternaries [m, N] as int64 [k, m]. Sums stay below 2^44, so float64 is exact."""
     right = ternaries.T.astype(np.float64)
     return np.concatenate([words[at : at + PIECE] @ right for at in range(0, len(words), PIECE)]).astype(np.int64)
@@ -119,7 +119,7 @@ class MatrixHolder:
     """
 
     def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:
-        self._random = _Random(suite, entropy)
+        self._noise = Noise(suite, entropy)
         self._is_sparse = scipy.sparse.issparse(matrix)
         # M, stored for taking some of its outputs; and, if it is sparse, again for the product with all of them.
         self._by_output = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
@@ -129,9 +129,9 @@ class MatrixHolder:
             squared_lengths = (self._by_output[piece].astype(float) ** 2).sum(1)
             if squared_lengths.max() > LONGEST_ROW**2:
                 raise ValueError(f"a row of the matrix is longer than {LONGEST_ROW}")
-        self._r = np.concatenate([self._random.ternary(PIECE, N) for _ in self._pieces])[: matrix.shape[0]]
+        self._r = np.concatenate([self._noise.ternary(PIECE, N) for _ in self._pieces])[: matrix.shape[0]]
         # Conjugated, because the hint needs the transpose of the multiplication by a.
-        a = _forward(public_polynomials(suite, salt, matrix.shape[1])).conj()
+        a = transform(public_polynomials(suite, salt, matrix.shape[1])).conj()
         self._a = a.transpose(2, 1, 0).copy()  # [N / 2, blocks, limbs]
         self._hinted: set[int] = set()
         """The first output of each piece whose hint was made."""
@@ -153,13 +153,13 @@ class MatrixHolder:
         total = np.zeros((3, len(r), N), np.int64)
         for first in range(0, blocks, _HINT_BLOCKS):
             last = min(first + _HINT_BLOCKS, blocks)
-            transformed = _forward(self._blocks(r, m, first, last)).transpose(2, 0, 1).copy()
+            transformed = transform(self._blocks(r, m, first, last)).transpose(2, 0, 1).copy()
             product = transformed @ self._a[:, first:last]  # [N / 2, outputs, blocks] @ [N / 2, blocks, limbs]
-            total += _backward(product.T.copy())
-        total[0] += self._random.error(len(r), N)
+            total += inverse_transform(product.T.copy())
+        total[0] += self._noise.error(len(r), N)
         if limbs == 1:
             total[1] += WORD // 2  # Round, and do not cut off.
-        return _carried(total)[-limbs:]
+        return carried(total)[-limbs:]
 
     def _blocks(self, r: Array, m: Any, first: int, last: int) -> Array:
         """Return the blocks from `first` to before `last` of the matrix [r | m], as float64 [outputs, blocks, N].
@@ -181,21 +181,21 @@ class MatrixHolder:
         """Return M c + top(r b0 + flood) as uint32 [outputs, k], for queries uint32 [k, KEY_WORDS + rows]."""
         b0 = queries[:, :KEY_WORDS].reshape(-1, N)  # [k * limbs, N]
         c = np.ascontiguousarray(queries[:, KEY_WORDS:].T)  # [rows, k]
-        r_b0 = _dots(self._r, b0).reshape(len(self._r), -1, 3)  # [outputs, k, limbs]
+        r_b0 = dots(self._r, b0).reshape(len(self._r), -1, 3)  # [outputs, k, limbs]
         if self._by_row is not None:
             product = self._by_row @ c
         else:
             product = np.concatenate([self._by_output[piece].astype(np.uint32) @ c for piece in self._pieces])
-        return np.asarray(product + self._random.flooded(r_b0.transpose(2, 0, 1)))
+        return np.asarray(product + self._noise.flooded(r_b0.transpose(2, 0, 1)))
 
 
 class VectorHolder:
     """The label holder. One query serves all partners."""
 
     def __init__(self, suite: Suite, salt: bytes, rows: int, entropy: Entropy) -> None:
-        self._random = _Random(suite, entropy)
+        self._noise = Noise(suite, entropy)
         self._rows = rows
-        self._a = _forward(public_polynomials(suite, salt, rows))
+        self._a = transform(public_polynomials(suite, salt, rows))
 
     def encrypt(self, vector: Array) -> tuple[Array, Array]:
         """Return a new secret s, int8 [N], and the query uint32 [KEY_WORDS + rows]: b0, then c.
@@ -205,19 +205,19 @@ class VectorHolder:
         """
         if not np.abs(vector).max() < 2**31 - 1:
             raise ValueError("the vector has an entry that is too large, or is no number")
-        secret = self._random.ternary(N)
+        secret = self._noise.ternary(N)
         blocks = self._a.shape[1]
-        s = _forward(secret)
+        s = transform(secret)
         query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
         # Block 0 encrypts zeros, and becomes b0. The blocks after it encrypt the vector, and become c.
         plain = np.zeros(blocks * N, np.int64)
         plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2
         for first in range(0, blocks, _QUERY_BLOCKS):
             last = first + _QUERY_BLOCKS
-            b = _backward(self._a[:, first:last] * s).reshape(3, -1)  # a s, [limbs, coefficients]
-            b[0] += self._random.error(b.shape[1])
+            b = inverse_transform(self._a[:, first:last] * s).reshape(3, -1)  # a s, [limbs, coefficients]
+            b[0] += self._noise.error(b.shape[1])
             b[1] += plain[first * N : last * N]
-            b = _carried(b)
+            b = carried(b)
             # c has only the top limb. b0 takes the room of three blocks, so block k lands at k + 2.
             query[(first + 2) * N : (last + 2) * N] = b[2]
             if first == 0:
@@ -227,8 +227,8 @@ class VectorHolder:
     def decrypt(self, hint: Array, secrets: Array, answer: Array) -> Array:
         """Return M v as int32 [outputs, k], from a hint [limbs, outputs, N] and the k secrets of the queries."""
         hint_times_s = np.zeros((3, *answer.shape), np.int64)
-        hint_times_s[-len(hint) :] = [_dots(limb, secrets) for limb in hint]  # A hint of one limb has the top one.
-        return np.asarray((answer - self._random.flooded(hint_times_s)).view(np.int32))
+        hint_times_s[-len(hint) :] = [dots(limb, secrets) for limb in hint]  # A hint of one limb has the top one.
+        return np.asarray((answer - self._noise.flooded(hint_times_s)).view(np.int32))
 
     def decrypt_for_partner(self, hint: Array, secrets: Array, answer: Array) -> Array:
         """Like `decrypt`, for a result that the partner gets back.
