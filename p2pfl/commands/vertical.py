@@ -5,12 +5,13 @@
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
 
 import typer
 
 from p2pfl.commands.common import SUITES_HELP, AsJson, Changes, ReadingConfig, emit, page, say
 from p2pfl.commands.consortium import DatasetName, Folder, Invited, show_proposed
+from p2pfl.commands.option_groups import with_option_groups
 from p2pfl.commands.reading import ReadAnswers, answers_of
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
@@ -85,6 +86,49 @@ _NO_TERMS = ("folder", "ids", "person", "columns", "not_monotone", "dataset", "m
 PROGRESS_SECONDS = 5
 
 
+class TrainingOptions(TypedDict):
+    """How a joint model is trained and measured."""
+
+    scheme: Scheme
+    steps: Steps
+    monotone: Monotone
+    not_monotone: NotMonotone
+    points: Points
+    odds: Odds
+    pdo: Pdo
+    partner_reasons: PartnerReasons
+    trees: TreeCount
+    depth: Depth
+    rate: Rate
+    held_out: HeldOut
+    held_out_from: HeldOutFrom
+    seed: Seed
+    waive_label_limits: Waive
+
+
+class IdOptions(TypedDict):
+    """How members bring their ids into one notation."""
+
+    keep: Keep
+    id_rules: IdRules
+
+
+class MatchingOptions(IdOptions):
+    """The same, and how the ids are matched."""
+
+    tags: Tags
+
+
+class ProposalOptions(TypedDict):
+    """With which data set and members a job is proposed, and what is printed."""
+
+    dataset: DatasetName
+    member: Invited
+    changes: Changes
+    wait: Wait
+    as_json: AsJson
+
+
 def _tell(line: str) -> None:
     """Print a line on stderr, so that stdout has results only."""
     typer.echo(printable(line), err=True)
@@ -103,6 +147,14 @@ def _progress_printer() -> Callable[[str, int, int], None]:
     return progress
 
 
+def _ungrouped(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Return a command's parameters with the options of each group in the group's place."""
+    given = {}
+    for name, value in parameters.items():
+        given |= value if isinstance(value, dict) else {name: value}
+    return given
+
+
 def _terms(action: str, given: dict[str, Any]) -> dict[str, Any]:
     """Return the terms among a command's parameters. `--set` goes before the other options."""
     from p2pfl.core.settings import settings_from
@@ -116,10 +168,11 @@ def _choices(given: dict[str, Any]) -> dict[str, Any]:
     return {"id": given["ids"], **{key: given.get(key) or () for key in ("person", "columns", "not_monotone")}}
 
 
-def _propose(action: str, given: dict[str, Any]) -> None:
+def _propose(action: str, parameters: dict[str, Any]) -> None:
     """Propose a job from a command's parameters, and print it; with `--wait` also its result."""
     from p2pfl.node.consortium.client import Consortium
 
+    given = _ungrouped(parameters)
     tell = _tell if given["as_json"] else say
     job = Consortium(given["folder"]).propose(
         {"kind": "vertical", **_terms(action, given)},
@@ -147,41 +200,33 @@ def _propose(action: str, given: dict[str, Any]) -> None:
 
 
 @vertical_app.command(epilog=NEXT)
+@with_option_groups
 def count(
     folder: Folder,
     *,
     ids: Ids,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    dataset: DatasetName = None,
-    member: Invited = None,
-    changes: Changes = None,
-    wait: Wait = False,
-    as_json: AsJson = False,
+    id_notation: IdOptions,
+    proposal: ProposalOptions,
 ) -> None:
     """Propose to count the people whom all members have. Nobody learns who they are."""
     _propose("count", locals())
 
 
 @vertical_app.command(epilog=NEXT)
+@with_option_groups
 def match(
     folder: Folder,
     *,
     ids: Ids,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    tags: Tags = None,
-    dataset: DatasetName = None,
-    member: Invited = None,
-    changes: Changes = None,
-    wait: Wait = False,
-    as_json: AsJson = False,
+    matching: MatchingOptions,
+    proposal: ProposalOptions,
 ) -> None:
     """Propose to find the people whom all members have. Each member gets a file of their ids."""
     _propose("match", locals())
 
 
 @vertical_app.command(epilog=NEXT)
+@with_option_groups
 def value(
     folder: Folder,
     *,
@@ -191,14 +236,8 @@ def value(
     person: Person = None,
     columns: Columns = None,
     partner_columns: PartnerColumns = None,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    tags: Tags = None,
-    dataset: DatasetName = None,
-    member: Invited = None,
-    changes: Changes = None,
-    wait: Wait = False,
-    as_json: AsJson = False,
+    matching: MatchingOptions,
+    proposal: ProposalOptions,
 ) -> None:
     """Propose to learn the information value of each partner's column: how much it tells about the target.
 
@@ -208,6 +247,7 @@ def value(
 
 
 @vertical_app.command(epilog=NEXT)
+@with_option_groups
 def train(
     folder: Folder,
     *,
@@ -219,29 +259,9 @@ def train(
     model: ModelName = None,
     columns: Columns = None,
     partner_columns: PartnerColumns = None,
-    scheme: Scheme = None,
-    steps: Steps = None,
-    monotone: Monotone = None,
-    not_monotone: NotMonotone = None,
-    points: Points = None,
-    odds: Odds = None,
-    pdo: Pdo = None,
-    partner_reasons: PartnerReasons = None,
-    trees: TreeCount = None,
-    depth: Depth = None,
-    rate: Rate = None,
-    held_out: HeldOut = None,
-    held_out_from: HeldOutFrom = None,
-    seed: Seed = None,
-    waive_label_limits: Waive = False,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    tags: Tags = None,
-    dataset: DatasetName = None,
-    member: Invited = None,
-    changes: Changes = None,
-    wait: Wait = False,
-    as_json: AsJson = False,
+    training: TrainingOptions,
+    matching: MatchingOptions,
+    proposal: ProposalOptions,
 ) -> None:
     """Propose to train one model on all members' columns. Each keeps its part; p2pfl predict --job scores with all.
 
@@ -251,6 +271,7 @@ def train(
 
 
 @vertical_app.command(epilog=NEXT)
+@with_option_groups
 def transfer(
     folder: Folder,
     *,
@@ -262,14 +283,8 @@ def transfer(
     partner_columns: PartnerColumns = None,
     scheme: Scheme = None,
     waive_label_limits: Waive = False,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    tags: Tags = None,
-    dataset: DatasetName = None,
-    member: Invited = None,
-    changes: Changes = None,
-    wait: Wait = False,
-    as_json: AsJson = False,
+    matching: MatchingOptions,
+    proposal: ProposalOptions,
 ) -> None:
     """Propose to give each partner a model of its own for this member's target, from the people in common."""
     _propose("transfer", locals())
@@ -302,6 +317,7 @@ def scorecard(
 
 
 @vertical_app.command(epilog="Next: p2pfl vertical train, in a consortium; p2pfl demo --vertical shows one.")
+@with_option_groups
 def rehearse(
     files: Annotated[list[Path], typer.Argument(help="The label holder's table, and then each partner's.")],
     *,
@@ -324,24 +340,8 @@ def rehearse(
     model: ModelName = None,
     columns: Annotated[str | None, typer.Option(help="Use only these columns of the label holder: a,b,c.")] = None,
     partner_columns: PartnerColumns = None,
-    scheme: Scheme = None,
-    steps: Steps = None,
-    monotone: Monotone = None,
-    not_monotone: NotMonotone = None,
-    points: Points = None,
-    odds: Odds = None,
-    pdo: Pdo = None,
-    partner_reasons: PartnerReasons = None,
-    trees: TreeCount = None,
-    depth: Depth = None,
-    rate: Rate = None,
-    held_out: HeldOut = None,
-    held_out_from: HeldOutFrom = None,
-    seed: Seed = None,
-    waive_label_limits: Waive = False,
-    keep: Keep = None,
-    id_rules: IdRules = None,
-    tags: Tags = None,
+    training: TrainingOptions,
+    matching: MatchingOptions,
     suite: Annotated[str, typer.Option(help=SUITES_HELP)] = "aes",
     output: Annotated[Path | None, typer.Option("--output", "-o", help="Write each member's files below here.")] = None,
     read: ReadAnswers = None,
@@ -350,7 +350,7 @@ def rehearse(
     as_json: AsJson = False,
 ) -> None:
     """Run a job on files in one process, with the code and the encryption of real members."""
-    given = dict(locals())
+    given = _ungrouped(locals())
     from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 
     for key in ("files", "partner_id", "partner_option", "suite", "output", "read", "config", "action"):
