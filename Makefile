@@ -124,7 +124,7 @@ bench: venv
 	$(BIN)/python benchmarks/contributions.py
 	$(BIN)/python benchmarks/leaks.py
 	$(BIN)/python benchmarks/noisy_studies.py --draws 200 --large-draws 50
-	$(BIN)/python benchmarks/vertical.py match tenfold openmined cores paillier tree
+	$(BIN)/python benchmarks/vertical.py
 	$(BIN)/python benchmarks/vertical_values.py
 	$(BIN)/python benchmarks/scoring.py
 	$(BIN)/python benchmarks/ranks.py

@@ -1,11 +1,11 @@
 """Vertical learning: matching, both encryptions, trees, and the models beside those of pooled tables.
 
-    python benchmarks/vertical.py [match tenfold openmined cores paillier tree quality] [--ids 1000000] [--scale 1]
+    python benchmarks/vertical.py [cores match tenfold openmined paillier tree quality] [--ids 1000000] [--scale 1]
 
+* cores: a count in one process, on one core and on two, by the clock. It needs two idle cores.
 * match: the processor time of two real peers, from the files to common.csv, with tags from transfers and on the curve.
 * tenfold: the same with ten times the ids, by transfers only, and the memory of the largest process.
 * openmined: the same ids with OpenMined's openmined.psi, if that is installed; in one process, and without files.
-* cores: a count in one process, on one core and on two, by the clock. It needs two idle cores.
 * paillier: a scorecard on 2,000 rows and 5 + 5 columns with both schemes, without matching. Paillier has 2048 bits;
   the default of 3072 takes three times as long.
 * tree: both members' processor time and bytes for a tree on 100,000 training rows and 30 + 30 columns, over those of
@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -160,7 +161,14 @@ def joint_and_pooled_auc(terms: VerticalTerms, members: dict[str, People]) -> tu
 
 
 def quality(splits: int) -> Figures:
-    tables = real_members()
+    if find_spec("xgboost") is None:
+        print("quality: left out; to measure it, pip install xgboost")
+        return {}
+    try:
+        tables = real_members()
+    except SystemExit as missing_package:
+        print(f"quality: left out: {missing_package}")
+        return {}
     figures = {}
     for model in ("regression", "trees"):
         aucs = np.empty((splits, len(tables), 2))
@@ -189,10 +197,10 @@ def main() -> None:
     parser.add_argument("--released", type=Path, help=f"a checkout of the commit {RELEASE}; by default git gives one")
     arguments = parser.parse_args()
     parts = {
+        "cores": lambda: vertical_matching.cores(100_000 // arguments.scale, arguments.suite),
         "match": lambda: vertical_matching.match(arguments.ids, arguments.suite),
         "tenfold": lambda: vertical_matching.tenfold(arguments.ids, arguments.suite),
         "openmined": lambda: vertical_matching.openmined(arguments.ids, arguments.suite),
-        "cores": lambda: vertical_matching.cores(100_000 // arguments.scale, arguments.suite),
         "paillier": paillier,
         "tree": lambda: tree(arguments.scale, arguments.released),
         "quality": lambda: quality(arguments.splits),
