@@ -12,6 +12,9 @@ from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.validation import KnownRows
 
+VISIBLE_GAIN = 1e-4
+"""The last digit that a report prints."""
+
 
 class Measured(NamedTuple):
     """What the label holder learns of its models.
@@ -45,7 +48,13 @@ def measure(side: Side, model: Model, joint: Joint, sample: Sample) -> Measured:
         added[partner] = gain(metrics(with_it), metrics(without))
         intervals[partner] = gain_interval(sample, with_it, without, side.terms.seed)
         notes += _notes_on_interval(partner, intervals[partner])
-    if (gain(metrics(together), metrics(alone)) or 0) < 0:
+    total_gain = gain(metrics(together), metrics(alone)) or 0
+    if len(side.partners) == 1 and (added[side.partners[0]] or 0) < total_gain - VISIBLE_GAIN:
+        notes.append(
+            f"trees of the joint form beat alone also with only the columns of {side.name}, so what "
+            f"{side.partners[0]} adds is measured against these"
+        )
+    if total_gain < 0:
         notes.append("together is worse than alone on these people; the partners' columns may not be worth it")
 
     entries = {

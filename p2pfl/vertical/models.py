@@ -87,6 +87,10 @@ class Trees(Settings):
         """Return the margins, float64 [rows], for `x` [columns, rows]."""
         return self._forest.margins(x.T)[:, 0]
 
+    def gains(self) -> Array:
+        """Return each column's share of the gain of all splits, float64 [columns]."""
+        return self._forest.gains()
+
     def effects(self, x: Array) -> Array:
         """Return how far each column moves each margin from the average, float64 [columns, rows]."""
         return self._forest.effects(x.T)[:, :, 0].T

@@ -57,6 +57,8 @@ class Joint:
         notes: lines for the label holder.
         with_partner: like `without`, by a model with the partner; empty if that is the joint one. Trees compare the
             models before and after a partner's turn.
+        kept_trees: how many trees each partner's turn has kept.
+        starts_anew: whether these start from a constant, and do not continue those that were grown alone.
     """
 
     model: Linear | Trees | SharedTrees
@@ -65,6 +67,8 @@ class Joint:
     sums: dict[str, int] | None = None
     notes: tuple[str, ...] = ()
     with_partner: dict[str, Array] = field(default_factory=dict)
+    kept_trees: dict[str, int] = field(default_factory=dict)
+    starts_anew: bool = False
 
 
 class PartnerResult(NamedTuple):

@@ -4,6 +4,7 @@ A partner learns how many people are scored, and not who. docs/design/matching.m
 shared, the values are encrypted, and `shared_scoring.py` turns them into scores.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -13,13 +14,14 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.crypto.curve_products import Multiplier, products
 from p2pfl.crypto.draws import Array, Entropy
+from p2pfl.crypto.homomorphic.entries import ENTRY_BITS
 from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, N
 from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.tag_table import read_table, table_cells, write_table
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.vertical.matching import pieces
-from p2pfl.vertical.models import Model, Part, Trees
+from p2pfl.vertical.models import Model, Part, Trees, words_for, words_for_entries
 from p2pfl.vertical.people import People
 from p2pfl.vertical.shared_scoring import EncryptedAnswers, encrypt_answers
 
@@ -67,6 +69,19 @@ def table_bytes(cells: int, words: int, entries: int) -> int:
     return entries * ENTRY_KEY_BYTES + cells * words * WORD_BYTES
 
 
+def fits_into_table(people: int, words: int, entries: int) -> bool:
+    """Return whether a `ScoringTable` for so many people, with these `Part.words` and `Part.entries`, is allowed."""
+    return SALT_BYTES + table_bytes(table_cells(people), words, entries) <= MAX_TABLE_BYTES
+
+
+def answers_fit_into_table(people: int, questions: int, *, has_open_leaves: bool) -> bool:
+    """Return whether a partner with so many people can score with trees that ask it so many questions."""
+    if has_open_leaves:
+        return fits_into_table(people, words_for(questions), entries=0)
+    entries = math.ceil(questions / ENTRY_BITS)
+    return fits_into_table(people, words_for_entries(entries), entries)
+
+
 def keys_and_cells(data: Array, words: int, entries: int) -> tuple[Array, Array]:
     """Return these two arrays from their bytes, uint8 [`table_bytes`]."""
     keys, cells = np.split(data, [entries * ENTRY_KEY_BYTES])
@@ -81,7 +96,7 @@ def scoring_table(
     Raises:
         InvalidConfig: the table would be too large.
     """
-    if SALT_BYTES + table_bytes(table_cells(len(people.ids)), part.words, part.entries) > MAX_TABLE_BYTES:
+    if not fits_into_table(len(people.ids), part.words, part.entries):
         raise InvalidConfig(
             f"{len(people.ids):,} people are too many for trees that ask so many questions; "
             "train again with fewer --trees"

@@ -120,7 +120,8 @@ class VerticalTerms(Settings):
         odds: the odds against the predicted class at that score; None for 50.
         pdo: the points that double these odds; None for 20.
         partner_reasons: asks partners to name their strongest columns with each score. Each may decline.
-        trees: the most trees alone, and the most joint ones; training stops when the held-out loss no longer falls.
+        trees: the most joint trees, and the most of the label holder's own that they continue. Training stops when the
+            held-out loss no longer falls.
         depth: of a tree.
         rate: the learning rate of trees.
         needs_p2pfl_0_3: set in each proposal of trees. Release 0.2 grew them in a way that showed far more. It refuses
@@ -195,6 +196,10 @@ class VerticalTerms(Settings):
     def time_split(self) -> TimeSplit | None:
         """What `held_out_from` says."""
         return None if self.held_out_from is None else _time_split(self.held_out_from)
+
+    def trees_of_a_turn(self, partners: int) -> int:
+        """Return each partner's equal part of the joint trees, and at least 1."""
+        return max(self.trees // partners, 1)
 
     def verify_partners(self, members: Collection[str]) -> None:
         """Raise `InvalidConfig` if `partner_columns` names somebody who is no partner among these members."""

@@ -7,7 +7,7 @@ results into what a member stores and is told.
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 from pydantic import Field
@@ -17,15 +17,18 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical import regression, transfer, trees
-from p2pfl.vertical.common_sample import agree_on_sample
+from p2pfl.vertical.common_sample import Common, agree_on_sample
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.joint_trees import members as joint_trees
+from p2pfl.vertical.joint_trees.credit import rivals_of
+from p2pfl.vertical.joint_trees.thinning import thinned
 from p2pfl.vertical.label_limits import RARE_FOR_A_SUM, rarer_count
 from p2pfl.vertical.measuring import measure
-from p2pfl.vertical.models import Model, Part, SharedTrees
+from p2pfl.vertical.models import Model, Part, SharedTrees, Trees
 from p2pfl.vertical.monotone import monotone
 from p2pfl.vertical.people import MAX_COLUMNS, People
 from p2pfl.vertical.sample import Sample, sample_of
+from p2pfl.vertical.scoring import fits_into_table
 from p2pfl.vertical.side import Side, receive_message, send_message
 from p2pfl.vertical.start import targets_of, with_fitted_constant
 from p2pfl.vertical.terms import Text
@@ -58,6 +61,14 @@ class Learned:
     held_out: KnownRows | None = None
 
 
+class _Trained(NamedTuple):
+    """The label holder's two models, and the rows of the common ids that the joint one has used."""
+
+    alone: Linear | Trees
+    joint: regression.Joint
+    sample: Sample
+
+
 def learn(side: Side, people: People, places: Array) -> Script[Learned]:
     """Train on the common ids, which are at these `places` in `people.ids`.
 
@@ -69,7 +80,7 @@ def learn(side: Side, people: People, places: Array) -> Script[Learned]:
     if side.terms.action == "transfer":
         learned = yield from _transfer(side, people, common.sample)
     elif side.is_holder:
-        learned = yield from _lead(side, people, common.sample, common.partner_columns)
+        learned = yield from _lead(side, people, common)
     elif side.terms.has_trees:
         learned = yield from _follow_trees(side, people, common.sample)
     else:
@@ -78,22 +89,11 @@ def learn(side: Side, people: People, places: Array) -> Script[Learned]:
     return replace(learned, entries={**learned.entries, "people": persons}, notes=[*common.notes, *learned.notes])
 
 
-def _lead(side: Side, people: People, sample: Sample, partner_columns: int) -> Script[Learned]:
+def _lead(side: Side, people: People, common: Common) -> Script[Learned]:
     """Train as the label holder: first on its own columns and all its people, and from there the joint model."""
-    names = list(people.columns)
     everybody = yield from _everybody(side, people)
-    alone_people = everybody.people_in(everybody.training)
-    alone: Any
-    if side.terms.has_trees:
-        alone = yield from trees.train_alone(side, everybody, names)
-        joint = yield from joint_trees.lead(side, sample, names, alone, alone_people)
-        joint = replace(joint, notes=(*joint.notes, *_notes_on_questions(sample, partner_columns)))
-    else:
-        alone = yield from regression.train_alone(side, everybody)
-        free_columns = _free_columns(people)
-        joint = yield from regression.lead(side, sample, alone, alone_people, free_columns)
-        if side.terms.monotone:
-            alone = yield from computed(_monotone_alone, alone, everybody, free_columns)
+    lead = _lead_trees if side.terms.has_trees else _lead_regression
+    alone, joint, measured_sample = yield from lead(side, people, everybody, common)
     named_columns = yield from _receive_named_columns(side)
 
     model = Model(
@@ -107,8 +107,38 @@ def _lead(side: Side, people: People, sample: Sample, partner_columns: int) -> S
         placeholders=tuple(sorted(each.decode() for each in people.placeholders)),
         **_attributes_of_every_part(side, people),
     )
-    entries, notes, held_out = yield from computed(measure, side, model, joint, sample)
+    entries, notes, held_out = yield from computed(measure, side, model, joint, measured_sample)
     return Learned(model, entries, notes, held_out)
+
+
+def _lead_trees(side: Side, people: People, everybody: Sample, common: Common) -> Script[_Trained]:
+    names = list(people.columns)
+    own_trees = yield from computed(trees.OwnTrees, side.terms, everybody, names)
+    alone = yield from own_trees.grow(side.terms.trees)
+    sample = yield from computed(thinned, common.sample, side.terms.seed)
+    is_thinned = sample is not common.sample
+    alone_people = everybody.people_in(everybody.training)
+    joint = yield from joint_trees.lead(side, sample, names, alone, alone_people, is_thinned=is_thinned)
+    alone, without = yield from rivals_of(side.terms, joint, own_trees, sample)
+
+    notes = [*joint.notes, *_notes_on_questions(sample, common.partner_columns)]
+    if is_thinned:
+        notes.append(
+            f"joint trees and the metrics use a sample of {len(sample.y):,} of the {len(common.sample.y):,} rows of "
+            "the common ids, with at least one of each id; they continue trees on all rows"
+        )
+    return _Trained(alone, replace(joint, without=without, notes=tuple(notes)), sample)
+
+
+def _lead_regression(side: Side, people: People, everybody: Sample, common: Common) -> Script[_Trained]:
+    alone = yield from regression.train_alone(side, everybody)
+    free_columns = _free_columns(people)
+    joint = yield from regression.lead(
+        side, common.sample, alone, everybody.people_in(everybody.training), free_columns
+    )
+    if side.terms.monotone:
+        alone = yield from computed(_monotone_alone, alone, everybody, free_columns)
+    return _Trained(alone, joint, common.sample)
 
 
 def _free_columns(people: People) -> set[int]:
@@ -159,6 +189,13 @@ def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]
         part = Part(questions=questions, **attributes)
     else:
         part = Part(format=2, turn=turn, **attributes)
+    if consents:
+        notes.append(f"{side.name} gave --consent trees")
+    if not fits_into_table(len(people.ids), part.words, part.entries):
+        notes.append(
+            f"{len(people.ids):,} people are too many for trees that ask so many questions; "
+            f"{side.terms.holder} can score once this data set has fewer, or must train again with fewer --trees"
+        )
     return Learned(part, {"model": "trees"}, notes)
 
 

@@ -27,21 +27,33 @@ GRADIENT, HESSIAN = 0, 1
 
 def train_alone(side: Side, sample: Sample, names: list[str]) -> Script[Trees]:
     """Return trees on the columns of `sample`, which have these `names`: at least one, up to the lowest loss."""
-    booster = yield from computed(_Booster, side.terms, sample)
-    trees: list[list[Node]] = []
-    losses = [np.inf]  # On the held-out rows, after each number of trees.
-    while len(trees) < side.terms.trees and len(trees) - np.argmin(losses) < PATIENCE:
-        (tree,) = yield Work([booster.next_tree], "training alone", len(trees), side.terms.trees)
-        trees.append(tree)
-        losses.append(booster.held_out_loss())
-    return _model(sample, names, trees[: np.argmin(losses)])
+    own_trees = yield from computed(OwnTrees, side.terms, sample, names)
+    return (yield from own_trees.grow(side.terms.trees))
 
 
-def was_still_improving(model: Trees, most_trees: int) -> bool:
-    """Return whether `train_alone` found the lowest loss in the last tenth of the trees that it was allowed."""
-    trees = Forest.from_xgboost(model.xgboost).trees
-    trees_with_splits = sum(len(tree) > 1 for tree in trees)
-    return trees_with_splits > 0.9 * most_trees
+class OwnTrees:
+    """Trees on the columns of a `sample`, which have these `names`. More can be grown later."""
+
+    def __init__(self, terms: VerticalTerms, sample: Sample, names: list[str]) -> None:
+        self._sample = sample
+        self.names = names
+        self._booster = _Booster(terms, sample)
+        self._trees: list[list[Node]] = []
+        self._losses = [np.inf]  # On the held-out rows, after each number of trees.
+
+    def grow(self, count: int) -> Script[Trees]:
+        """Grow so many more trees, unless the held-out loss has stopped falling, and return the `best_model`."""
+        for done in range(count):
+            if len(self._trees) - np.argmin(self._losses) >= PATIENCE:
+                break
+            (tree,) = yield Work([self._booster.next_tree], "training alone", done, count)
+            self._trees.append(tree)
+            self._losses.append(self._booster.held_out_loss())
+        return self.best_model()
+
+    def best_model(self) -> Trees:
+        """Return the trees up to the lowest held-out loss."""
+        return _model(self._sample, self.names, self._trees[: np.argmin(self._losses)])
 
 
 def constant_model(sample: Sample, names: list[str]) -> Trees:

@@ -16,6 +16,7 @@ from scipy.special import expit
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.crypto.suite import suite
+from p2pfl.crypto.tag_table import table_cells
 from p2pfl.models.opening import open_model
 from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder, own_job
@@ -23,6 +24,7 @@ from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind import EarlierJob
 from p2pfl.node.jobs.vertical.job import STEPS, _before_scores, _count_steps
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
+from p2pfl.vertical import scoring
 from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.protocol import script
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
@@ -122,6 +124,30 @@ def test_trees_need_no_consent_and_the_six_lines_say_what_it_adds(unlinked):
     assert "may get your answers" in job.implementation.check(with_consent(own, "trees")).notes[-1]
     with pytest.raises(InvalidConfig, match="only the label holder proposes"):
         job.implementation.charter(own.charter.model_dump(), "shop", {})
+
+
+@pytest.mark.parametrize(("consent", "trees"), [((), 30), ("trees", 48)])
+def test_a_partner_whose_table_may_be_too_large_to_score_is_warned_before_it_approves(
+    unlinked, monkeypatch, consent, trees
+):
+    def warnings(trees):
+        job, own = as_partner(unlinked, model="trees", trees=trees)
+        return [each for each in job.implementation.check(with_consent(own, consent)).warnings if "too many" in each]
+
+    assert not warnings(1000)
+    monkeypatch.setattr(scoring, "MAX_TABLE_BYTES", scoring.table_bytes(table_cells(200), words=4, entries=6))
+    assert warnings(100) == [
+        f"200 people may be too many to score with these trees; bring fewer, or ask bank for a job with --trees {trees}"
+    ]
+    assert not warnings(trees)
+
+
+def test_only_a_partner_in_trees_on_shares_states_its_consents_in_a_passport(unlinked):
+    job, own = as_partner(unlinked, model="trees")
+    consents = job.implementation.consents
+    assert consents(own) == ()
+    assert consents(with_consent(own, "trees")) == ("trees",)
+    assert consents(with_consent(as_partner(unlinked)[1], "more-steps")) is None
 
 
 def test_trees_that_release_0_2_has_proposed_are_refused_and_described_as_it_ran_them(unlinked, monkeypatch):

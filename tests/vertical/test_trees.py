@@ -289,7 +289,6 @@ def test_trees_alone_stop_when_the_held_out_loss_no_longer_falls():
     side, bank = matched(terms_of(model="trees", trees=1000), members)["bank"]
     model = play({"bank": trees.train_alone(side, bank, list("abc"))})["bank"]
     assert len(model.xgboost["learner"]["gradient_booster"]["model"]["trees"]) < 20
-    assert not trees.was_still_improving(model, 1000)
 
 
 @pytest.mark.long
@@ -400,14 +399,6 @@ def test_a_partner_itself_counts_the_held_out_rows():
         play({"bank": bank(), "shop": joint_trees.follow(*shop, consents=False)})
 
 
-@pytest.mark.parametrize(("alone_people", "is_noted"), [(1000, True), (None, False)])
-def test_a_note_says_if_joint_trees_finish_what_the_label_holder_had_begun_alone(alone_people, is_noted):
-    members = made_up(400, (3, 1))
-    members["shop"].x[0] = np.random.default_rng(0).normal(size=400)
-    played, _ = grow(members, alone_people=alone_people, trees=1, depth=1)
-    assert any("even a useless partner seems to add" in note for note in played["bank"].notes) == is_noted
-
-
 def test_the_label_holder_checks_an_offer():
     def shop():
         yield send_message("bank", Offer.model_construct(run_lengths=(0,), consents=False))
@@ -416,15 +407,26 @@ def test_the_label_holder_checks_an_offer():
         play({"bank": lead(*matched(terms_of(model="trees", trees=1), made_up(200))["bank"]), "shop": shop()})
 
 
-@pytest.mark.parametrize(
-    ("module", "limit", "message"),
-    [
-        (joint_trees, "MAX_ROWS", "bring fewer rows of each id"),
-        (questions, "MAX_CELLS", "2 columns are too many"),
-        (questions, "MAX_QUESTIONS", "2 columns are too many"),
-    ],
-)
-def test_too_large_a_table_is_refused(module, limit, message, monkeypatch):
-    monkeypatch.setattr(module, limit, 20)
-    with pytest.raises(RoundFailed, match=message):
+@pytest.mark.parametrize("limit", ["MAX_CELLS", "MAX_QUESTIONS"])
+def test_too_large_a_table_of_a_partner_is_refused(limit, monkeypatch):
+    monkeypatch.setattr(questions, limit, 2)
+    with pytest.raises(RoundFailed, match="shop: 3 columns are too many"):
         grow(made_up(200), trees=1)
+
+
+@pytest.mark.long
+def test_eight_members_take_seven_turns():
+    assert_as_in_the_clear(made_up(12_000, (1,) * 8))  # With fewer, the last questions would be about chance.
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_open", [False, True])
+def test_eight_members_match_train_and_keep_parts_that_fit_together(is_open):
+    members = made_up(1000, (1,) * 8)
+    played = run(terms_of(model="trees", trees=14, depth=2, rate=0.7), consenting(members) if is_open else members)
+    report, model = played["bank"].report, played["bank"].model
+    assert list(report.added) == sorted(set(members) - {"bank"})
+    assert report.together["auc"] > report.alone["auc"] + 0.1
+    for partner in report.added:
+        part = played[partner].model
+        assert (part.format, part.run, part.words) == (model.format, model.run, model.words_of(partner))

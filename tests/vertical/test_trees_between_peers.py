@@ -6,7 +6,9 @@ import json
 import numpy as np
 import pytest
 
+from p2pfl.commands.text.ledger import audit_lines
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.vertical.job import STARTS
 from p2pfl.vertical.ids import uniform_hashes
@@ -40,6 +42,10 @@ def assert_scores_as_in_training(result, table):
     assert result.predict_one({"customer": 5, "debt": 1}).note == "telco does not know this person"
 
 
+def verified_passport(living, member, job, folder):
+    return audit_lines(audit(living[member].job(job.id).wait().passport(folder / "job.passport")))
+
+
 def test_three_peers_train_and_score_although_one_is_killed_in_its_turn(tmp_path):
     tables = write_tables(tmp_path, PEOPLE)
     with Living(make_consortium(tmp_path, ("bank", *IDS))) as living:
@@ -64,7 +70,14 @@ def test_three_peers_train_and_score_although_one_is_killed_in_its_turn(tmp_path
         with pytest.raises(InvalidConfig, match="--consent trees"):
             result.export(tmp_path / "trees.json")
 
-        result = living.finish(proposed(living, trees=2, consent="trees")).result()
+        assert "shop says that it gave no --consent" in verified_passport(living, "shop", job, tmp_path)
+
+        job = proposed(living, trees=2, consent="trees")
+        result = living.finish(job).result()
+        assert "shop says that it gave --consent trees" in verified_passport(living, "shop", job, tmp_path)
+        assert "shop gave --consent trees" in living["shop"].job(job.id).result().report.notes
+        assert not any("says that" in line for line in verified_passport(living, "bank", job, tmp_path))
+        assert "consents" not in (tmp_path / "job.passport").read_text()
         assert result.model.format == 1
         assert_scores_as_in_training(result, tables["bank"])
         result.export(tmp_path / "trees.json")

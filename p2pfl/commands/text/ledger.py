@@ -66,6 +66,9 @@ def audit_lines(audit: Audit) -> list[str]:
         if audit.judgment is not None:
             lines += verdict_lines(audit.judgment)
         lines.append(f"approved and signed by {', '.join(f'{name} ({how})' for name, how in audit.approvals.items())}")
+        if audit.consents is not None:
+            given = " ".join(f"--consent {consent}" for consent in audit.consents)
+            lines.append(f"{audit.sealed_by} says that it gave {given or 'no --consent'}")
         lines.append(datasets_text(audit.datasets))
         lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]

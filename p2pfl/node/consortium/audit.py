@@ -68,12 +68,14 @@ class Passport(Settings):
         terms: the text of the proposal's file of terms.
         files: the SHA-256 of each file that was exported with the passport, by its name.
         tensors: the names of the tensors that the result's digest covers; None if the result is no file of tensors.
+        consents: `Kind.consents` of the member that seals. For None the key is left out, which release 0.2 needs.
     """
 
     id: Sha256
     terms: str
     files: dict[str, Sha256]
     tensors: list[str] | None
+    consents: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -99,13 +101,14 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
         InvalidConfig: this member has no result of the job.
     """
     own = done_job(file, job)
-    shared = kind_named(own.kind).shared_result
+    kind = kind_named(own.kind)
+    shared = kind.shared_result
     tensors = None
     if shared and shared.endswith(".safetensors") and not JobFolder(own.folder).is_cleaned:
         tensors = sorted(tensors_in(own.folder / shared))
     terms = read_bytes(own.files / TERMS_FILE, "the job's terms").decode()
     files = {path.name: sha256_in(path) for path in exported}
-    passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors)
+    passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors, consents=kind.consents(own))
     versions = _versions(file, file.ledger.versions[job.version].charter.version)
     return _sealed(file, signer, versions, passport, _proof(file, job))
 
@@ -135,7 +138,7 @@ def _sealed(
     lines = [_LEDGER_HEAD if passport is None else _PASSPORT_HEAD]
     lines += [b"version " + charter.model_dump_json(exclude_none=True).encode() for charter in versions]
     if passport is not None:
-        lines.append(b"job " + passport.model_dump_json().encode())
+        lines.append(b"job " + passport.model_dump_json(exclude_defaults=True).encode())
     lines += [b"entry " + entry.line for entry in entries]
     if passport is None:  # a passport travels with its model, and so names nobody
         lines += [f"person {entry_id} {name}".encode() for entry_id, name in sorted(file.people().items())]
@@ -234,6 +237,7 @@ class Audit:
         named_by: the members that name the same result as the one that wrote the file.
         files: for each exported file, what has been checked.
         people: the decisions for which the member that wrote the file names a person: `job`, `type` and `person`.
+        consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees.
     """
 
     consortium: str
@@ -252,6 +256,7 @@ class Audit:
     files: dict[str, str] = field(default_factory=dict)
     datasets: dict[str, str] = field(default_factory=dict)
     people: list[dict[str, str]] = field(default_factory=list)
+    consents: tuple[str, ...] | None = None
 
 
 def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> Audit:
@@ -421,6 +426,7 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
     }
     report.datasets = participants.datasets
+    report.consents = passport.consents
     report.named_by = _members_naming(job, participants, end.result)
     if others := sorted(participants.members.keys() - {*report.named_by}):
         report.notes.append(f"{', '.join(others)}: no such result is named in this file")

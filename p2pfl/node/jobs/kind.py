@@ -371,6 +371,10 @@ class Kind(ABC, Generic[AnyCharter]):
         approve it again with other options. After `CannotStart` the peer refuses the job.
         """
 
+    def consents(self, job: OwnJob[AnyCharter]) -> tuple[str, ...] | None:  # noqa: ARG002
+        """Return what this member gave with `--consent`, for its passport; None if that says nothing about it."""
+        return None
+
     def can_finish(self, job: OwnJob[AnyCharter], remaining: Collection[str]) -> bool:
         """Return whether the job may still give this member a result, if only these go on or are done. Is quick."""
         return len(remaining) == len(job.charter.members)

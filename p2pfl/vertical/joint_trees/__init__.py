@@ -12,4 +12,7 @@ docs/design/vertical-shares.md has the protocol. The files, in the order in whic
 * `tree.py`: one tree. It chooses one question for each level, and computes the leaves.
 * `columns.py`: what a tree needs of the members' columns: sums for each question, and the answers to one.
 * `opened.py`: the ordinary model that the label holder gets if all partners consent to open leaves.
+* `credit.py`: what a turn is compared with, to tell what its partner adds.
+* `clear_trees.py`: the same form of trees without a partner, for that comparison.
+* `thinning.py`: which rows the label holder leaves out, if it has too many.
 """

@@ -84,7 +84,7 @@ class Columns:
         by_id = yield from self.training_duplicates.gather(self.party, by_row)
         products = yield from together(self.matrices[HOLDER].times(by_row), self.matrices[PARTNER].times(by_id))
         lengths = np.array([*self.sizes.run_lengths[HOLDER], *self.sizes.run_lengths[PARTNER]])
-        return _sums_to_end_of_run(np.concatenate(products), lengths).reshape(-1, *vectors.shape[1:])
+        return sums_to_end_of_run(np.concatenate(products), lengths).reshape(-1, *vectors.shape[1:])
 
     def answers_to(self, owner: int, question: Question | None) -> Circuit[Answers]:
         """Return all rows' answers to a question, which is None at the member that does not own it."""
@@ -119,7 +119,7 @@ def columns_of(party: Party, sizes: Sizes, sample: Sample, candidates: Candidate
     )
 
 
-def _sums_to_end_of_run(values: Array, run_lengths: Array) -> Array:
+def sums_to_end_of_run(values: Array, run_lengths: Array) -> Array:
     """Return for each of `values` [questions, k] the sum of itself and those after it in its run."""
     running = np.cumsum(values, axis=0, dtype=values.dtype)
     last_of_run = np.repeat(np.cumsum(run_lengths) - 1, run_lengths)

@@ -3,6 +3,9 @@
 What is shared for each row is the sum of its leaves so far, its *joint sum*: uint32 with `LEAF_FRACTION` bits behind
 the point. The label holder adds what only it knows: the margins of the start, the targets and the sample weights.
 A gradient here points downhill, so it is the target less the prediction.
+
+The *reach* is the largest size that a joint sum can have after so many trees. Both members compute it from the terms.
+Once it could take a value out of the range of an operation, that value is clipped in shares first.
 """
 
 from dataclasses import dataclass
@@ -15,7 +18,8 @@ from p2pfl.crypto.shares import circuits
 from p2pfl.crypto.shares.gates import Circuit
 from p2pfl.vertical.models import LEAF_FRACTION
 from p2pfl.vertical.sample import Sample
-from p2pfl.vertical.shares.curves import log_loss, relative_weights, sigmoid
+from p2pfl.vertical.shares.comparisons import clipped
+from p2pfl.vertical.shares.curves import MAX_MARGIN, log_loss, relative_weights, sigmoid
 from p2pfl.vertical.shares.party import HOLDER, Party
 from p2pfl.vertical.shares.words import scale, shift, widen
 
@@ -33,7 +37,9 @@ MAX_ROWS = 2_000_000
 MAX_START = 30
 """Log odds of the start are clipped to this size, far inside the range of the sigmoid."""
 MAX_RESIDUAL = 256
-"""A number's distance from the start is clipped to so many units of the leaves. So its square fits into its ring."""
+"""A number's distance from the start is clipped to so many units of the leaves."""
+MAX_SQUARED_RESIDUAL = 512
+"""The largest residual that is squared. The weighted squares of `MAX_ROWS` of them fit into their ring."""
 LOSS_FRACTION = 8
 """Bits behind the point of a residual that is squared."""
 
@@ -90,7 +96,7 @@ class Targets:
         return cls(is_logistic, training_rows, np.zeros(rows), np.zeros(rows), np.ones(rows))
 
 
-def derivatives_at(party: Party, targets: Targets, joint_sums: Array) -> Circuit[Derivatives]:
+def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: float) -> Circuit[Derivatives]:
     """Return the derivatives of the loss, for the shared `joint_sums` [rows]. The largest weight counts as 1."""
     rows = slice(0, targets.training_rows)
     weights = relative_weights(targets.weights[rows])
@@ -98,7 +104,7 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array) -> Circuit
     extra_bits = min(MAX_EXTRA_BITS, MAX_SUM_BITS - plain_sum_bits)
 
     if targets.is_logistic:
-        margins = joint_sums[rows] + _fixed(party, targets.start[rows])
+        margins = yield from _margins(party, targets, joint_sums, rows, reach)
         # The table gives 127 w p, and 4 * 127 w p (1 - p).
         probabilities, hessians = (yield from sigmoid(party, margins, LEAF_FRACTION, weights)).T
         labels = party.public(party.rounded_at_random(LARGEST_WEIGHT * weights * targets.y[rows]), np.uint32)
@@ -115,22 +121,32 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array) -> Circuit
     return Derivatives(np.stack([gradients, hessians], axis=1), plain_sum_bits + extra_bits, mean_unit)
 
 
-def held_out_loss(party: Party, targets: Targets, joint_sums: Array) -> Circuit[Array]:
+def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: float) -> Circuit[Array]:
     """Return the weighted sum of the held-out rows' losses, as shared uint64 [1]. Its unit serves only to compare."""
     rows = slice(targets.training_rows, None)
     weights = relative_weights(targets.weights[rows])
     if targets.is_logistic:
-        margins = joint_sums[rows] + _fixed(party, targets.start[rows])
+        margins = yield from _margins(party, targets, joint_sums, rows, reach)
         narrow_losses = yield from log_loss(party, margins, LEAF_FRACTION, targets.y[rows], weights)
         losses = yield from widen(party, narrow_losses, np.uint64)
     else:
         residuals = yield from _residuals(party, targets, joint_sums, rows)
+        if MAX_RESIDUAL + reach > MAX_SQUARED_RESIDUAL:
+            residuals = yield from clipped(party, residuals, MAX_SQUARED_RESIDUAL << LEAF_FRACTION)
         residuals = yield from circuits.truncate(party.roles, residuals, LEAF_FRACTION - LOSS_FRACTION)
         squares = yield from circuits.multiply(party.roles, residuals, residuals[:, None])
         # Each loss is compared with others, so all must round the weights alike. No row is left out.
         whole_weights = np.maximum(np.rint(LARGEST_WEIGHT * weights), 1).astype(np.int64)
         losses = yield from scale(party, HOLDER, whole_weights, squares[:, 0], WEIGHT_BITS)
     return np.asarray(losses.sum(dtype=np.uint64, keepdims=True))
+
+
+def _margins(party: Party, targets: Targets, joint_sums: Array, rows: slice, reach: float) -> Circuit[Array]:
+    """Return the log odds as shared uint32, below `MAX_MARGIN` in size. Beyond that they would wrap around."""
+    margins = joint_sums[rows] + _fixed(party, targets.start[rows])
+    if MAX_START + reach < MAX_MARGIN:
+        return np.asarray(margins)
+    return (yield from clipped(party, margins, MAX_START << LEAF_FRACTION))  # The sigmoid is flat long before.
 
 
 def _residuals(party: Party, targets: Targets, joint_sums: Array, rows: slice) -> Circuit[Array]:

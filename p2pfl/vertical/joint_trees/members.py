@@ -6,17 +6,17 @@
 3. If all partners consent, each opens its turn right after it (`opened.py`). Otherwise each member keeps its shares.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
-from p2pfl.vertical.joint_trees.losses import MAX_ROWS, Targets
+from p2pfl.vertical.joint_trees.losses import Targets
 from p2pfl.vertical.joint_trees.opened import distinct_questions, open_model, see_turn, show_turn
 from p2pfl.vertical.joint_trees.plan import Offer, Plan, verify_plan
-from p2pfl.vertical.joint_trees.questions import MAX_CUTS, candidates_of
+from p2pfl.vertical.joint_trees.questions import MAX_CUTS, best_candidates, candidates_of
 from p2pfl.vertical.joint_trees.turn import Grown, Inputs, take_turn
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
 from p2pfl.vertical.models import Question, SharedTrees, Trees, Turn
@@ -25,7 +25,7 @@ from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.session import start_session
 from p2pfl.vertical.side import Side, receive_array, receive_message, send_array, send_message
 from p2pfl.vertical.terms import MAX_OPEN_CUTS
-from p2pfl.vertical.trees import constant_model, was_still_improving
+from p2pfl.vertical.trees import constant_model
 
 NEARLY_ALL = 0.9
 """If this share of the label holder's people is common, joint trees may start anew. Its own trees know little more
@@ -48,20 +48,24 @@ class PartnerTrees(NamedTuple):
     usable_columns: set[int]
 
 
-def lead(side: Side, sample: Sample, names: list[str], alone: Trees, alone_people: int) -> Script[Joint]:
-    """Train as the label holder, whose columns have these `names`. `alone` was trained on `alone_people`.
+def lead(
+    side: Side, sample: Sample, names: list[str], alone: Trees, alone_people: int, *, is_thinned: bool = False
+) -> Script[Joint]:
+    """Train as the label holder, whose columns have these `names`.
+
+    `alone` was trained on `alone_people`. `sample` has at most `losses.MAX_ROWS`, because it `is_thinned` if need be.
 
     Raises:
-        RoundFailed: it has too many rows or columns.
+        RoundFailed: it has too many held-out rows.
         Malformed: a partner breaks the protocol.
     """
-    if len(sample.y) > MAX_ROWS:
-        raise RoundFailed(
-            f"the common ids have {len(sample.y):,} rows, and trees take {MAX_ROWS:,}; bring fewer rows of each id"
-        )
-    candidates = yield from computed(candidates_of, sample, OWN_BIN_ROWS, text="preparing the columns")
+    candidates, left_out = yield from computed(
+        best_candidates, sample, OWN_BIN_ROWS, alone.gains(), text="preparing the columns"
+    )
     plan, offers = yield from _announce_plan(side, sample, candidates.run_lengths)
-    start = constant_model(sample, names) if _starts_anew(sample, offers, alone_people) else alone
+    sees_whole_table = not is_thinned and not left_out
+    starts_anew = sees_whole_table and _may_start_anew(sample, offers, alone_people)
+    start = constant_model(sample, names) if starts_anew else alone
     start_margins = yield from computed(start.of, sample.x)
     targets = Targets.of(sample, start_margins)
     yield from computed(side.before_scores)
@@ -69,9 +73,9 @@ def lead(side: Side, sample: Sample, names: list[str], alone: Trees, alone_peopl
     grown: dict[str, Grown] = {}
     open_turns = {}
     joint_sums = np.zeros(plan.rows, np.uint32)
-    for partner, offer in offers.items():
+    for place, (partner, offer) in enumerate(offers.items()):
         session = yield from start_session(side, partner)
-        inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums)
+        inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
         grown[partner] = yield from take_turn(side, session, inputs)
         joint_sums = grown[partner].joint_sums
         if plan.opens_leaves:
@@ -80,12 +84,17 @@ def lead(side: Side, sample: Sample, names: list[str], alone: Trees, alone_peopl
     shared = SharedTrees(start=start, unit=targets.unit, turns={name: each.turn for name, each in grown.items()})
     scores = {partner: shared.scores_of(np.asarray(each.held_out_sums)) for partner, each in grown.items()}
     before, after = _margins_around_turns(start_margins[sample.held_out], scores)
-    notes = (*_notes_on_turns(offers, shared.turns), *_notes_on_start(side, shared), *_notes_on_weights(sample))
+    notes = (
+        *_notes_on_turns(offers, shared.turns),
+        *_notes_on_columns(side, len(names), left_out),
+        *_notes_on_weights(sample),
+    )
+    kept = {partner: len(turn.leaves) for partner, turn in shared.turns.items()}
+    joint = Joint(shared, scores, before, notes=notes, with_partner=after, kept_trees=kept, starts_anew=starts_anew)
     if not plan.opens_leaves:
-        return Joint(shared, scores, without=before, with_partner=after, notes=notes)
+        return joint
     model = yield from computed(open_model, start, len(names), open_turns, targets.unit)
-    answers = {partner: turn.given for partner, turn in open_turns.items()}
-    return Joint(model, answers, without=before, with_partner=after, notes=notes)
+    return replace(joint, model=model, given={partner: turn.given for partner, turn in open_turns.items()})
 
 
 def _announce_plan(side: Side, sample: Sample, run_lengths: tuple[int, ...]) -> Script[tuple[Plan, dict[str, Offer]]]:
@@ -107,8 +116,8 @@ def _announce_plan(side: Side, sample: Sample, run_lengths: tuple[int, ...]) -> 
     return plan, offers
 
 
-def _starts_anew(sample: Sample, offers: dict[str, Offer], alone_people: int) -> bool:
-    """Return whether the joint trees start from a constant, and not from those that the label holder has grown alone.
+def _may_start_anew(sample: Sample, offers: dict[str, Offer], alone_people: int) -> bool:
+    """Return whether the joint trees may start from a constant, and not from those that were grown alone.
 
     With several partners they never do: the later turns would be credited with what its own columns tell.
     """
@@ -118,16 +127,12 @@ def _starts_anew(sample: Sample, offers: dict[str, Offer], alone_people: int) ->
 
 
 def _margins_around_turns(start: Array, scores: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return `Joint.without` and `Joint.with_partner`: the held-out margins before each turn, and after it.
-
-    The first partner is left out of the former, so that it is compared with the trees that were grown alone.
-    """
+    """Return by partner the held-out margins before its turn, and after it."""
     before: dict[str, Array] = {}
     after: dict[str, Array] = {}
     margins = start
     for partner, (of_turn,) in scores.items():
-        if after:  # There has been a turn before.
-            before[partner] = margins
+        before[partner] = margins
         margins = margins + of_turn
         after[partner] = margins
     return before, after
@@ -151,14 +156,12 @@ def _notes_on_turns(offers: dict[str, Offer], turns: dict[str, Turn]) -> list[st
     return notes
 
 
-def _notes_on_start(side: Side, shared: SharedTrees) -> list[str]:
-    """Return a note if partners are credited with what the label holder would have learned alone by going on."""
-    has_joint_trees = any(turn.leaves for turn in shared.turns.values())
-    if not has_joint_trees or not was_still_improving(shared.start, side.terms.trees):
+def _notes_on_columns(side: Side, columns: int, left_out: int) -> list[str]:
+    if not left_out:
         return []
     return [
-        f"the trees alone were still improving at --trees {side.terms.trees}, and the joint trees go on with "
-        f"{side.name}'s columns too, so even a useless partner seems to add something; raise --trees or --rate"
+        f"joint trees have room for {columns - left_out:,} of the {columns:,} columns of {side.name}, and take those "
+        "that gained most alone; they continue trees on all columns"
     ]
 
 
@@ -196,7 +199,8 @@ def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees
         joint_sums = yield from receive_array(earlier, "<u4", plan.rows)
     session = yield from start_session(side, holder)
     targets = Targets.unknown(plan.is_logistic, plan.rows, plan.training_rows)
-    grown = yield from take_turn(side, session, Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums))
+    inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
+    grown = yield from take_turn(side, session, inputs)
     if place + 1 < len(side.partners):
         yield send_array(side.partners[place + 1], grown.joint_sums, "<u4")
 

@@ -90,10 +90,10 @@ def factors_of(yes_shares: Array) -> Array:
 
 
 def candidates_of(sample: Sample, min_people: int, max_cuts: int = MAX_CUTS) -> Candidates:
-    """Return a member's questions. Each has `min_people` on both sides, and so many lie between two cuts of a number.
+    """Return a partner's questions. Each has `min_people` on both sides, and so many lie between two cuts of a number.
 
     Raises:
-        RoundFailed: the member has too many columns.
+        RoundFailed: the partner has too many columns.
     """
     training_rows = sample.training.stop
     too_many = f"{len(sample.x):,} columns are too many for trees on {training_rows:,} rows; choose fewer"
@@ -101,16 +101,43 @@ def candidates_of(sample: Sample, min_people: int, max_cuts: int = MAX_CUTS) -> 
         raise RoundFailed(too_many)
     person_of_row = sample.persons_in(sample.training)
     runs = []
-    for column, level_count in enumerate(sample.levels):
-        values = sample.x[column, sample.training]
-        if level_count:
-            runs += _runs_of_category(column, values, level_count, person_of_row, min_people)
-        else:
-            runs += _runs_of_number(column, values, person_of_row, min_people, max_cuts)
+    for column in range(len(sample.x)):
+        runs += _runs_of_column(sample, column, person_of_row, min_people, max_cuts)
     candidates = Candidates(runs, sample.x, training_rows)
     if len(candidates.questions) > MAX_QUESTIONS:
         raise RoundFailed(too_many)
     return candidates
+
+
+def best_candidates(sample: Sample, min_people: int, gains: Array) -> tuple[Candidates, int]:
+    """Return the label holder's questions, and for how many of its columns there was no room.
+
+    It takes columns in the order of their `gains` [columns] in its own trees, while they fit into `MAX_CELLS` and
+    `MAX_QUESTIONS`. The others are not lost, since the joint trees continue those trees.
+    """
+    training_rows = sample.training.stop
+    person_of_row = sample.persons_in(sample.training)
+    best_first = sorted(range(len(sample.x)), key=lambda column: -gains[column])
+    runs_by_column = {}
+    questions = 0
+    for column in best_first[: MAX_CELLS // training_rows]:
+        its_runs = _runs_of_column(sample, column, person_of_row, min_people, MAX_CUTS)
+        questions += sum(map(len, its_runs))
+        if questions > MAX_QUESTIONS:
+            break
+        runs_by_column[column] = its_runs
+    # Partners learn the runs' lengths. In the order of the gains, these would tell which kinds of column matter.
+    runs = [run for column in sorted(runs_by_column) for run in runs_by_column[column]]
+    return Candidates(runs, sample.x, training_rows), len(sample.x) - len(runs_by_column)
+
+
+def _runs_of_column(
+    sample: Sample, column: int, person_of_row: Array, min_people: int, max_cuts: int
+) -> list[list[Question]]:
+    values = sample.x[column, sample.training]
+    if level_count := sample.levels[column]:
+        return _runs_of_category(column, values, level_count, person_of_row, min_people)
+    return _runs_of_number(column, values, person_of_row, min_people, max_cuts)
 
 
 def _runs_of_number(

@@ -29,6 +29,8 @@ STEP_FRACTION = 10
 """Bits of a step behind the point."""
 STEP_BITS = STEP_FRACTION + 2
 """With the sign, since steps lie between -2 and 2."""
+MAX_STEP = 2
+"""No step has this size."""
 _SIZES = np.unique(np.rint(np.geomspace(2, 2 ** (STEP_BITS - 1) - 1, 64))).astype(np.int64)
 STEPS = np.concatenate([-_SIZES[::-1], [0], _SIZES])
 """What a step may be. But for the smallest, each size is about 12 % above the one before."""

@@ -15,7 +15,7 @@ from p2pfl.gossip.vertical.script import Script
 from p2pfl.vertical.joint_trees.columns import Columns, Sizes, columns_of
 from p2pfl.vertical.joint_trees.losses import Targets, derivatives_at, held_out_loss
 from p2pfl.vertical.joint_trees.questions import Candidates
-from p2pfl.vertical.joint_trees.tree import Tree, grown_tree
+from p2pfl.vertical.joint_trees.tree import MAX_STEP, Tree, grown_tree
 from p2pfl.vertical.models import Question, Turn
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.comparisons import is_negative
@@ -39,6 +39,7 @@ class Inputs:
         candidates: its questions.
         targets: the label holder's; at a partner, only their shapes.
         joint_sums: its shares of each row's sum of leaves in the earlier turns, uint32 [rows]; zeros in the first.
+        earlier_turns: how many these are.
     """
 
     sizes: Sizes
@@ -46,6 +47,7 @@ class Inputs:
     candidates: Candidates
     targets: Targets
     joint_sums: Array
+    earlier_turns: int
 
 
 class Grown(NamedTuple):
@@ -60,11 +62,6 @@ class Grown(NamedTuple):
     turn: Turn
     joint_sums: Array
     held_out_sums: Array | None
-
-
-def most_trees(side: Side) -> int:
-    """Return each turn's equal part of the trees that the terms allow, and at least 1."""
-    return max(side.terms.trees // len(side.partners), 1)
 
 
 def take_turn(side: Side, session: Session, inputs: Inputs) -> Script[Grown]:
@@ -85,25 +82,28 @@ def take_turn(side: Side, session: Session, inputs: Inputs) -> Script[Grown]:
 
 def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array) -> Script[tuple[Turn, Array]]:
     """Return the trees up to the lowest held-out loss, and the joint sums after them."""
-    party, targets, total = session.party, inputs.targets, most_trees(side)
+    party, targets, total = session.party, inputs.targets, side.terms.trees_of_a_turn(len(side.partners))
     preparing = columns_of(party, inputs.sizes, inputs.sample, inputs.candidates)
     columns = yield from session.run(preparing, "preparing the columns")
 
-    lowest_loss = yield from session.run(held_out_loss(party, targets, joint_sums))
+    largest_leaf = side.terms.rate * MAX_STEP
+    reach = inputs.earlier_turns * total * largest_leaf  # No joint sum is larger.
+    lowest_loss = yield from session.run(held_out_loss(party, targets, joint_sums, reach))
     best_count = 0
     best_sums = joint_sums
     questions: list[tuple[Question | None, ...]] = []
     leaves: list[tuple[int, ...]] = []
     for count in range(1, total + 1):
-        growing = _next_tree(side.terms, columns, targets, joint_sums)
+        growing = _next_tree(side.terms, columns, targets, joint_sums, reach)
         tree = yield from session.run(growing, "growing trees", count - 1, total)
         questions.append(tree.questions)
         leaves.append(tuple(tree.leaves.tolist()))
         joint_sums = joint_sums + tree.values
+        reach += largest_leaf
         if count % TREES_BETWEEN_CHECKS and count < total:
             continue
 
-        loss = yield from session.run(held_out_loss(party, targets, joint_sums))
+        loss = yield from session.run(held_out_loss(party, targets, joint_sums, reach))
         if (yield from session.run(_is_lower(party, loss, lowest_loss))):
             lowest_loss = loss
             best_count = count
@@ -113,8 +113,10 @@ def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array)
     return Turn(questions=tuple(questions[:best_count]), leaves=tuple(leaves[:best_count])), best_sums
 
 
-def _next_tree(terms: VerticalTerms, columns: Columns, targets: Targets, joint_sums: Array) -> Circuit[Tree]:
-    derivatives = yield from derivatives_at(columns.party, targets, joint_sums)
+def _next_tree(
+    terms: VerticalTerms, columns: Columns, targets: Targets, joint_sums: Array, reach: float
+) -> Circuit[Tree]:
+    derivatives = yield from derivatives_at(columns.party, targets, joint_sums, reach)
     return (yield from grown_tree(columns, derivatives, terms.depth, terms.rate))
 
 

@@ -68,6 +68,16 @@ def _carries_of_digits(party: Party, digits: Array) -> Circuit[Array]:
     return masks
 
 
+def clipped(party: Party, x: Array, limit: int) -> Circuit[Array]:
+    """Return shared words [n], brought within ±`limit`. Their sizes plus `limit` must be below half the ring."""
+    shared_limit = party.public(limit, x.dtype)
+    room_above, room_below = shared_limit - x, x + shared_limit
+    rooms = np.stack([room_above, room_below])
+    is_beyond = yield from is_negative(party, rooms, 8 * x.itemsize)
+    lack_above, lack_below = yield from select(party, is_beyond, rooms)  # Each is 0 or negative.
+    return np.asarray(x + lack_above - lack_below)
+
+
 def absolute(party: Party, x: Array, width: int) -> Circuit[Array]:
     """Return the sizes of shared words. The `width` includes the sign."""
     signs = yield from is_negative(party, x, width)

@@ -142,8 +142,19 @@ class VerticalKind(Kind[VerticalCharter]):
         elif terms.has_target:
             notes.append(f"the model may use: {columns}")
         notes += [*_notes_on_leaves(job), *_notes_on_time(job, len(people.ids))]
-        warnings = [*_warnings_on_earlier_values(job), *_warnings_on_few_columns(job, len(people.columns))]
+        warnings = [
+            *_warnings_on_earlier_values(job),
+            *_warnings_on_few_columns(job, len(people.columns)),
+            *_warnings_on_many_people(job, len(people.ids)),
+        ]
         return Checked(tuple(notes), tuple(warnings))
+
+    def consents(self, job: Own) -> tuple[str, ...] | None:
+        """Return a partner's, for trees on shares. Release 0.2 can verify the passports of other jobs, without them."""
+        terms = job.charter.vertical
+        if not terms.needs_p2pfl_0_3 or job.member == terms.holder:
+            return None
+        return tuple(sorted(set(job.options.consent)))
 
     def can_finish(self, job: Own, remaining: Collection[str]) -> bool:
         """Each step needs all members. Who has kept its outcome already has a result."""
@@ -346,6 +357,31 @@ def _warnings_on_few_columns(job: Own, columns: int) -> list[str]:
             "bring more columns, or ask for fewer --steps"
         ]
     return []
+
+
+def _warnings_on_many_people(job: Own, people: int) -> list[str]:
+    """Return a warning for a partner whose table for scoring could become too large. Nobody else hears of it.
+
+    It is no refusal, because trees often stop early, and ask the label holder many of their questions.
+    """
+    from p2pfl.vertical.scoring import answers_fit_into_table
+
+    terms = job.charter.vertical
+    if not terms.has_trees or job.member == terms.holder:
+        return []
+    partners = len(job.charter.members) - 1
+    has_open_leaves = "trees" in job.options.consent and partners == 1  # Any other partner may keep them shared.
+    most_trees = terms.trees_of_a_turn(partners)
+    fitting_trees = sum(
+        answers_fit_into_table(people, trees * terms.depth, has_open_leaves=has_open_leaves)
+        for trees in range(1, most_trees + 1)
+    )
+    if fitting_trees == most_trees:
+        return []
+    return [
+        f"{people:,} people may be too many to score with these trees; bring fewer, or ask {terms.holder} for a job "
+        f"with --trees {fitting_trees * partners}"
+    ]
 
 
 def _counted_scores(job: Own) -> int:

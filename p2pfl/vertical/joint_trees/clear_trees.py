@@ -1,0 +1,75 @@
+"""Trees by the rules of `tree.py`, but in the clear and only on the label holder's columns.
+
+They show what a turn would have reached with a partner that knows nothing (`credit.py`). Only their margins are kept.
+"""
+
+import numpy as np
+
+from p2pfl.crypto.draws import Array
+from p2pfl.gossip.vertical.script import Script, Work
+from p2pfl.vertical.joint_trees.columns import sums_to_end_of_run
+from p2pfl.vertical.joint_trees.losses import Targets
+from p2pfl.vertical.joint_trees.questions import best_candidates, factors_of
+from p2pfl.vertical.joint_trees.tree import MAX_STEP, PENALTY
+from p2pfl.vertical.label_limits import OWN_BIN_ROWS
+from p2pfl.vertical.models import Question, Trees
+from p2pfl.vertical.newton import predictions_of
+from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.terms import VerticalTerms
+
+
+class ClearTrees:
+    """Grows one tree after the other, from the `start` of the joint trees. The gains of `alone` choose the columns."""
+
+    def __init__(self, terms: VerticalTerms, sample: Sample, start: Trees, alone: Trees) -> None:
+        self._terms = terms
+        self._sample = sample
+        self._candidates, _ = best_candidates(sample, OWN_BIN_ROWS, alone.gains())
+        self._matrix = self._candidates.matrix().astype(np.float32)
+        self._factors = factors_of(self._candidates.yes_shares)
+        self._start_margins = start.of(sample.x)
+        self._targets = Targets.of(sample, self._start_margins)
+        self._leaf_sums = np.zeros(len(sample.y))  # Of each row, in `Targets.unit`.
+
+    def held_out_margins(self) -> Array:
+        """Return the margins of the held-out rows, under the start and the trees so far."""
+        return np.asarray((self._start_margins + self._targets.unit * self._leaf_sums)[self._sample.held_out])
+
+    def grow(self, count: int) -> Script[Array]:
+        """Grow so many more trees, and return what they add to `held_out_margins`."""
+        before = self.held_out_margins()
+        if self._candidates.questions:
+            for done in range(count):
+                yield Work([self._add_tree], "measuring what partners add", done, count)
+        return np.asarray(self.held_out_margins() - before)
+
+    def _add_tree(self) -> None:
+        targets, training = self._targets, self._sample.training
+        predicted = predictions_of((targets.start + self._leaf_sums)[training], targets.is_logistic)
+        slopes = predicted * (1 - predicted) if targets.is_logistic else 1
+        gradients = targets.weights[training] * (targets.y[training] - predicted)
+        hessians = targets.weights[training] * slopes
+
+        node_of_row = np.zeros(len(targets.y), int)
+        for level in range(self._terms.depth):
+            nodes = node_of_row[training]
+            steps = _steps(nodes, gradients, hessians, 2**level)
+            question = self._best_question(nodes, gradients - steps[nodes] * hessians)
+            node_of_row += question.of(self._sample.x).astype(int) << level
+        steps = _steps(node_of_row[training], gradients, hessians, 2**self._terms.depth)
+        self._leaf_sums += self._terms.rate * steps[node_of_row]
+
+    def _best_question(self, nodes: Array, residuals: Array) -> Question:
+        """Return the question with the highest score, for each training row's node and G - step * H."""
+        by_node = np.zeros((len(nodes), nodes.max() + 1), np.float32)
+        by_node[np.arange(len(nodes)), nodes] = residuals
+        products = (self._matrix @ by_node).astype(float)  # [questions, nodes]
+        side_sums = sums_to_end_of_run(products, np.array(self._candidates.run_lengths))
+        scores = self._factors * np.abs(side_sums).sum(axis=1)
+        return self._candidates.questions[int(scores.argmax())]
+
+
+def _steps(nodes: Array, gradients: Array, hessians: Array, count: int) -> Array:
+    """Return the step of each of `count` nodes. The other arguments have an entry for each row in training."""
+    steps = np.bincount(nodes, gradients, count) / (np.bincount(nodes, hessians, count) + PENALTY)
+    return np.asarray(steps.clip(-MAX_STEP, MAX_STEP))
