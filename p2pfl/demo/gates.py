@@ -117,7 +117,7 @@ class _Gate(Proxy):
         self._carried: dict[trio.CancelScope, int] = {}
         """For each open connection, the scope that ends it and the port of its dialer."""
 
-    async def _carry(self, dialer: trio.SocketStream) -> None:
+    async def _admit(self, dialer: trio.SocketStream) -> None:
         try:
             port = dialer.socket.getpeername()[1]
         except OSError:
@@ -128,7 +128,7 @@ class _Gate(Proxy):
         with trio.CancelScope() as scope:
             self._carried[scope] = port
             try:
-                await super()._carry(dialer)
+                await super()._admit(dialer)
             finally:
                 del self._carried[scope]
 

@@ -86,8 +86,8 @@ async def test_a_connection_that_both_ends_closed_is_recorded_so() -> None:
     done = trio.Event()
 
     class Watched(Proxy):
-        async def _carry(self, dialer: trio.SocketStream) -> None:
-            await super()._carry(dialer)
+        async def _admit(self, dialer: trio.SocketStream) -> None:
+            await super()._admit(dialer)
             done.set()
 
     async with trio.open_nursery() as nursery:

@@ -4,8 +4,8 @@ It forwards bytes in order and does not interpret them. A `Link` adds a fixed on
 bytes can be in flight at the same time, unlike with a sleep before each write. This does not simulate TCP: there are no
 losses and no slow start, and the buffers of the sockets add to the link's own. Timers are up to a millisecond late.
 
-`Proxy.serve` accepts a connection, `_connect` dials the target, and `_forward` runs a `_Direction` each way. Where a
-task keeps an error in `failure`, that is to raise it outside its nursery, which would wrap it in a group.
+`Proxy.serve` accepts connections. For each one, `_admit` limits their number, `_connect` dials the target,
+and `_forward` runs a `_Direction` each way. The *dialer* is the peer that has connected to the proxy.
 """
 
 import errno
@@ -13,9 +13,10 @@ import socket
 import struct
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NoReturn
 
 import trio
@@ -69,6 +70,27 @@ class Route:
     target: Endpoint
 
 
+class _FirstError:
+    """Carries the first `P2pflError` of a nursery's tasks out of it. Trio would wrap it in an exception group."""
+
+    def __init__(self) -> None:
+        self._error: P2pflError | None = None
+
+    @contextmanager
+    def catch(self, nursery: trio.Nursery) -> Iterator[None]:
+        """If the block raises such an error, keep it and cancel the nursery."""
+        try:
+            yield
+        except P2pflError as error:
+            self._error = self._error or error
+            nursery.cancel_scope.cancel()
+
+    def reraise(self) -> None:
+        """Raise the error, if there was one. Call this after the nursery has ended."""
+        if self._error is not None:
+            raise self._error
+
+
 class Proxy:
     """A listening socket and the connections through it.
 
@@ -102,23 +124,21 @@ class Proxy:
         listener = await _bind(self._route.listen)
         host, port = listener.getsockname()[:2]
         self.address = Endpoint(host, port)
-        failure: P2pflError | None = None
+        error = _FirstError()
         with listener:
             async with trio.open_nursery() as nursery:
 
-                async def carry(stream: trio.SocketStream) -> None:
-                    nonlocal failure
-                    try:
-                        await self._carry(stream)
-                    except P2pflError as error:
-                        failure = failure or error
-                        nursery.cancel_scope.cancel()
+                async def handle(stream: trio.SocketStream) -> None:
+                    with error.catch(nursery):
+                        await self._admit(stream)
 
                 task_status.started(self.address)
-                await _accept(listener, nursery, carry)
-        raise failure if failure is not None else AssertionError("accepting ended, and nobody cancelled it")
+                await _accept(listener, nursery, handle)
+        error.reraise()
+        raise AssertionError("accepting ended, and nobody cancelled it")
 
-    async def _carry(self, dialer: trio.SocketStream) -> None:
+    async def _admit(self, dialer: trio.SocketStream) -> None:
+        """Serve an accepted connection until it ends, or reset it if there are too many."""
         async with dialer:
             if self._active >= MAX_CONNECTIONS:
                 _abort(dialer)
@@ -130,14 +150,15 @@ class Proxy:
                 self._active -= 1
 
     async def _connect(self, dialer: trio.SocketStream) -> None:
+        """Dial the target and forward the connection. The capture records its start, and how it has ended."""
         try:
-            name = dialer.socket.getpeername()
+            host, port = dialer.socket.getpeername()[:2]
         except OSError:
             return  # already closed
         record = None
         if self._capture is not None:
-            record = self._capture.open(Endpoint(name[0], name[1]), self.address, time.time())
-        ending = Ending.REFUSED
+            record = self._capture.open(Endpoint(host, port), self.address, time.time())
+        ending = Ending.REFUSED  # Always what to record if the task ends here, as it does when it is cancelled.
         try:
             with trio.fail_after(DIAL_TIMEOUT):
                 target = await trio.open_tcp_stream(*self._route.target)
@@ -157,28 +178,23 @@ class Proxy:
 
     async def _forward(self, streams: dict[Side, trio.SocketStream], record: Connection | None) -> bool:
         """Forward both directions until they end, and return whether both ended without an error."""
-        clean: list[bool] = []
-        failure: P2pflError | None = None
+        directions = [
+            _Direction(self._link, streams[sender], streams[sender.other], partial(self._record, record, sender))
+            for sender in Side
+        ]
+        error = _FirstError()
         async with trio.open_nursery() as nursery:
 
-            async def carry(sender: Side) -> None:
-                nonlocal failure
-                direction = _Direction(self._link, streams[sender], streams[sender.other])
-                try:
-                    ended = await direction.run(lambda data: self._record(record, sender, data))
-                except P2pflError as error:
-                    failure = error
-                    nursery.cancel_scope.cancel()
-                    return
-                clean.append(ended)
+            async def run(direction: _Direction) -> None:
+                with error.catch(nursery):
+                    await direction.run()
                 if direction.sender_broke:
                     nursery.cancel_scope.cancel()  # this also drops the bytes in flight to that sender
 
-            for sender in Side:
-                nursery.start_soon(carry, sender)
-        if failure is not None:
-            raise failure
-        return clean == [True, True]
+            for direction in directions:
+                nursery.start_soon(run, direction)
+        error.reraise()
+        return all(direction.has_ended_cleanly for direction in directions)
 
     def _record(self, record: Connection | None, sender: Side, data: bytes) -> None:
         if record is not None and self._capture is not None:
@@ -189,94 +205,97 @@ class _Direction:
     """One direction of a connection. It reads bytes, delays them, and writes them in the same order.
 
     `_read` and `_write` run side by side, and wake each other with `_notify`. Times are those of trio's clock.
+    A side *breaks* if its socket fails, for example by a reset.
     """
 
-    def __init__(self, link: Link, source: trio.SocketStream, sink: trio.SocketStream) -> None:
+    def __init__(
+        self, link: Link, sender: trio.SocketStream, receiver: trio.SocketStream, record: Callable[[bytes], None]
+    ) -> None:
         self._link = link
-        self._source = source
-        self._sink = sink
+        self._record = record
+        self._sender = sender
+        self._receiver = receiver
         self._in_flight: deque[tuple[float, bytes]] = deque()
-        """What was read and not yet written, each piece with the time at which it is due."""
+        """What was read and not yet written, each piece with the time at which it is to arrive."""
         self._bytes_in_flight = 0
         self._changed = trio.Event()
         self._link_free_at = 0.0
         """When a link with a limited rate has sent all that was read so far."""
-        self._end_due: float | None = None
-        """When the end of the stream is due at the receiver; None while the sender goes on."""
-        self._sink_broke = False
+        self._end_arrival: float | None = None
+        """When the end of the stream is to arrive at the receiver; None while the sender goes on."""
+        self._receiver_broke = False
         self.sender_broke = False
+        self.has_ended_cleanly = False
 
-    async def run(self, record: Callable[[bytes], None]) -> bool:
-        """Forward until the sender ends its stream, then end the receiver's. Return False if either side broke.
+    async def run(self) -> None:
+        """Forward until the sender ends its stream, then end the receiver's. Also return if either side breaks.
 
         Raises:
             InvalidConfig: the capture is full.
         """
-        failure: P2pflError | None = None
+        error = _FirstError()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write, nursery.cancel_scope)
-            try:
-                await self._read(record)
-            except P2pflError as error:
-                failure = error
-                nursery.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
-        return not (self._sink_broke or self.sender_broke)
+            with error.catch(nursery):
+                await self._read()
+        error.reraise()
+        self.has_ended_cleanly = not (self._receiver_broke or self.sender_broke)
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def _read(self, record: Callable[[bytes], None]) -> None:
+    async def _read(self) -> None:
+        """Put the sender's bytes in flight, as far as the link's buffer has room, until the sender ends or breaks."""
         while True:
             while self._bytes_in_flight > self._link.buffer_bytes - self._link.read_bytes:
                 await self._changed.wait()
             try:
-                data = bytes(await self._source.receive_some(self._link.read_bytes))
+                data = bytes(await self._sender.receive_some(self._link.read_bytes))
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 data = b""
                 self.sender_broke = True
             if data:
-                record(data)
-                await self._depart(len(data))
-            due = trio.current_time() + self._link.latency
+                self._record(data)
+                await self._wait_until_sent(len(data))
+            arrival = trio.current_time() + self._link.latency
             if not data:
-                self._end_due = due
+                self._end_arrival = arrival
                 self._notify()
                 return
-            self._in_flight.append((due, data))
+            self._in_flight.append((arrival, data))
             self._bytes_in_flight += len(data)
             self._notify()
 
-    async def _depart(self, size: int) -> None:
+    async def _wait_until_sent(self, size: int) -> None:
         """Wait until the link has sent these bytes at its limited rate. Meanwhile, later bytes wait at the sender."""
         if self._link.rate is not None:
             self._link_free_at = max(self._link_free_at, trio.current_time()) + size / self._link.rate
             await trio.sleep_until(self._link_free_at)
 
     async def _write(self, scope: trio.CancelScope) -> None:
+        """Pass each piece to the receiver at its time of arrival, and then the end of the stream."""
         try:
-            while self._in_flight or self._end_due is None:
+            while self._in_flight or self._end_arrival is None:
                 if not self._in_flight:
                     await self._changed.wait()
                     continue
-                due, data = self._in_flight.popleft()
-                if due > trio.current_time():
-                    await trio.sleep_until(due)
-                await self._sink.send_all(data)
+                arrival, data = self._in_flight.popleft()
+                if arrival > trio.current_time():
+                    await trio.sleep_until(arrival)
+                await self._receiver.send_all(data)
                 self._bytes_in_flight -= len(data)
                 self._notify()
-            await trio.sleep_until(self._end_due)
+            await trio.sleep_until(self._end_arrival)
             if not self.sender_broke:
-                await self._sink.send_eof()
+                await self._receiver.send_eof()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self._sink_broke = True
+            self._receiver_broke = True
             scope.cancel()  # there is no receiver any more
 
 
 async def _accept(
-    listener: trio.socket.SocketType, nursery: trio.Nursery, carry: Callable[[trio.SocketStream], Awaitable[None]]
+    listener: trio.socket.SocketType, nursery: trio.Nursery, handle: Callable[[trio.SocketStream], Awaitable[None]]
 ) -> None:
     """Accept connections until cancelled, with a task for each."""
     while True:
@@ -285,7 +304,7 @@ async def _accept(
         except OSError:
             await trio.sleep(ACCEPT_PAUSE)
         else:
-            nursery.start_soon(carry, trio.SocketStream(sock))
+            nursery.start_soon(handle, trio.SocketStream(sock))
 
 
 async def _bind(endpoint: Endpoint) -> trio.socket.SocketType:

@@ -105,7 +105,7 @@ class FrameReader:
         """Return the memory of a waiting reader, if the next record has only data for it."""
         place = None
         if self._destination is not None and size <= self._deframer.left:
-            place = self._destination.place(size)
+            place = self._destination.get_buffer(size)
         self._was_placed = place is not None
         return place
 
@@ -113,7 +113,7 @@ class FrameReader:
         """Count `size` bytes that were decrypted into the reader's memory."""
         self._deframer.left -= size
         if self._destination is not None:
-            self._destination.placed(size)
+            self._destination.buffer_filled(size)
             if self._frame_ends_stream and not self._deframer.left:
                 self._destination.end()
 

@@ -1,18 +1,25 @@
 """One stream of a yamux connection: its received data, its two flow-control windows, and how it ends.
 
-Received data takes the shortest way that is open:
+A stream has two users. The application reads and writes it. The connection (`yamux.py`) reports the frames that arrive
+for it, and sends its data. A *window* is how many bytes may still be sent in one direction (see `frames.py`).
 
-1. to the `taker`, a function that handles small messages without waking the task that reads;
-2. into the memory of a reader that waits in `receive_into`;
-3. into a queue of chunks, for a later read.
+To save copies and task switches, received data goes to the first of these that is ready for it:
 
-A window is how many bytes may still be sent in one direction (see `frames`). A stream ends cleanly when both ends have
-closed their side. It *breaks* when either end resets it, or when the connection ends. After a reset, unread data
-is gone (`discard`). After the end of the connection it can still be read (`lose`), and if the peer had closed its side
-before, the reader sees a clean end.
+1. the `taker`, a callback that handles small messages without waking the task that reads;
+2. the buffer of a task that waits in `receive_into`;
+3. a queue, for a later read.
+
+A stream ends in one of three ways:
+
+* Both ends close their side. This is a clean end.
+* Either end resets it (`discard`). Unread data is gone.
+* The connection ends (`break_off`). Unread data can still be read. If the peer had closed its side before, the reader
+  sees a clean end.
+
+In the last two cases the stream is *broken*.
 """
 
-from collections import deque
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import trio
@@ -20,14 +27,8 @@ from libp2p.abc import IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
 from p2pfl.node.libp2p.frames import FIN, RST, WINDOW, ReceiveWindow, SendWindow, encode
+from p2pfl.node.libp2p.receive_queue import ReceiveQueue
 from p2pfl.node.network.transport import Taker
-
-SMALL = 4096
-"""Pieces up to this size, in bytes, are appended to the previous one, so that tiny frames do not take an object
-each."""
-
-MERGED = 64 * 1024
-"""Largest chunk of small pieces, in bytes. A guess."""
 
 
 class Carrier(Protocol):
@@ -42,11 +43,24 @@ class Carrier(Protocol):
     def write_now(self, number: int, data: bytes) -> bool:
         """Send all of `data` on the stream with this number, or nothing if that means waiting; return which."""
 
-    def settle(self, stream: "YamuxStream") -> None:
+    def remove_if_over(self, stream: "YamuxStream") -> None:
         """Remove the stream from the connection, if it `is_over`."""
 
     def get_remote_address(self) -> tuple[str, int] | None:
         """Return the IP address and port of the other end."""
+
+
+@dataclass(slots=True)
+class _PendingRead:
+    """A call of `receive_into` that waits for data.
+
+    Attributes:
+        unfilled: the rest of the reader's buffer. It is empty if the buffer is full and the reader has not run yet.
+        takes_any: whether the reader is to be woken by any data, and not only when its buffer is full.
+    """
+
+    unfilled: memoryview
+    takes_any: bool
 
 
 class YamuxStream(IMuxedStream):
@@ -59,26 +73,18 @@ class YamuxStream(IMuxedStream):
         # Reading
         self.window = window
         self.widened = 0
-        """How much of the window was added for a connection through a relay."""
+        """The bytes that the connection has added to the window, if this stream carries a relayed connection."""
         self.taker: Taker | None = None
-        """Removed when the reader gets a byte; see `p2pfl.node.network.transport.IncomingLane.divert`."""
-        self._unfilled: memoryview | None = None
-        """The part of the reader's memory that is still to be filled. There are three cases:
+        """Is shown arriving data while a read waits for its first byte, and returns how many bytes it has consumed.
 
-        * None: nobody waits in `receive_into`, so data is queued.
-        * Not empty: a reader waits, and data goes to the taker or into this memory.
-        * Empty: that memory is full, and the reader has not run yet. Further data is queued.
+        It is removed once the reader gets a byte, because what follows belongs to the reader's message.
         """
-        self._takes_any = False
-        """Whether that reader is content with less than it asked for."""
+        self._pending_read: _PendingRead | None = None
         self._reader_wakeup: trio.Event | None = None
-        """What the reader waits on for data; None if no reader waits."""
-        self._chunks: deque[memoryview | bytearray] = deque()
-        """Received data that nobody has read yet."""
-        self._offset = 0
-        """How many bytes of the first chunk were read."""
+        """What a task in `receive_into` or `read` waits on; None if none waits."""
+        self._queue = ReceiveQueue()
         # Writing
-        self._credit = SendWindow()
+        self._send_window = SendWindow()
         self._writers_wakeup: trio.Event | None = None
         """What writers wait on for a larger window; None if no writer waits."""
         # Ending
@@ -90,7 +96,7 @@ class YamuxStream(IMuxedStream):
     @property
     def is_over(self) -> bool:
         """Whether nothing can be read or written any more."""
-        return bool(self._break_reason) or (self._sent_end and self._received_end and not self._chunks)
+        return bool(self._break_reason) or (self._sent_end and self._received_end and not self._queue.chunks)
 
     is_closed = is_over
     """libp2p's name for it."""
@@ -109,8 +115,9 @@ class YamuxStream(IMuxedStream):
 
     def deliver(self, piece: memoryview) -> None:
         """Pass received data on: to the taker, what is left to a waiting reader, and the rest to the queue."""
-        reader_wants_more = bool(self._unfilled)
-        if self.taker is not None and reader_wants_more and not self._break_reason:
+        pending = self._pending_read
+        has_buffer_space = pending is not None and len(pending.unfilled) > 0
+        if self.taker is not None and has_buffer_space and not self._break_reason:
             taken = self.taker(piece)
             self._count_read(taken)
             if taken == len(piece):
@@ -118,53 +125,39 @@ class YamuxStream(IMuxedStream):
             piece = piece[taken:]
         if self._break_reason:  # the taker may have broken it
             return
-        if self._unfilled is not None:
-            size = min(len(self._unfilled), len(piece))
-            self._unfilled[:size] = piece[:size]
-            self._count_filled(self._unfilled, size)
+        if pending is None:
+            self._wake_reader()  # A task may wait in `read`, which takes data from the queue.
+        else:
+            size = min(len(pending.unfilled), len(piece))
+            pending.unfilled[:size] = piece[:size]
+            self._count_filled(pending, size)
             piece = piece[size:]
         if len(piece):
-            self._keep(piece)
-        self._wake_reader_if_content()
+            self._queue.append(piece)
 
-    def place(self, size: int) -> memoryview | None:
-        """Return the memory of a waiting reader for the next `size` bytes; None if it does not want all of them.
+    def get_buffer(self, size: int) -> memoryview | None:
+        """Return the next `size` bytes of a waiting reader's buffer; None if there is no such space.
 
-        The caller must fill it and call `placed` before any other task runs.
+        This is the alternative to `deliver` that saves a copy: the connection decrypts straight into the buffer. It
+        must do so, and call `buffer_filled`, before any other task runs.
         """
-        if self._break_reason or self._unfilled is None or size > len(self._unfilled):
+        pending = self._pending_read
+        if self._break_reason or pending is None or size > len(pending.unfilled):
             return None
-        return self._unfilled[:size]
+        return pending.unfilled[:size]
 
-    def placed(self, size: int) -> None:
-        """Record that the memory from `place` was filled."""
-        if self._unfilled is not None:
-            self._count_filled(self._unfilled, size)
-            self._wake_reader_if_content()
+    def buffer_filled(self, size: int) -> None:
+        """Record that the memory from `get_buffer` was filled."""
+        if self._pending_read is not None:
+            self._count_filled(self._pending_read, size)
 
-    def _wake_reader_if_content(self) -> None:
-        """Wake the reader after data has arrived, unless it waits for the rest of its memory to be filled."""
-        waits_for_more = self._unfilled and not self._takes_any
-        if not waits_for_more:
-            self._wake_reader()
-
-    def _count_filled(self, target: memoryview, size: int) -> None:
-        """Count `size` bytes of the reader's memory as filled. What follows them is not for the taker."""
-        self._unfilled = target[size:]
+    def _count_filled(self, pending: _PendingRead, size: int) -> None:
+        """Count `size` more bytes of the reader's buffer as filled, and wake the reader if that is enough for it."""
+        pending.unfilled = pending.unfilled[size:]
         self.taker = None
         self._count_read(size)
-
-    def _keep(self, piece: memoryview) -> None:
-        """Queue received data for a later read."""
-        # `piece` is part of a larger object. Without a copy all of that stays in memory, and it must not be reused.
-        is_most_of_own_bytes = isinstance(piece.obj, bytes) and 2 * len(piece) >= len(piece.obj)
-        last = self._chunks[-1] if self._chunks else None
-        if len(piece) > SMALL and is_most_of_own_bytes:
-            self._chunks.append(piece)
-        elif isinstance(last, bytearray) and len(last) + len(piece) <= MERGED:
-            last += piece
-        else:
-            self._chunks.append(bytearray(piece))
+        if pending.takes_any or not pending.unfilled:
+            self._wake_reader()
 
     def grant(self, credit: int) -> None:
         """Enlarge the send window.
@@ -172,7 +165,7 @@ class YamuxStream(IMuxedStream):
         Raises:
             Violation: the window would be too large.
         """
-        self._credit.grant(credit)
+        self._send_window.grant(credit)
         if credit:
             self._wake_writers()
 
@@ -182,16 +175,16 @@ class YamuxStream(IMuxedStream):
             return
         self._received_end = True
         self._wake_reader()
-        self._carrier.settle(self)
+        self._carrier.remove_if_over(self)
 
     def discard(self, reason: str) -> None:
-        """End both directions, and discard unread data."""
-        self._chunks.clear()
+        """End both directions because of a reset, and discard unread data."""
+        self._queue.chunks.clear()
         self._received_end = False  # else the reader would take the loss of its data for a clean end
-        self.lose(reason)
-        self._carrier.settle(self)
+        self.break_off(reason)
+        self._carrier.remove_if_over(self)
 
-    def lose(self, reason: str) -> None:
+    def break_off(self, reason: str) -> None:
         """End both directions because the connection ended. Received data can still be read."""
         self._break_reason = self._break_reason or reason
         self._wake_reader()
@@ -228,17 +221,17 @@ class YamuxStream(IMuxedStream):
 
     async def _wait_until_filled(self, view: memoryview, filled: int, *, takes_any: bool) -> int:
         """Let `deliver` write into `view` behind its first `filled` bytes; return how many are filled in the end."""
-        self._unfilled = view[filled:]
-        self._takes_any = takes_any
+        pending = _PendingRead(view[filled:], takes_any)
+        self._pending_read = pending
         try:
             await self._wait_for_data()
-            return len(view) - len(self._unfilled)
+            return len(view) - len(pending.unfilled)
         except BaseException:  # cancelled: the bytes in `view` would be lost unnoticed
-            if len(self._unfilled) < len(view):
+            if len(pending.unfilled) < len(view):
                 self.abort()
             raise
         finally:
-            self._unfilled = None
+            self._pending_read = None
 
     async def read(self, n: int | None = None) -> bytes:
         """Wait for data, and return at most `n` bytes.
@@ -251,13 +244,13 @@ class YamuxStream(IMuxedStream):
         if n == 0:
             return b""
         await self._verify_only_reader()
-        while not self._chunks:
+        while not self._queue.chunks:
             if self._received_end:
                 raise MuxedStreamEOF("the stream has ended")
             if self._break_reason:
                 raise MuxedStreamReset(self._break_reason)
             await self._wait_for_data()
-        queued = sum(map(len, self._chunks)) - self._offset
+        queued = self._queue.size()
         data = bytearray(queued if n is None or n < 0 else min(n, queued))
         self._take_queued(memoryview(data))
         return bytes(data)
@@ -276,21 +269,12 @@ class YamuxStream(IMuxedStream):
 
     def _take_queued(self, view: memoryview) -> int:
         """Move queued data into `view`; return how many bytes."""
-        filled = 0
-        while self._chunks and filled < len(view):
-            chunk = self._chunks[0]
+        filled = self._queue.take_into(view) if self._queue.chunks else 0
+        if filled:
             self.taker = None
-            size = min(len(chunk) - self._offset, len(view) - filled)
-            with memoryview(chunk) as source:
-                view[filled : filled + size] = source[self._offset : self._offset + size]
-            filled += size
-            self._offset += size
-            if self._offset == len(chunk):
-                self._chunks.popleft()
-                self._offset = 0
         self._count_read(filled)
-        if filled and not self._chunks:
-            self._carrier.settle(self)
+        if filled and not self._queue.chunks:
+            self._carrier.remove_if_over(self)
         return filled
 
     def _count_read(self, size: int) -> None:
@@ -311,33 +295,33 @@ class YamuxStream(IMuxedStream):
         await trio.lowlevel.checkpoint_if_cancelled()
         self._verify_writable()
         while data:
-            if not self._credit.left:
-                await self._await_credit()
+            if not self._send_window.left:
+                await self._wait_for_window()
             sent = await self._carrier.write_data(self, data)
             data = data[sent:]
 
     def send_now(self, data: bytes) -> bool:
         """Send all of `data`, or nothing if that means waiting or the stream has ended; return whether it was sent."""
-        if self._break_reason or self._sent_end or len(data) > self._credit.left:
+        if self._break_reason or self._sent_end or len(data) > self._send_window.left:
             return False
         is_sent = self._carrier.write_now(self.stream_id, data)
         if is_sent:
-            self._credit.take(len(data))
+            self._send_window.take(len(data))
         return is_sent
 
     async def write(self, data: bytes) -> None:
         """Send all of `data`; see `send`."""
         await self.send(memoryview(data).cast("B"))
 
-    def claim(self, size: int) -> int:
-        """Reserve up to `size` bytes of the send window, and return how many; they must be sent next.
+    def reserve_window(self, size: int) -> int:
+        """Take up to `size` bytes from the send window, and return how many. The connection must send them next.
 
         Raises:
             MuxedStreamError: this end is closed.
             MuxedStreamReset: the stream broke.
         """
         self._verify_writable()
-        return self._credit.take(size)
+        return self._send_window.take(size)
 
     def _verify_writable(self) -> None:
         if self._break_reason:
@@ -345,8 +329,8 @@ class YamuxStream(IMuxedStream):
         if self._sent_end:
             raise MuxedStreamError("the stream is closed for writing")
 
-    async def _await_credit(self) -> None:
-        while not self._credit.left:
+    async def _wait_for_window(self) -> None:
+        while not self._send_window.left:
             self._verify_writable()
             if self._writers_wakeup is None:
                 self._writers_wakeup = trio.Event()
@@ -360,7 +344,7 @@ class YamuxStream(IMuxedStream):
             self._sent_end = True
             self._carrier.post(encode(WINDOW, FIN, self.stream_id, 0))
             self._wake_writers()
-            self._carrier.settle(self)
+            self._carrier.remove_if_over(self)
         await trio.lowlevel.checkpoint_if_cancelled()
 
     async def reset(self) -> None:

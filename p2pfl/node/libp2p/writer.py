@@ -143,7 +143,7 @@ class FrameWriter:
         """
         await self._write_lock.take()
         try:
-            size = stream.claim(min(len(data), self._largest_frame()))
+            size = stream.reserve_window(min(len(data), self._largest_frame()))
             if size:
                 await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
             return size

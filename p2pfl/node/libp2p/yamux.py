@@ -187,7 +187,7 @@ class YamuxConnection(IMuxedConn):
         """See `streams.Carrier`."""
         return self._writer.write_now(number, data)
 
-    def settle(self, stream: YamuxStream) -> None:
+    def remove_if_over(self, stream: YamuxStream) -> None:
         """Remove a stream that has ended."""
         if stream.is_over and self._streams.pop(stream.stream_id, None) is not None:
             # What its window had beyond the initial one goes back to where it came from.
@@ -296,7 +296,7 @@ class YamuxConnection(IMuxedConn):
         self._writer.close()
         self._accept.close()
         for stream in list(self._streams.values()):
-            stream.lose(reason)
+            stream.break_off(reason)
         self._streams.clear()
 
     async def _close_socket(self) -> None:

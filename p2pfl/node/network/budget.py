@@ -13,23 +13,29 @@ import trio
 from p2pfl.core.wire import Message, payload_length
 from p2pfl.gossip.round.traffic import MIN_RATE
 
-RATE, BURST = 1000.0, 2000.0
-"""The cost that a neighbor may cause per second on average, and at once. A message costs 1, which is 0.05 ms of CPU
-time, so a neighbor can take 5 % of the loop. Measured need: members of a group that do not train send each other 10
-messages per round, in 30 rounds per second."""
+RATE = 1000.0
+"""The cost that a neighbor may cause per second on average. A message costs 1, which is 0.05 ms of CPU time, so a
+neighbor can take 5 % of the event loop. Measured need: members of a group that do not train send each other 10 messages
+per round, in 30 rounds per second."""
+BURST = 2000.0
+"""The cost that a neighbor may cause at once."""
 HEADER_BYTES = 512
 """Header bytes that cost 1 to decode. Measured: a header of 27 KB takes 3 ms."""
 SKIPPED_BYTES = 20 * 1024
 """Bytes of a refused payload that cost 1 to receive, at 400 MB/s."""
-FRAME_COST, OPEN_COST = 1 / 32, 1.0
-"""The cost of a frame of the stream multiplexer, and of one that opens a stream. Measured."""
-CONNECTION_RATE, CONNECTION_BURST = 500.0, 500.0
-"""The cost that frames of one connection may cause per second, and at once: 16,000 frames, or 4 GB in frames of 256
-KiB. The burst costs less than setting up a few connections, so reconnecting for another one gains nothing."""
+FRAME_COST = 1 / 32
+"""The cost of a frame of the stream multiplexer. Measured."""
+OPEN_COST = 1.0
+"""The cost of a frame that opens a stream. Measured."""
+CONNECTION_RATE = 500.0
+"""The cost that the frames of one connection may cause per second: 16,000 frames, or 4 GB in frames of 256 KiB."""
+CONNECTION_BURST = 500.0
+"""The cost that they may cause at once. It is less than that of setting up a few connections, so a neighbor gains
+nothing by reconnecting for a fresh burst."""
 SLICE = 16.0
 """Cost after which other tasks may run. A task that always finds data to read would not pause by itself."""
 REST = 0.05
-"""Seconds to wait beyond the time that the cost takes, so that the task does not wake up for every message. A guess."""
+"""Extra seconds to sleep after an overdraft is paid off, so that the task does not wake for every message. A guess."""
 
 SEND_SECONDS = 60.0
 """Seconds in which a message must be sent, in addition to the time for its payload at `MIN_RATE`; the same as
@@ -56,8 +62,13 @@ def receive_seconds(message: Message) -> float:
 class Allowance:
     """A token bucket for the cost that a neighbor or a connection causes.
 
-    Costs are first added up, without a look at the clock. When they reach `SLICE`, the reader rests: the sum is taken
-    from the bucket, other tasks run, and if the bucket is overdrawn the reader sleeps until it has refilled.
+    The task that reads from the neighbor uses it in two steps, so that it need not read the clock for each message:
+
+    1. `note` adds the cost of each message to a running sum, the *uncharged* cost.
+    2. When that sum reaches `SLICE`, the task awaits `rest`. This *charges* the sum, that is, takes it from the bucket,
+       and lets other tasks run. If the bucket is overdrawn, it sleeps until the bucket has refilled.
+
+    `spend` does both. Code that cannot await asks `has_room` before it takes on work.
 
     Args:
         rate: the allowed cost per second, on average.
@@ -74,16 +85,36 @@ class Allowance:
         """The cost since then, which is not yet taken from the bucket."""
 
     def has_room(self, cost: float) -> bool:
-        """Return whether a cost can be added without a rest."""
+        """Return whether a cost can be added without a call of `rest` becoming necessary."""
         return self._uncharged + cost < SLICE
 
     def note(self, cost: float) -> bool:
-        """Add a cost; return whether to call `rest` now."""
+        """Add to the uncharged cost; return whether the caller must now await `rest`."""
         self._uncharged += cost
         return self._uncharged >= SLICE
 
-    def rested(self, now: float) -> None:
-        """Charge the cost now, because other tasks have just run. If it overdraws the bucket, leave it to `rest`."""
+    async def rest(self) -> None:
+        """Charge the cost, and let other tasks run. If the bucket is overdrawn, sleep until it has refilled."""
+        now = trio.current_time()
+        self._left = self._left_at(now)
+        self._charged_at = now
+        self._uncharged = 0.0
+        if self._left > 0:
+            await trio.lowlevel.checkpoint()
+        else:
+            overdraft = -self._left
+            await trio.sleep(REST + overdraft / self._rate)
+
+    async def spend(self, cost: float) -> None:
+        """Add a cost, and rest if necessary."""
+        if self.note(cost):
+            await self.rest()
+
+    def charge_early(self, now: float) -> None:
+        """Charge the cost without a pause, because other tasks have just had their turn anyway.
+
+        If that would overdraw the bucket, nothing changes, so that the next `rest` sleeps.
+        """
         left = self._left_at(now)
         if left > 0:
             self._left = left
@@ -94,37 +125,22 @@ class Allowance:
         """Return what the bucket holds at `now`, after it has refilled and the uncharged cost is taken."""
         return min(self._burst, self._left + (now - self._charged_at) * self._rate) - self._uncharged
 
-    async def rest(self) -> None:
-        """Let other tasks run; wait if the cost is above the limit."""
-        now = trio.current_time()
-        self._left = self._left_at(now)
-        self._charged_at = now
-        self._uncharged = 0.0
-        if self._left > 0:
-            await trio.lowlevel.checkpoint()
-        else:
-            await trio.sleep(REST - self._left / self._rate)
-
-    async def spend(self, cost: float) -> None:
-        """Add a cost, and rest if necessary."""
-        if self.note(cost):
-            await self.rest()
-
 
 class ReceiveCredit:
     """Limits the memory for payloads that are being received, over all neighbors."""
 
     def __init__(self) -> None:
         self.used = 0
-        self._turn = trio.Lock()
+        self._waiting_line = trio.Lock()
         self._freed = trio.Event()
 
     @asynccontextmanager
     async def take(self, size: int) -> AsyncIterator[None]:
         """Reserve `size` bytes while the context lasts; wait for them in order of arrival."""
         limit = max(MAX_RECEIVING, MIN_PAYLOADS * size)
-        if self._turn.locked() or self.used + size > limit:
-            async with self._turn:
+        others_are_waiting = self._waiting_line.locked()
+        if others_are_waiting or self.used + size > limit:
+            async with self._waiting_line:
                 while self.used + size > limit:
                     await self._freed.wait()
         self.used += size

@@ -182,7 +182,7 @@ class LinkReader:
         once, and its slice begins anew. A neighbor that has overdrawn its allowance still has to wait.
         """
         while self._to_charge_early:
-            self._to_charge_early.pop().rested(trio.current_time())
+            self._to_charge_early.pop().charge_early(trio.current_time())
 
     def _pass_on_addresses(self, link: Link, record: Whereabouts) -> None:
         """Store an address record, and pass it on if it is new.

@@ -269,7 +269,7 @@ async def test_5_a_writer_beyond_its_credit_costs_the_connection() -> None:
     async with pair() as (a, b):
         outgoing, _ = await a.lane_to(b)
         await assert_works(a, b)  # the credit has come
-        outgoing._raw._credit.grant(1)
+        outgoing._raw._send_window.grant(1)
         with pytest.raises(StreamReset):
             await outgoing.write(bytes(40_000_000))
         assert not b.transport.is_connected(a.identity)

@@ -169,8 +169,8 @@ async def test_other_tasks_run_during_a_flood() -> None:
 
 @trio_test
 async def test_a_large_payload_right_behind_its_header_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    placed, note = list[int](), YamuxStream.placed
-    monkeypatch.setattr(YamuxStream, "placed", lambda self, size: [placed.append(size), note(self, size)])
+    placed, note = list[int](), YamuxStream.buffer_filled
+    monkeypatch.setattr(YamuxStream, "buffer_filled", lambda self, size: [placed.append(size), note(self, size)])
     # So small that all records arrive with one system call.
     monkeypatch.setattr("p2pfl.node.libp2p.reader.OWN_RECORD", 1000)
     header = encode_header(Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, 1000))
@@ -185,6 +185,6 @@ def test_the_turn_of_other_tasks_does_not_lift_the_limit() -> None:
     allowance, taken = Allowance(rate=1.0, burst=100.0), 0
     while allowance.has_room(1.0) and taken < 1000:
         allowance.note(1.0)
-        allowance.rested(0.0)
+        allowance.charge_early(0.0)
         taken += 1
     assert 100 <= taken <= 100 + SLICE

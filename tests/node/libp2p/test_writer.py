@@ -14,7 +14,7 @@ from tests.node.libp2p.memory_channel import RecordChannel
 
 def test_frames_and_the_sockets_queue_grow_and_shrink_with_the_speed() -> None:
     clock, limits = MockClock(), Limits()
-    stream: Any = SimpleNamespace(stream_id=1, claim=lambda size: size)
+    stream: Any = SimpleNamespace(stream_id=1, reserve_window=lambda size: size)
 
     class Paced(RecordChannel):
         rate = 0.0

@@ -40,7 +40,8 @@ from p2pfl.node.libp2p.frames import (
     encode,
 )
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.streams import MERGED, YamuxStream
+from p2pfl.node.libp2p.receive_queue import MERGED, ReceiveQueue
+from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from tests.node.libp2p.memory_channel import PlainChannel, RecordChannel, channels
 
@@ -175,7 +176,7 @@ async def test_a_waiting_reader_gets_its_bytes_without_a_chunk(
     kind: type[PlainChannel], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = []
-    monkeypatch.setattr(YamuxStream, "_keep", lambda self, piece: kept.append(len(piece)))
+    monkeypatch.setattr(ReceiveQueue, "append", lambda self, piece: kept.append(len(piece)))
     data = pattern(20_000_000)
     async with muxers(kind) as (here, there), trio.open_nursery() as nursery:
         mine, yours = await streams(here, there)
@@ -211,7 +212,7 @@ async def test_small_frames_do_not_cost_an_object_each(kind: type[PlainChannel],
             await here._send.send(record)
         stream = await connection.accept_stream()
         await settle()
-        assert len(stream._chunks) <= 20_000 // MERGED + 2
+        assert len(stream._queue.chunks) <= 20_000 // MERGED + 2
         total = count * size * together
         await receive(stream, 1000)
         await here._send.send(record)
@@ -259,8 +260,8 @@ async def test_a_window_is_announced_at_once_and_never_exceeded() -> None:
             await settle()
             nursery.start_soon(mine.write, bytes(LIMITS.window + 1))
             await settle()
-            assert sum(map(len, yours._chunks)) == LIMITS.window
-            assert mine._credit.left == 0
+            assert sum(map(len, yours._queue.chunks)) == LIMITS.window
+            assert mine._send_window.left == 0
             nursery.start_soon(receive, yours, LIMITS.window + 1)
 
 
@@ -294,7 +295,7 @@ async def test_a_peer_beyond_its_credit_loses_the_connection() -> None:
     async with muxers() as (here, there):
         mine, yours = await streams(here, there)
         await settle()
-        mine._credit.grant(1)
+        mine._send_window.grant(1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fails, mine.write, bytes(LIMITS.window + 1_000_000))
             await there.event_closed.wait()
@@ -320,7 +321,7 @@ async def test_what_a_peer_may_send_ahead_is_bounded_however_many_its_streams() 
         for mine, _ in pairs:
             nursery.start_soon(mine.write, bytes(limits.window + 1))
         await settle()
-        assert sum(len(chunk) for _, yours in pairs for chunk in yours._chunks) == limits.buffered
+        assert sum(len(chunk) for _, yours in pairs for chunk in yours._queue.chunks) == limits.buffered
         nursery.cancel_scope.cancel()
 
 
@@ -475,7 +476,7 @@ async def test_a_reset_inside_a_frame_drops_the_rest_and_is_no_end() -> None:
         await stream.reset()
         await raw.write_vec([b"le" + encode(PING, SYN, 0, 1)])
         await settle()
-        assert not stream._chunks
+        assert not stream._queue.chunks
         with pytest.raises(MuxedStreamReset):
             await receive(stream, 1)
         assert connection.is_established
