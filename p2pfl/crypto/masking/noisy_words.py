@@ -1,14 +1,16 @@
-"""Encoding a member's update with noise, for differential privacy of the member's whole data.
+"""Encodes a member's update as integers with noise, for differential privacy of the member's whole data.
+
+A masked sum adds *words*: fixed-point integers, in which one unit has the value `step` (`ring.py`). The *update* is the
+member's model less the *base*, the model from which all began. `clip` is the largest L2 norm of an update. A member
+calls `private_words` before it masks its vector, and gets w:
 
     q = round(f * update / step)                        with f <= 1 such that the L2 norm of q is at most clip / step
     w = clip_to_ring(round(base / step) + q) + noise
 
-The update is the member's model less the *base*, the model from which all began. `step` is the value of one unit of a
-word (`ring.py`), and `clip` the largest norm of an update.
-
-The norm is limited after rounding, because the rounded update is what is summed. The base is public: anyone who sees
-the sum knows it, or can compute it from earlier sums. It is rounded separately, and clipping moves no two words apart.
-So an update changes w by at most q, whatever the base is.
+Privacy rests on a bound on how far a member's data can move w. The limit on the norm holds for q, after rounding,
+because that is what is summed. The base needs no protection, since anyone who sees the sum knows it or can compute it
+from earlier sums. It is rounded separately, and clipping to the ring's range never enlarges a difference. So an update
+changes w by at most q, whatever the base is.
 
 Rounding adds at most sqrt(values) / 2 to the norm, so f leaves room for that. If the norm is still too large, an error
 is raised and nothing is sent. Kairouz, Liu and Steinke (2021, arXiv 2102.06387) round at random instead, and repeat
@@ -27,6 +29,7 @@ from p2pfl.crypto.masking.ring import Floats, Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 
 _BLOCK = 1 << 16
+"""Values that are processed at a time, so that no float64 copy of a whole model is made."""
 _FLOAT_MARGIN = 1e-9
 """The relative error of a sum of squares in float64 is smaller than this."""
 
@@ -37,9 +40,10 @@ def verify_room(ring: Ring, noise: Noise, values: int) -> None:
     Raises:
         InvalidConfig: it is too low.
     """
-    units = noise.clip / ring.step
+    largest_norm = noise.clip / ring.step  # All three are in units of a word.
     deviation = noise.deviation / ring.step
-    if math.sqrt(values) / 2 > MAX_ROUNDING * units or deviation < MIN_DEVIATION:
+    rounding_error = math.sqrt(values) / 2
+    if rounding_error > MAX_ROUNDING * largest_norm or deviation < MIN_DEVIATION:
         raise InvalidConfig(
             f"words of {ring.bits} bits are too coarse for updates of norm {noise.clip:g} in {values} values, "
             f"with noise of {noise.deviation:.3g} each: one unit is {ring.step:.3g}"
@@ -73,28 +77,35 @@ def private_words(
     if ring.largest + stream.largest > ring.largest_noisy:
         raise LocalError("the ring has no room for this noise")
     bound = noise.clip / ring.step
-    norm = _norm(values, base)
-    if not math.isfinite(norm):
-        raise RoundFailed("the vector to be averaged has NaN or infinity: training diverged; nothing of it was sent")
-    norm_before_rounding = bound * (1.0 - _FLOAT_MARGIN) - math.sqrt(values.size) / 2
-    factor = min(1.0 / ring.step, norm_before_rounding / norm if norm > 0 else math.inf)
+    factor = _factor(values, base, ring.step, bound)
     words = values.view(np.int32) if values.flags.writeable else np.empty(values.size, np.int32)
     base_words = np.zeros(min(_BLOCK, values.size), np.float32)
-    squares = 0.0
+    squared_norm = 0.0
     for begin in range(0, values.size, _BLOCK):
         part = slice(begin, begin + _BLOCK)
         update = np.subtract(values[part], base[part], dtype=np.float64)
         update *= factor
         np.rint(update, out=update)
-        squares += float(np.square(update).sum())
+        squared_norm += float(np.square(update).sum())
         if with_base:
-            ring.round_into(base[part], WEIGHT_ONE, base_words[: update.size])
+            ring.round_into(base[part], weight=WEIGHT_ONE, out=base_words[: update.size])  # round(base / step)
             update += base_words[: update.size]
         np.clip(update, -ring.largest, ring.largest, out=update)
         words[part] = update.astype(np.int64) + stream.take(update.size)
-    if squares > bound * bound:
+    if squared_norm > bound * bound:
         raise LocalError("the rounded update exceeds its bound; nothing of it was sent")
     return words
+
+
+def _factor(values: Floats, base: Floats, step: float, bound: float) -> float:
+    """Return f / step, which scales the update to units of a word so that its rounded norm is at most `bound`."""
+    norm = _norm(values, base)
+    if not math.isfinite(norm):
+        raise RoundFailed("the vector to be averaged has NaN or infinity: training diverged; nothing of it was sent")
+    if norm == 0:
+        return 1.0 / step
+    bound_before_rounding = bound * (1.0 - _FLOAT_MARGIN) - math.sqrt(values.size) / 2
+    return min(1.0 / step, bound_before_rounding / norm)
 
 
 def _norm(values: Floats, base: Floats) -> float:

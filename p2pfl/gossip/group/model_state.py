@@ -1,7 +1,11 @@
 """What a peer carries from one round into the next, and what becomes of it after each outcome of a round.
 
-The model is the base, which is the last average that the peer adopted, and the update, which is what its own training
-added to the base and no sum has taken in. `after_round` is the only rule for both.
+A peer's model is the sum of two vectors. The *base* is the last average that the peer has adopted. The *update* is what
+its local training has added since then, and what has not gone into any average yet. `own_model.py` calls `after_round`
+to get both for the next round.
+
+An update must never be in two sums, so it is dropped as soon as it may be in one. A group *releases* a sum when its
+members get to see it. Vectors travel in chunks, so a peer may get only a part of an average.
 """
 
 from dataclasses import dataclass, replace
@@ -20,10 +24,10 @@ class Carried:
 
     Attributes:
         base: the last average that this peer adopted, or the common initial model.
-        update: what local training added to the base and no sum has taken in; None for nothing.
-        released: the round whose group released `base`; -1 for the initial model.
-        mixed: whether the model is the average of this peer's last contribution with others'; see
-            `p2pfl.core.machine.Train`.
+        update: what local training has added to the base, and is in no sum yet; None for nothing.
+        released: the round whose group released `base`; `NO_ROUND` for the initial model.
+        mixed: whether the model is the average of this peer's last trained model with those of others. Training
+            algorithms with momentum or corrections need to know if that average has failed.
     """
 
     base: Vector
@@ -47,7 +51,7 @@ class Carried:
 
     @cached_property
     def model(self) -> Vector:
-        """The base with the update, read-only. It is summed once, so whoever adopts and trains it shares the memory."""
+        """The base with the update, read-only. It is computed once, so all its users share one array."""
         return self.base if self.update is None else read_only(self.base + self.update)
 
 
@@ -58,13 +62,13 @@ class SumResult:
     Attributes:
         round: the round's number.
         outcome: how it ended.
-        is_training: whether the round had local training.
+        is_training: whether the round had local training. The last rounds only average.
         is_still_training: whether local steps are under way that this round did not wait for.
-        contribution: what this peer averaged or was ready to average; None if its training was not done in time.
-        has_left: whether any part of the contribution may have left this peer.
+        contribution: the model that this peer put, or was ready to put, into the sum; None if it was not ready in time.
+        has_left: whether any part of the contribution may have been sent to another peer.
         average: the released average; None unless all its chunks are here.
         patched: the base, with the average in place of those chunks that are here; None unless the outcome is partial.
-        rounding_error: of a change that was summed, what did not fit into the words that were sent; None for nothing.
+        rounding_error: what was lost of the update when it was rounded for sending; None for nothing.
     """
 
     round: Round
@@ -81,33 +85,34 @@ class SumResult:
 def after_round(before: Carried, ended: SumResult) -> Carried:
     """Return what a peer carries on after a round.
 
-    The base becomes the average, as far as its chunks are here. `_update_after` says what becomes of the update:
+    The usual cases are these. `_update_after` has the exact rules for the update.
 
-    | outcome | base                                    | update                                                  |
-    |---------|-----------------------------------------|---------------------------------------------------------|
-    | full    | the average                             | the rounding error                                      |
-    | partial | the average, where its chunks are here  | the rounding error of these chunks                      |
-    | late    | the average                             | kept if it never left this peer; else nothing           |
-    | skip    | as before                               | kept                                                    |
-    | void    | as before                               | nothing: its sum may have been released to others       |
-
-    After the last training round, whoever adopts an average drops its update, so that all end with one model.
+    | outcome | what happened                         | base             | update                               |
+    |---------|---------------------------------------|------------------|--------------------------------------|
+    | full    | this peer is in the average           | the average      | the rounding error                   |
+    | partial | the same, but some chunks are lost    | `patched`        | the rounding error of the other ones |
+    | late    | the others averaged without this peer | the average      | kept, unless it was sent             |
+    | skip    | nothing was sent or averaged          | as before        | kept                                 |
+    | void    | it was sent, but no average came      | as before        | dropped: others may have the sum     |
     """
     update = _update_after(before, ended)
     mixed = ended.outcome is Outcome.FULL and ended.is_training and not ended.is_still_training
-    if ended.average is not None:
-        return Carried(read_only(ended.average), update if ended.is_training else None, ended.round, mixed)
-    base = before.base if ended.patched is None else read_only(ended.patched)
-    return replace(before, base=base, update=update, mixed=mixed)
+    if ended.average is None:
+        base = before.base if ended.patched is None else read_only(ended.patched)
+        return replace(before, base=base, update=update, mixed=mixed)
+    if not ended.is_training:
+        update = None  # Training is over, and all peers are to end with the same model.
+    return Carried(read_only(ended.average), update, ended.round, mixed)
 
 
 def _update_after(before: Carried, ended: SumResult) -> Vector | None:
-    """Return what no sum has taken in. The first rule that applies decides; ordinarily that is the second."""
+    """Return the update that a peer carries on: the part of its training that cannot be in any sum."""
     if ended.is_still_training:  # The steps under way began from `before`, and will end in an update of their own.
         return before.update
-    if ended.has_left and ended.outcome is not Outcome.SKIP:  # It may be in a sum, and must not be in a second one.
+    may_be_in_a_sum = ended.has_left and ended.outcome is not Outcome.SKIP
+    if may_be_in_a_sum:  # the ordinary case
         return ended.rounding_error
-    if ended.is_training and ended.contribution is not None:  # It is kept, with this round's steps.
+    if ended.is_training and ended.contribution is not None:  # Keep the earlier update, and this round's steps.
         return ended.contribution - before.base
     return before.update
 

@@ -1,9 +1,14 @@
-"""Lies about uploads, sums and the check of the sums. `liars.py` gives them their names.
+"""How a simulated member can cheat in uploads, sums and the check of the sums. `liars.py` gives these lies names.
 
-Each function takes the effects of an honest machine, and returns the liar's. The vectors are cut into one *chunk* for
-each member. That member, the chunk's *aggregator*, sums the uploads and signs the *result*. The next member is the
-chunk's *deputy*, who checks or replaces the sum. To check it, all sign *products*: checksums of their uploads.
-Masked payloads are arrays of uint8, and those in the clear of float32.
+The liar runs the honest protocol. Each public function takes the *effects* that the protocol returns, such as messages
+to send and computations to run, and returns them changed.
+
+In that protocol, each member cuts its vector into one *chunk* for each member, signs their hashes (*commitments*), and
+uploads them. A chunk's *aggregator* sums its uploads and signs the *result*. The next member is the chunk's *deputy*,
+who checks or replaces the sum. For the check, all sign *products*: checksums of their uploads. In a *star*, one center
+sums the whole vector as chunk 0.
+
+A payload is an array. A masked one holds the bytes of little-endian words, and one in the clear holds float32.
 """
 
 from collections.abc import Callable, Collection
@@ -30,6 +35,8 @@ from p2pfl.crypto.masking.checksums import add_up, checksums, words_of
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.round.audit import multiply
 from p2pfl.gossip.round.chunks import HEADER, digest
+from p2pfl.gossip.round.context import Step
+from p2pfl.gossip.round.holdings import STAR_CHUNK
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 from p2pfl.simulation.lies.messages import spoiled
 
@@ -38,8 +45,11 @@ FAR_OFF = 1e6
 _COUNT = slice(4, 8)
 """The bytes of a header's second word, from whose sum everybody sees whether all masks are off."""
 
-_DEPUTIZED, _OWN, _NEXT = -1, 0, 1
-"""Offsets for `_chunk`: the chunk whose deputy the liar is, the one that it sums, and that of the next member."""
+_UPLOAD_STEPS = (Step.CUT, Step.AGAIN)
+"""The computations that make an upload: for the first time, and again if it is needed later."""
+_SUM_STEPS = (Step.REDUCE,)
+"""The computation that makes a result."""
+_CHECKSUM_STEPS = (Step.MULTIPLY, Step.MULTIPLY_AGAIN)
 
 Change = Callable[[Payload], Payload]
 
@@ -52,7 +62,7 @@ def _change_computed(
     Args:
         liar: the peer.
         effects: what its honest machine would do.
-        steps: see `p2pfl.gossip.round.context.Step`.
+        steps: the computations whose payloads are changed.
         change: replaces a payload.
         chunk: the only chunk to change; None for all.
     """
@@ -75,6 +85,43 @@ def _change_computed(
     return [changed(effect) for effect in effects]
 
 
+def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
+    """Drop the payloads of a chunk: its uploads, including those that are passed on for a check, or its result."""
+
+    def change(effect: Send | SendBulk) -> list[Effect]:
+        message = effect.message
+        parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
+        is_dropped = isinstance(message, Chunk) and message.part in parts and message.chunk == chunk
+        return [] if is_dropped else [effect]
+
+    return each_message(effects, change)
+
+
+def _is_masked(payload: Payload) -> bool:
+    return payload.dtype == np.uint8
+
+
+def _summed_chunk(liar: Liar) -> int | None:
+    """Return the chunk whose aggregator the liar is; None if there is none."""
+    if liar.session is not None and liar.session.terms.center is not None:
+        return STAR_CHUNK if liar.place == liar.session.terms.center else None
+    return liar.members.index(liar.place) if liar.place in liar.members else None
+
+
+def _neighbors_chunk(liar: Liar, offset: int) -> int | None:
+    """Return the chunk of the member `offset` places after the liar, in a star the center's; None if there is none."""
+    if liar.session is not None and liar.session.terms.center is not None:
+        return None if liar.place == liar.session.terms.center else STAR_CHUNK
+    if liar.place not in liar.members:
+        return None
+    return (liar.members.index(liar.place) + offset) % len(liar.members)
+
+
+def _deputized_chunk(liar: Liar) -> int | None:
+    """Return the chunk whose deputy the liar is, which is that of the member before it."""
+    return _neighbors_chunk(liar, offset=-1)
+
+
 # Uploads
 
 
@@ -83,51 +130,28 @@ def break_header(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
-        if payload.dtype == np.uint8:
+        if _is_masked(payload):
             wrong[_COUNT] += 85  # any change will do
         return wrong
 
-    return _change_computed(liar, effects, ("cut", "again"), change)
+    return _change_computed(liar, effects, _UPLOAD_STEPS, change)
 
 
 def overflow(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Upload words that no values within the clip give, so that the right sum is beyond its range."""
+    """Upload words outside the range of any honest update, so that even a right sum is out of range."""
 
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
-        if payload.dtype == np.uint8:
+        if _is_masked(payload):
             wrong[HEADER_BYTES + 3 :: 4] += 128  # flips the highest bit of each word
         return wrong
 
-    return _change_computed(liar, effects, ("cut", "again"), change)
-
-
-def _chunk(liar: Liar, offset: int) -> int | None:
-    """Return the chunk that the member `offset` places after the peer sums; None if there is no such chunk."""
-    if liar.session is not None and liar.session.terms.center is not None:
-        # A star has one chunk. It is the center's own, and for a leaf that of another member.
-        is_center = liar.place == liar.session.terms.center
-        asks_for_own = offset == _OWN
-        return 0 if is_center == asks_for_own else None
-    if liar.place not in liar.members:
-        return None
-    return (liar.members.index(liar.place) + offset) % len(liar.members)
-
-
-def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
-    """Drop the payloads of a chunk: its uploads, also those that are shown to others, or its result."""
-
-    def change(effect: Send | SendBulk) -> list[Effect]:
-        message = effect.message
-        parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
-        return [] if isinstance(message, Chunk) and message.part in parts and message.chunk == chunk else [effect]
-
-    return each_message(effects, change)
+    return _change_computed(liar, effects, _UPLOAD_STEPS, change)
 
 
 def starve(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Upload all chunks but that of the next member, so that nobody can sum it."""
-    return _without(effects, _chunk(liar, _NEXT))
+    return _without(effects, _neighbors_chunk(liar, offset=1))
 
 
 def commit_twice(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -167,14 +191,14 @@ def withhold(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def abandon(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Send no result, and keep the own part of that chunk from its deputy, so that nobody can sum it."""
-    return _without(withhold(liar, effects), _chunk(liar, _OWN))
+    """Send no result, and keep the liar's upload of that chunk from the deputy, so that nobody can sum it."""
+    return _without(withhold(liar, effects), _summed_chunk(liar))
 
 
 def _with_wrong_word(payload: Payload) -> Payload:
     """Return a copy of a sum, with a wrong last word if it is masked."""
     wrong = payload.copy()
-    if payload.dtype == np.uint8:
+    if _is_masked(payload):
         wrong[-1:] += 1  # The highest byte of a word: far from the right sum, but valid.
     return wrong
 
@@ -194,16 +218,16 @@ def _falsifier(liar: Liar) -> Change:
 
 def falsify(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum."""
-    return _change_computed(liar, effects, ("reduce",), _falsifier(liar))
+    return _change_computed(liar, effects, _SUM_STEPS, _falsifier(liar))
 
 
 def sign_only(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a wrong masked sum, and send it to nobody, so that nobody can refute it."""
-    return _without(falsify(liar, effects), _chunk(liar, _OWN), Part.RESULT)
+    return _without(falsify(liar, effects), _summed_chunk(liar), Part.RESULT)
 
 
 def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum as that of uploads that nobody knows, so that nobody can prove it false."""
+    """Sign a wrong masked sum with a false hash of its summands, so that no real uploads can prove it false."""
 
     def change(content: Content) -> Content:
         return replace(content, summands=bytes(len(content.summands))) if isinstance(content, Result) else content
@@ -212,29 +236,35 @@ def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and hide the error in the checksum of the own upload."""
-
-    def covered(work: Any) -> object:
-        """Run a computation of checksums, and add the checksum of the error to that of the own upload."""
-        own, *others = work()
-        if getattr(work, "func", None) is not multiply:  # the sum has no masks
-            return own, *others
-        suite, layout, chunk, key, result, *_ = work.args
-        right = liar.true_payloads.get(digest(result))
-        if own and right is not None:
-            word = f"<u{layout.bits // 8}"
-            error = np.zeros_like(result)
-            difference = result[HEADER_BYTES:].view(word) - np.asarray(right)[HEADER_BYTES:].view(word)
-            error[HEADER_BYTES:] = difference.view(np.uint8)
-            own = add_up(layout.bits, [own, *checksums(suite, layout, chunk, key, [words_of(error)])])
-        return own, *others
+    """Sign a wrong masked sum, and add the same error to the checksum of the liar's upload, so that the two agree."""
 
     def changed(effect: Effect) -> Effect:
-        if isinstance(effect, Compute) and isinstance(effect.key, WorkKey) and effect.key.step.startswith("multiply"):
-            return replace(effect, work=partial(covered, effect.work))
+        if isinstance(effect, Compute) and isinstance(effect.key, WorkKey) and effect.key.step in _CHECKSUM_STEPS:
+            return replace(effect, work=partial(_checksums_with_error, liar, effect.work))
         return effect
 
     return [changed(effect) for effect in falsify(liar, effects)]
+
+
+def _checksums_with_error(liar: Liar, work: Any) -> object:
+    """Run the honest computation of a chunk's checksums. If its result was falsified, adjust the upload's checksum.
+
+    For a masked sum, `work` is a `partial` of `multiply`, whose arguments include the result that is checked.
+    """
+    of_upload, *other_checksums = work()
+    is_masked_sum = getattr(work, "func", None) is multiply
+    if not is_masked_sum:
+        return of_upload, *other_checksums
+    suite, layout, chunk, key, result, *_ = work.args
+    true_result = liar.true_payloads.get(digest(result))
+    if of_upload and true_result is not None:
+        word = f"<u{layout.bits // 8}"
+        difference = result[HEADER_BYTES:].view(word) - np.asarray(true_result)[HEADER_BYTES:].view(word)
+        error = np.zeros_like(result)
+        error[HEADER_BYTES:] = difference.view(np.uint8)
+        of_error = checksums(suite, layout, chunk, key, [words_of(error)])
+        of_upload = add_up(layout.bits, [of_upload, *of_error])  # Checksums are linear.
+    return of_upload, *other_checksums
 
 
 def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
@@ -248,14 +278,17 @@ def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def falsify_and_hoard(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and keep the own part of that chunk from its deputy, who could show that it is wrong."""
-    own_chunk = _chunk(liar, _OWN)
-    falsified = _change_computed(liar, effects, ("reduce",), _falsifier(liar), chunk=own_chunk)
+    """Sign a wrong masked sum, and keep the liar's upload of that chunk from the deputy, who could refute it."""
+    own_chunk = _summed_chunk(liar)
+    falsified = _change_computed(liar, effects, _SUM_STEPS, _falsifier(liar), chunk=own_chunk)
     return _without(falsified, own_chunk)
 
 
 def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign another sum of the chunk whose deputy the peer is, although its aggregator has signed one."""
+    """Sign another sum of the chunk whose deputy the peer is, although its aggregator has signed one.
+
+    The false result is sent with each `Challenge`, the first message of the check.
+    """
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
@@ -265,7 +298,8 @@ def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
         if not isinstance(content, Challenge) or isinstance(effect, SendBulk):
             return [effect]
         chunk = (liar.members.index(liar.place) - 1) % len(liar.members)
-        other = resigned(liar, message, Result(content.round, content.session, chunk, bytes([9] * DIGEST_BYTES)))
+        made_up_digest = bytes([9] * DIGEST_BYTES)
+        other = resigned(liar, message, Result(content.round, content.session, chunk, made_up_digest))
         other = replace(other, statement=replace(other.statement, signer=liar.place))
         return [Send(effect.peer, other), effect]
 
@@ -274,11 +308,11 @@ def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def wreck(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Sign a sum of random words."""
-    return _change_computed(liar, effects, ("reduce",), spoiled)
+    return _change_computed(liar, effects, _SUM_STEPS, spoiled)
 
 
 def overwrite(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Write large values into the own part of averages without masks; under masks that is only the last one."""
+    """Fill the liar's result with large values if it is in the clear. In a masked run, only the last average is."""
 
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
@@ -286,7 +320,7 @@ def overwrite(liar: Liar, effects: list[Effect]) -> list[Effect]:
             wrong[HEADER:] = FAR_OFF
         return wrong
 
-    return _change_computed(liar, effects, ("reduce",), change)
+    return _change_computed(liar, effects, _SUM_STEPS, change)
 
 
 # The check of the sums
@@ -315,12 +349,13 @@ def accuse(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def _confirm_nothing(content: Content) -> Content:
+    """Empty a `Recount`, in which a member confirms the results that it has summed again. Leave other statements."""
     return replace(content, digests=(), unchecked=0) if isinstance(content, Recount) else content
 
 
 def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """As a deputy, claim to lack the aggregator's upload, and neither confirm nor replace its sum."""
-    deputized = _chunk(liar, _DEPUTIZED)  # the chunk whose deputy the peer is
+    deputized = _deputized_chunk(liar)
 
     def change(content: Content) -> Content | None:
         match content:
@@ -339,8 +374,8 @@ def deny(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 def obstruct(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Tell false checksums, then send no upload again, and confirm no sum."""
-    is_certified = liar.session is not None and liar.session.survivors is not None
-    if is_certified:
+    are_survivors_fixed = liar.session is not None and liar.session.survivors is not None
+    if are_survivors_fixed:  # The first uploads are over, so any further one is for a check.
         for chunk in range(len(liar.members)):
             effects = _without(effects, chunk)
     return each_own(liar, tell_other_checksums(liar, effects), _confirm_nothing)
@@ -354,12 +389,15 @@ def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
         session = liar.session
         if not isinstance(effect, Send) or not isinstance(message, StatementMessage) or session is None:
             return [effect]
-        result = session._context.statements.signed(Result, session.id).get(_chunk(liar, _DEPUTIZED) or 0)
-        if result is None or message.statement.signer != liar.place or not session.terms.guards.proves_false_sums:
+        # The accusation goes out together with the liar's false checksums.
+        is_liars_checksums = message.statement.signer == liar.place and isinstance(message.statement.content, Products)
+        if not is_liars_checksums or not session.terms.guards.proves_false_sums:
             return [effect]
-        false = FalseSum(message.round, session.id, result.digest())
-        if not isinstance(message.statement.content, Products):  # It goes out with the false checksums.
+        signed_results = session._context.statements.signed(Result, session.id)  # by chunk
+        result = signed_results.get(_deputized_chunk(liar) or STAR_CHUNK)
+        if result is None:
             return [effect]
-        return [Send(effect.peer, resigned(liar, message, false)), effect]
+        accusation = FalseSum(message.round, session.id, result.digest())
+        return [Send(effect.peer, resigned(liar, message, accusation)), effect]
 
     return each_message(each_own(liar, accuse(liar, effects), _confirm_nothing), change)

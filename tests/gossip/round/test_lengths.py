@@ -295,13 +295,14 @@ class Cancels(Long):
                 getattr(node.machine.session._summation, "lengths", None),
                 node.machine.session._upload.masked,
             )
-            of = partial(project, lengths._masks.suite, lengths._layout)
-            update = (1, masked), (-1, lengths._base)
+            projector = lengths._projector
+            of = partial(project, projector.suite, projector.layout)
+            update = (1, masked), (-1, projector.base)
             parts = [[(sign, partial(each.block_into, k, masks=())) for sign, each in update] for k in range(5)]
-            own = add_up([of(k, lengths._key, each) for k, each in enumerate(parts)])
+            own = add_up([of(k, projector.key, each) for k, each in enumerate(parts)])
             result = effect.work()[0].copy()
             units = np.eye(len(result) // 4, dtype="<u4")[4:68]
-            matrix = np.array([of(place, lengths._key, [(1, words_of(each.view(np.uint8)))]) for each in units]).T
+            matrix = np.array([of(place, projector.key, [(1, words_of(each.view(np.uint8)))]) for each in units]).T
             result.view("<u4")[4:68] += solve(matrix, -own)
             effect = replace(effect, work=lambda: (result, digest(result)))
         super().carry_out(place, node, effect)

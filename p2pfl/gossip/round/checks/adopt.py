@@ -1,11 +1,14 @@
-"""Adopt: sign what this peer adopted, and let the signatures of enough others settle what it could not.
+"""The last stage of a round: members sign which sums they have adopted, and so help those whose own check failed.
 
-A dishonest member can tell one member other checksums than the rest. That member then refutes a result which all others
-adopt. So each member signs what it adopted (`Adopted`). If more members than may collude have checked or computed the
-same result, one of them is honest, and the result counts for everybody. The same signatures prove the average to
-members that catch up. Charters of the first release do without this stage.
+A vector is summed in chunks. A *result* is the signed sum of one chunk, and statements name it by its digest. A peer
+*adopts* a result when it takes it into its average, normally after checking it against all members' checksums.
 
-A vector is summed in chunks. A *result* is the signed sum of one chunk, and statements name it by its digest.
+A dishonest member can send false checksums to one member only. That member then rejects a result which all others
+adopt. So each member signs what it has adopted (`Adopted`). A member *vouches* for a result if it has signed that it
+checked or computed it. If more members vouch for a result than may collude, one of them is honest. Then the result is
+*settled*: this peer takes it, whatever its own check found.
+
+The same signatures prove the average to members that catch up later. Charters of the first release skip this stage.
 """
 
 from collections import Counter
@@ -23,8 +26,8 @@ from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.statement_store import content_as
 
 
-class _Backing(NamedTuple):
-    """A member stands for the result with this digest, because it has checked or computed it."""
+class _Voucher(NamedTuple):
+    """The member `who` vouches for the result of a chunk that has this digest."""
 
     who: int
     chunk: int
@@ -32,10 +35,19 @@ class _Backing(NamedTuple):
 
 
 class Adoption:
-    """The last stage of a round.
+    """One peer's part in this stage.
+
+    `settle` is called whenever the round advances. When the peer can find out no more by itself, the session calls
+    `sign`, and then waits until `may_end`.
+
+    Args:
+        context: the round's terms, signed statements and deadlines.
+        holdings: the results that this peer has, and how far each one is checked.
+        check: the stage before this one, which checks results against checksums.
 
     Attributes:
-        is_signed: whether this peer has found out what it can about each chunk, and signed that if it is a member.
+        enrolled: the session, with its id and its members.
+        is_signed: whether `sign` has been called.
     """
 
     def __init__(self, context: Context, holdings: Holdings, check: Check) -> None:
@@ -48,58 +60,56 @@ class Adoption:
     # What others adopted
 
     def settle(self) -> None:
-        """Adopt results that enough others have checked, where this peer has none or has refuted it."""
-        lacking = [chunk for chunk in self.holdings.chunks if self._lacks(chunk)]
-        if not lacking or not self.context.is_checked or self.context.lacks_base(self.enrolled):
+        """Take the results for which enough members vouch, in the chunks that this peer cannot decide by itself."""
+        context = self.context
+        chunks = [chunk for chunk in self.holdings.chunks if self._needs_settling(chunk)]
+        # A sum of changes is of no use to a peer that lacks the model from which they start, the base.
+        if not chunks or not context.is_checked or context.lacks_base(self.enrolled):
             return
-        backings: set[_Backing] = set()
-        for who, adopted in self.context.statements.of(Adopted, self.enrolled.id).items():
-            backings.update(self._checked_by(who, adopted))
-        # Computing a sum is not enough where lengths are proven: only who adopts it vouches for these.
-        if self.context.is_recounted and not self.context.terms.max_update:
-            for chunk in lacking:
-                backings.update(self._computed(chunk))
-        backers = Counter((each.chunk, each.digest) for each in backings)
-        for (chunk, digest), count in sorted(backers.items()):
+        counts = Counter((each.chunk, each.digest) for each in self._vouchers(chunks))
+        for (chunk, digest), count in sorted(counts.items()):
             # False witnesses: colluders alone cannot settle a result.
-            are_enough = count > self.context.terms.colluders
-            if are_enough and chunk in lacking and self._lacks(chunk):  # An earlier digest may have settled it.
+            are_enough = count > context.terms.colluders
+            # Ask again, because another digest of this chunk may have been settled in this loop.
+            if are_enough and chunk in chunks and self._needs_settling(chunk):
                 self._check.settle(chunk, digest)
 
-    def _computed(self, chunk: int) -> Iterator[_Backing]:
-        """Yield who has added up the uploads of a chunk: the signers of its results, and who has recounted one."""
-        for each in self._check.results_of(chunk):
-            yield _Backing(each.signer, chunk, content_as(Result, each).digest)
-        doubt = self._check.doubts.get(chunk)
-        own_digest = self.holdings.result_digests()[chunk]
-        for run, kind in enumerate(RECOUNTS):
-            for who, recount in self.context.statements.of(kind, self.enrolled.id).items():
-                digest = recount.digests[chunk] if chunk < len(recount.digests) else b""
-                # What others found of a result that this peer doubts is the business of `recount.py`.
-                is_doubted = doubt is not None and doubt.run == run and digest == own_digest
-                if any(digest) and not is_doubted:  # Zeros stand for a result that the member did not find right.
-                    yield _Backing(who, chunk, digest)
+    def _needs_settling(self, chunk: int) -> bool:
+        """Return whether this peer would take the result of a chunk for which others vouch.
 
-    def _lacks(self, chunk: int) -> bool:
-        """Return whether this peer has no result of a chunk that counts, and would take the one that others back.
-
-        An adopted result stays. Else the chunk's verdict decides. Without one, ordinarily this peer's own check is
-        still under way, and the others' word counts only if that check has ended or is stuck.
+        It prefers its own check, and relies on the others only if that check has failed or is stuck.
         """
         holdings = self.holdings
-        if chunk in holdings.results or chunk in holdings.decoding:
+        is_adopted = chunk in holdings.results or chunk in holdings.decoding
+        if is_adopted:
             return False
-        if chunk in holdings.verdicts:
+        has_check_ended = chunk in holdings.verdicts
+        if has_check_ended:
             return holdings.is_lost(chunk)
+        # Two members may sign a result of a chunk. `spare` has a second signature while the payload is awaited.
         is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
         is_disputed = chunk in holdings.refuted or chunk in self._check.doubts
-        # A false challenge for this peer alone would hold up its check until the others are rounds ahead.
+        # The check begins with a random challenge from each member. A false one, sent to this peer alone, would hold it
+        # up until the others are rounds ahead.
         return self.is_signed or is_overdue or is_disputed or self._check.lacks_challenges(chunk)
 
-    def _checked_by(self, who: int, adopted: Adopted) -> Iterator[_Backing]:
+    def _vouchers(self, chunks: list[int]) -> set[_Voucher]:
+        """Return who vouches for which result. The set is complete for these chunks."""
+        context = self.context
+        vouchers: set[_Voucher] = set()
+        for who, adopted in context.statements.of(Adopted, self.enrolled.id).items():
+            vouchers.update(self._checked_by(who, adopted))
+        # If the length of updates is limited, a right sum is not enough. Only who adopts it vouches for the lengths.
+        if context.is_recounted and not context.terms.max_update:
+            for chunk in chunks:
+                vouchers.update(self._computed(chunk))
+        return vouchers
+
+    def _checked_by(self, who: int, adopted: Adopted) -> Iterator[_Voucher]:
         """Yield the results that a member has checked and adopted.
 
-        `Adopted` has only one digest over all of them, so that a proof stays short. Its challenge lists them.
+        To keep proofs short, `Adopted` has only one digest over all results. The single digests are in a `Challenge`
+        that the member has signed during the check. The check may run twice, so the latest one that fits is used.
         """
         for kind in reversed(CHALLENGES):
             challenge = self.context.statements.of(kind, self.enrolled.id).get(who)
@@ -108,13 +118,32 @@ class Adoption:
             for chunk, digest in enumerate(challenge.digests):
                 is_unchecked = adopted.unchecked & (1 << chunk)
                 if any(digest) and not is_unchecked:  # Zeros stand for a missing result.
-                    yield _Backing(who, chunk, digest)
+                    yield _Voucher(who, chunk, digest)
             return
+
+    def _computed(self, chunk: int) -> Iterator[_Voucher]:
+        """Yield the members that have added up the uploads of a chunk themselves.
+
+        These are the signers of its results, and those who have *recounted* one: they have summed the uploads again,
+        because the checksums left the result in doubt.
+        """
+        for each in self._check.results_of(chunk):
+            yield _Voucher(each.signer, chunk, content_as(Result, each).digest)
+        doubt = self._check.doubts.get(chunk)
+        local_digest = self.holdings.result_digests()[chunk]
+        for run, kind in enumerate(RECOUNTS):  # Each of the check's two runs has its own kind of statement.
+            for who, recount in self.context.statements.of(kind, self.enrolled.id).items():
+                digest = recount.digests[chunk] if chunk < len(recount.digests) else b""
+                is_confirmed = any(digest)  # A member signs zeros for a result that it did not find right.
+                # If this peer doubts the same result in the same run, `recount.py` evaluates the statement instead.
+                is_left_to_recount = doubt is not None and doubt.run == run and digest == local_digest
+                if is_confirmed and not is_left_to_recount:
+                    yield _Voucher(who, chunk, digest)
 
     # What this peer adopted
 
     @property
-    def _digests(self) -> tuple[bytes, ...]:
+    def _adopted_digests(self) -> tuple[bytes, ...]:
         """The digest of each result that this peer has adopted; zeros where there is none."""
         digests = enumerate(self.holdings.result_digests())
         return tuple(each if chunk in self.holdings.results else bytes(DIGEST_BYTES) for chunk, each in digests)
@@ -128,20 +157,25 @@ class Adoption:
         self.is_signed = True
         if not holdings.is_member:
             return []
-        # An honest member stands behind a settled result, too. Others may not have seen the signatures that settled it.
+        # A bit for each result that was taken without a complete check. Settled results are not among them: this peer
+        # vouches for those too, since others may not have seen the signatures that settled them.
         unchecked = sum(1 << chunk for chunk, verdict in holdings.verdicts.items() if verdict is Verdict.INCOMPLETE)
-        return context.publish(Adopted(context.terms.round, self.enrolled.id, results_digest(self._digests), unchecked))
+        return context.publish(
+            Adopted(context.terms.round, self.enrolled.id, results_digest(self._adopted_digests), unchecked)
+        )
 
     def may_end(self) -> bool:
         """Return whether the round may end: enough others have adopted the same, or nobody will say more."""
         context = self.context
         deadlines = self.context.deadlines
         session = self.enrolled.id
-        adopted = adopters(context.statements, session, results_digest(self._digests))
+        adopted = adopters(context.statements, session, results_digest(self._adopted_digests))
         adopting_members = [each for each in adopted if each.signer in self.enrolled.members]
-        is_whole = len(self.holdings.results) == len(self.holdings.chunks)
-        if (is_whole and len(adopting_members) > context.terms.colluders) or context.lacks_base(self.enrolled):
+        has_all_results = len(self.holdings.results) == len(self.holdings.chunks)
+        is_proven = has_all_results and len(adopting_members) > context.terms.colluders
+        if is_proven or context.lacks_base(self.enrolled):
             return True
+        # Wait for the other members' signatures, until the deadline has passed or those members are offline.
         deadlines.set(Wait.ADOPTED, 2 * deadlines.stage)
         signed = context.statements.of(Adopted, session)
         silent = [who for who in self.enrolled.members if who not in signed and who != context.terms.me]
