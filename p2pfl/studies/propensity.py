@@ -1,6 +1,9 @@
-"""The columns that `--propensity` adds: each row's probability of treatment by an earlier study's model, and weights.
+"""The columns that `--propensity` adds to a study's rows: each row's probability of treatment, and weights from it.
 
-The weights are those of Li, Morgan and Zaslavsky (2018), under the names that R's WeightIt has for their estimands.
+The probability, or propensity score, comes from a logistic regression of the treatment that an earlier study has
+fitted. Weighting rows by it makes the treated and the untreated comparable (Li, Morgan and Zaslavsky 2018). Each column
+of weights is named after the effect that it estimates, as in R's WeightIt. ATE is the average treatment effect among
+all rows, ATT that among the treated, ATC among the controls, and ATO where the two groups overlap.
 """
 
 import json
@@ -11,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import ANSWER_FILE, Answer
+from p2pfl.studies.answer import ANSWER_FILE, Answer, Cell
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
 from p2pfl.studies.fitted import Additive, Fitted, load_fitted
 from p2pfl.studies.rows import Column, Rows, count
@@ -19,11 +22,15 @@ from p2pfl.studies.rows import Column, Rows, count
 SCORE, STABILIZED = "propensity", "ATE.stabilized"
 PROPENSITY_COLUMNS = (SCORE, "ATE", STABILIZED, "ATT", "ATC", "ATO")
 _TREATED = "\0treated"
-"""A column that no study can name."""
+"""A helper column for `with_stabilized_weights`, 1 for a treated row. No user's column can have this name."""
 
 
 def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
-    """Return the logistic regression in the folder of an answer, with a member's own intercept if it has such.
+    """Return the logistic regression that is stored in the folder of an earlier study's answer.
+
+    A regression may have an intercept for each member, and a real member's folder has the model with its own. But a
+    rehearsal, which plays all members on one machine, stores only that of the first. So it names the `member`, whose
+    intercept is then taken from the answer's table.
 
     Raises:
         InvalidConfig: the folder has no such model.
@@ -35,13 +42,23 @@ def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
         answer = Answer.from_json(json.loads((folder / ANSWER_FILE).read_bytes()))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise InvalidConfig(f"{folder}: has no {ANSWER_FILE}; give --propensity the folder of an answer") from error
-    own_intercepts = {row[0]: row[1] for table in answer.tables if table.name == "intercept" for row in table.rows}
-    if member is None or not own_intercepts:
+    intercepts = _intercepts_by_member(answer)
+    if member is None or not intercepts:
         return model
-    # A rehearsal's model has the intercept of its first table.
-    if not isinstance(intercept := own_intercepts.get(member), float):
+    intercept = intercepts.get(member)
+    if not isinstance(intercept, float):
         raise InvalidConfig(f"the propensity model has no intercept for {member}; fit it on these very tables")
     return replace(model, body=model.body.model_copy(update={"intercept": intercept}))
+
+
+def _intercepts_by_member(answer: Answer) -> dict[Cell, Cell]:
+    """Return each member's intercept in a regression; nothing if all have the same."""
+    intercepts = {}
+    for table in answer.tables:
+        if table.name == "intercept":
+            for member, estimate, *_ in table.rows:
+                intercepts[member] = estimate
+    return intercepts
 
 
 def model_columns(model: Fitted) -> tuple[str, ...]:
@@ -50,33 +67,35 @@ def model_columns(model: Fitted) -> tuple[str, ...]:
 
 
 def propensity_columns(model: Fitted, rows: Rows) -> Rows:
-    """Return the `PROPENSITY_COLUMNS` for rows with the `model_columns`. A row that lacks a value has none.
+    """Return the `PROPENSITY_COLUMNS` for rows with the `model_columns`. They are NaN where an input is missing.
 
     The stabilized weights are those for the ATE, until `with_stabilized_weights` has the pooled share of the treated.
     """
     treated = model.truth(rows[model.about.target.column])
-    log_odds = np.where(np.isnan(treated), np.nan, model.margins(model.inputs(rows), count(rows))[:, 0])
-    # Nothing is subtracted from 1, so a score near 1 keeps the digits of its weight.
+    predicted_log_odds = model.margins(model.inputs(rows), count(rows))[:, 0]
+    log_odds = np.where(np.isnan(treated), np.nan, predicted_log_odds)
+    # The weights are written with odds, as in 1 / score = 1 + (1 - score) / score. Computing 1 - score would lose
+    # digits for a score near 1.
     with np.errstate(over="ignore", invalid="ignore"):
         score = 1 / (1 + np.exp(-log_odds))
         odds_of_other_group = np.exp(np.where(treated == 1, -log_odds, log_odds))
-        one = np.where(np.isnan(log_odds), np.nan, 1.0)
+        one_or_nan = np.where(np.isnan(log_odds), np.nan, 1.0)
         columns = {
             SCORE: score,
             "ATE": 1 + odds_of_other_group,
             STABILIZED: 1 + odds_of_other_group,
-            "ATT": np.where(treated == 1, one, odds_of_other_group),
-            "ATC": np.where(treated == 1, odds_of_other_group, one),
+            "ATT": np.where(treated == 1, one_or_nan, odds_of_other_group),
+            "ATC": np.where(treated == 1, odds_of_other_group, one_or_nan),
             "ATO": odds_of_other_group / (1 + odds_of_other_group),
             _TREATED: treated,
         }
     return {name: Column(name, values) for name, values in columns.items()}
 
 
-def used_columns(made: Rows, names: tuple[str, ...]) -> Rows:
+def used_columns(columns: Rows, names: tuple[str, ...]) -> Rows:
     """Return those of the `propensity_columns` that a study with these columns needs."""
     needed = (*names, _TREATED) if STABILIZED in names else names
-    return {name: column for name, column in made.items() if name in needed}
+    return {name: column for name, column in columns.items() if name in needed}
 
 
 def with_stabilized_weights(member: StudyMember, rows: Rows) -> Sums[Rows]:
@@ -91,5 +110,6 @@ def with_stabilized_weights(member: StudyMember, rows: Rows) -> Sums[Rows]:
     sizes = yield from counts_shown(member, np.array([np.sum(treated == 0), np.sum(treated == 1)]))
     if (sizes == HIDDEN_COUNT).any() or not sizes.all():
         raise NoAnswer("too few rows are treated, or too few are not, to stabilize the weights; widen --where")
-    shares = np.where(treated == 1, sizes[1], sizes[0]) / sizes.sum()
+    control_rows, treated_rows = sizes
+    shares = np.where(treated == 1, treated_rows, control_rows) / sizes.sum()
     return {**rows, STABILIZED: Column(STABILIZED, rows[STABILIZED].values * shares)}

@@ -1,10 +1,14 @@
-"""Reads a column as numbers, and lets all its cells decide what one alone leaves open, such as whether 1.234 is 1234.
+"""Reads a column of texts as numbers, and uses the whole column to decide what a single text leaves ambiguous.
 
-`numerals.py` reads each text by itself. Then come, in this order: the decimal mark, percent signs, currencies, yes and
-no, and dates. Where nothing decides, the result has a `Doubt`, and the cells that it marks are not to be used.
+For example, "1.234" may be 1234 or 1.234, but a "2,5" in the same column shows that the point groups thousands.
+`numerals.py` parses each text by itself. `read_numbers` then decides, in this order: the decimal mark, percent signs,
+currencies, yes and no, and dates. If nothing decides, the result has a `Doubt`, which marks the cells not to be used.
 
-Rows to score, which a finished model predicts, are treated more strictly, because one row's prediction should not
-depend on the others. Other cells decide there only if neither the member nor the charter does, and a note says so.
+Besides the other cells, two sources can decide: the member's reading options, and the federation's charter. The charter
+may give a column a range, its *span*, and a *notation*: "plain", "percent", "fraction" or "date".
+
+Rows that are read *for scoring*, that is, for the predictions of a finished model, are treated more strictly. One row's
+prediction should not depend on the other rows, so these decide only as a last resort, and a note says so.
 """
 
 import math
@@ -33,10 +37,13 @@ NO_MARK = ""
 """In place of a decimal mark: nothing decides, or the text needs none."""
 YES_NO_NOTE = Note("spelling", "yes is read as 1, and no as 0")
 
+Flags = NDArray[np.bool_]
+"""One truth value for each text."""
+
 
 @dataclass(frozen=True)
 class Numbers:
-    """The different texts of a column, read as numbers.
+    """The distinct texts of a column, read as numbers.
 
     Attributes:
         values: float64 [texts]; nan if a text is no number.
@@ -57,107 +64,105 @@ class FileHints:
 
     Attributes:
         declared_mark: the decimal mark that the member gives for the whole file.
-        usual_mark: the one in other columns.
-        every_row: whether the rows are read for scoring, so that none may depend on another unnoticed.
+        usual_mark: the decimal mark of the file's other columns.
+        is_for_scoring: whether the rows are read for scoring.
     """
 
     declared_mark: str | None = None
     usual_mark: str | None = None
-    every_row: bool = False
+    is_for_scoring: bool = False
+
+
+@dataclass(frozen=True)
+class _Column:
+    """The arguments of `read_numbers`, with the texts parsed one by one."""
+
+    name: str
+    numerals: Numerals
+    file: FileHints
+    span: Span | None
+    options: ColumnOptions
+
+    @property
+    def span_without_unit(self) -> Span | None:
+        """The span, if a model is to score these rows and nothing says in which unit it was trained; else None.
+
+        Then a percent sign or a date is accepted only if the span leaves no doubt about the unit.
+        """
+        return self.span if self.file.is_for_scoring and self.options.notation is None else None
 
 
 def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, options: ColumnOptions) -> Numbers:
-    """Read the different texts of a column as numbers.
+    """Read the distinct texts of a column as numbers.
 
     Args:
         name: of the column.
         texts: an Arrow array of strings without nulls or surrounding spaces.
         file: what else is known of the file.
         span: the charter's range of the column, if there is one.
-        options: the member's answers for the column, and the charter's notation.
+        options: the member's reading options for the column, and the charter's notation.
     """
     numerals = read_numerals(texts)
-    marks, decimal_notes = _decimal_marks(numerals, options.decimal, file, span)
+    column = _Column(name, numerals, file, span, options)
+    marks, decimal_notes = _decimal_marks(column)
     values = np.where(marks == ",", numerals.values[","], numerals.values["."])
-    notes = [*currency_notes(numerals), *decimal_notes]
-    undecided = numerals.is_open & (marks == NO_MARK)
+    numbers = Numbers(values, (*currency_notes(numerals), *decimal_notes))
+
+    lacks_mark = numerals.is_open & (marks == NO_MARK)  # `is_open`: the text is ambiguous, like 1.234.
     has_percent = numerals.has_percent
     is_mostly_text = np.isnan(values).mean() > 0.5
-    if is_mostly_text and span is None:  # names that contain a few numbers
-        undecided = np.zeros(len(values), np.bool_)
+    if is_mostly_text and span is None:  # A column of names, of which a few look like numbers, raises no doubts.
+        lacks_mark = np.zeros(len(values), np.bool_)
         has_percent = np.zeros(len(values), np.bool_)
 
-    # In training the range decides the unit. But a finished model may have learned another one than it suggests.
-    model_span = span if file.every_row and options.notation is None else None
-    percent_notation = None
-    if options.notation in {"plain", "date"}:
-        values[has_percent] = np.nan
-    elif (in_percent := has_percent & ~np.isnan(values)).any():
-        if model_span and (doubt := doubt_about_percent(name, in_percent, model_span)):
-            return Numbers(values, tuple(notes), replace(doubt, cells=in_percent | undecided))
-        percent_notation = options.notation or notation_by_range(span)
-        if percent_notation == "fraction":
-            values[in_percent] /= 100
-        notes.append(PERCENT_NOTES[percent_notation])
-        lacks_sign = ~in_percent & ~np.isnan(values) & (values != 0)
-        if lacks_sign.any() and not undecided.any():
-            are_bare_right = file.every_row and percent_notation == "percent"
-            doubt = _doubt_about_mixed_signs(in_percent, lacks_sign, are_bare_right=are_bare_right)
-            return Numbers(values, tuple(notes), doubt, percent_notation)
-
+    numbers = _with_percentages(column, numbers, has_percent, lacks_mark)
+    if numbers.doubt is not None:
+        return numbers
     if len(numerals.currencies) > 1:
-        problem = f"amounts are in {' and '.join(numerals.currencies)}"
-        cells = (numerals.currency != "") | undecided
-        return Numbers(values, (), Doubt(cells, problem, "convert them to one currency", is_of_column=True))
-    if undecided.any():
-        doubt = _doubt_about_mark(name, undecided, every_row=file.every_row)
-        return Numbers(values, tuple(notes) if file.every_row else (), doubt)
-    if _may_be_flag(values, span):
+        return Numbers(numbers.values, doubt=_doubt_about_currencies(numerals, lacks_mark))
+    if lacks_mark.any():
+        doubt = _doubt_about_mark(name, lacks_mark, is_for_scoring=file.is_for_scoring)
+        return Numbers(numbers.values, numbers.notes if file.is_for_scoring else (), doubt)
+    if _may_be_flag(numbers.values, span):
         flags = _yes_or_no(numerals.bare.to_pylist())
         if not np.isnan(flags).all():
-            return Numbers(np.fmax(values, flags), (YES_NO_NOTE,))
-
-    has_notation = options.notation is not None or percent_notation is not None
+            return Numbers(np.fmax(numbers.values, flags), (YES_NO_NOTE,))  # `fmax` takes the one that is not nan.
+    has_notation = options.notation is not None or numbers.notation is not None
     if options.notation == "date" or (is_mostly_text and not has_notation):
-        dates = _dates(numerals.written.to_pylist(), options.dates, every_row=file.every_row)
-        is_date = ~np.isnan(dates.values)
-        # Where nobody has said that they are dates, they must outnumber the plain numbers.
-        are_dates = is_date.any() if options.notation else is_date.sum() > (~np.isnan(values)).sum()
-        if dates.doubt is not None or are_dates:
-            doubt = doubt_about_dates(name, is_date, model_span) if model_span else None
-            return replace(dates, values=np.where(is_date, dates.values, values), doubt=doubt or dates.doubt)
-    return Numbers(values, tuple(notes), None, percent_notation)
+        return _with_dates(column, numbers)
+    return numbers
 
 
-def _doubt_about_mixed_signs(
-    in_percent: NDArray[np.bool_], lacks_sign: NDArray[np.bool_], *, are_bare_right: bool
-) -> Doubt:
-    """Return the doubt about a column with and without percent signs.
-
-    `are_bare_right`: these are rows to score, whose bare numbers would be read alike without the others. Then a stray
-    sign costs only its own row.
-    """
-    if are_bare_right and in_percent.sum() < lacks_sign.sum():
-        return Doubt(in_percent, "a number with a percent sign, and others have none", "write all alike")
-    return Doubt(lacks_sign, "a number without a percent sign, and others have one", "write all alike")
+# The decimal mark
 
 
-def _may_be_flag(values: NDArray[np.float64], span: Span | None) -> bool:
-    """Return whether the range holds 0 and 1, and the column has no other number. Then yes and no stand for them."""
-    if span is None:
-        return False
-    low, high = span
-    return low <= 0 and high >= 1 and bool((np.isnan(values) | np.isin(values, (0, 1))).all())
+def _decimal_marks(column: _Column) -> tuple[NDArray[np.str_], list[Note]]:
+    """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`."""
+    numerals = column.numerals
+    file = column.file
+    is_ambiguous = numerals.is_open
+    marks = np.full(len(is_ambiguous), NO_MARK, "U1")
+    proven = [mark for mark, texts in numerals.proves.items() if texts.any()]  # "2,5" proves the comma.
+    notes = [COMMAS_NOTE] if "," in proven else []
+    if not is_ambiguous.any():
+        return marks, notes
 
-
-def currency_notes(numerals: Numerals) -> list[Note]:
-    """Return how signs of a currency were read."""
-    notes = []
-    if numerals.is_dash.any():
-        notes.append(Note("currency", "a dash with a currency sign is read as 0"))
-    if numerals.currencies:
-        notes.append(Note("currency", f"the currency sign {numerals.currencies[0]} is left out"))
-    return notes
+    # What the other cells of the column prove; or else what holds for the file.
+    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark
+    low, high = column.span or (-math.inf, math.inf)
+    fits = {}  # by mark, whether each ambiguous text is within the span if it is read with that mark
+    for mark, values in numerals.values.items():
+        fits[mark] = (low <= values[is_ambiguous]) & (values[is_ambiguous] <= high)
+    if column.options.decimal:
+        marks[is_ambiguous] = column.options.decimal
+    elif file.is_for_scoring:
+        marks_alone = np.full(is_ambiguous.sum(), file.declared_mark) if file.declared_mark else mark_that_fits(fits)
+        marks[is_ambiguous], scoring_notes = _marks_to_score(marks_alone, mark_of_others)
+        notes += scoring_notes
+    else:
+        all_fit = {mark: each.all() for mark, each in fits.items()}
+        marks[is_ambiguous] = mark_of_others or mark_that_fits(all_fit)
+    return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
 
 
 def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
@@ -168,65 +173,26 @@ def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
     return np.where(fits["."] == fits[","], NO_MARK, np.where(fits["."], ".", ","))
 
 
-def _doubt_about_mark(name: str, cells: NDArray[np.bool_], *, every_row: bool) -> Doubt:
-    problem = "a number like 1.234, which may be 1234 or 1.234"
-    if every_row:
-        option = f"predict --read columns.{key_of(name)}.decimal=MARK"
-        return Doubt(cells, problem, f'name its decimal mark, "." or ",", with {option} or in peer.toml')
-    return Doubt(cells, problem, 'set reading.decimal = "." or "," under [data] in peer.toml', "decimal")
-
-
-def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
-    """Return 1 for yes, 0 for no, and nan for other texts."""
-    words = [text.lower() for text in texts]
-    # Beside other texts, a single Latin letter is neither: F may be female. A Chinese character has several bytes.
-    takes_letters = ANSWERS.issuperset(words)
-    meant = {word: float(word in YES) for word in YES | NO if takes_letters or len(word.encode()) > 1}
-    return np.array([meant.get(word, math.nan) for word in words], np.float64)
-
-
-def _decimal_marks(
-    numerals: Numerals, column_mark: str | None, file: FileHints, span: Span | None
-) -> tuple[NDArray[np.str_], list[Note]]:
-    """Return the decimal mark of each text like 1.234, and notes. `column_mark` is the member's for this column."""
-    is_open = numerals.is_open
-    marks = np.full(len(is_open), NO_MARK, "U1")
-    proven = [mark for mark, texts in numerals.proves.items() if texts.any()]
-    notes = [COMMAS_NOTE] if "," in proven else []
-    if not is_open.any():
-        return marks, notes
-
-    # What the other cells of the column prove; or else what holds for the file.
-    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark
-    low, high = span or (-math.inf, math.inf)
-    fits = {mark: (low <= values[is_open]) & (values[is_open] <= high) for mark, values in numerals.values.items()}
-    if column_mark:
-        marks[is_open] = column_mark
-    elif file.every_row:
-        own_marks = np.full(is_open.sum(), file.declared_mark) if file.declared_mark else mark_that_fits(fits)
-        marks[is_open], scoring_notes = _marks_to_score(own_marks, mark_of_others)
-        notes += scoring_notes
-    else:
-        marks[is_open] = mark_of_others or mark_that_fits({mark: each.all() for mark, each in fits.items()})
-    return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
-
-
-def _marks_to_score(own_marks: NDArray[np.str_], mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
+def _marks_to_score(marks_alone: NDArray[np.str_], mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
     """Return the decimal mark of each text like 1.234 in rows to score, and notes.
 
-    `own_marks` are what the member or the range says of each text alone. Other cells never overrule that: if they
+    `marks_alone` are what the member or the span says of each text alone. Other cells never overrule that: if they
     disagree, the text gets `NO_MARK`.
     """
-    has_none = own_marks == NO_MARK
+    is_undecided = marks_alone == NO_MARK
     notes = []
     if mark_of_others is None:
-        if not has_none.all():
+        if not is_undecided.all():
             notes.append(Note("decimal", "the charter's range decides what a number like 1.234 is"))
-        return own_marks, notes
-    if has_none.any():
+        return marks_alone, notes
+    if is_undecided.any():
         decision = f'"{mark_of_others}" is the decimal mark in 1.234 and 1,234'
         notes.append(Note("decimal", _decided_by_others(decision, f"decimal={mark_of_others}")))
-    return np.where(has_none | (own_marks == mark_of_others), mark_of_others, NO_MARK), notes
+    return np.where(is_undecided | (marks_alone == mark_of_others), mark_of_others, NO_MARK), notes
+
+
+def _decided_by_others(decision: str, answer: str) -> str:
+    return f"other cells decide that {decision}, so a row alone may get no prediction; --read {answer} settles it"
 
 
 def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
@@ -243,18 +209,118 @@ def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
     return notes
 
 
-def _decided_by_others(decision: str, answer: str) -> str:
-    return f"other cells decide that {decision}, so a row alone may get no prediction; --read {answer} settles it"
+def _doubt_about_mark(name: str, cells: Flags, *, is_for_scoring: bool) -> Doubt:
+    problem = "a number like 1.234, which may be 1234 or 1.234"
+    if is_for_scoring:
+        option = f"predict --read columns.{key_of(name)}.decimal=MARK"
+        return Doubt(cells, problem, f'name its decimal mark, "." or ",", with {option} or in peer.toml')
+    return Doubt(cells, problem, 'set reading.decimal = "." or "," under [data] in peer.toml', "decimal")
 
 
-def _dates(texts: list[str], order: str | None, *, every_row: bool) -> Numbers:
-    """Read texts as dates, in the order that they prove, or else in the member's."""
+# Percent signs
+
+
+def _with_percentages(column: _Column, numbers: Numbers, has_percent: Flags, lacks_mark: Flags) -> Numbers:
+    """Return the numbers with "12%" as 12 or as 0.12, or with a doubt about that. So far it is read as 12.
+
+    The array of values is changed in place. `lacks_mark` says which texts have no decided decimal mark.
+    """
+    values = numbers.values
+    if column.options.notation in {"plain", "date"}:  # Such a column allows no percent signs.
+        values[has_percent] = np.nan
+        return numbers
+    is_percentage = has_percent & ~np.isnan(values)
+    if not is_percentage.any():
+        return numbers
+    span = column.span_without_unit
+    if span and (doubt := doubt_about_percent(column.name, is_percentage, span)):
+        return replace(numbers, doubt=replace(doubt, cells=is_percentage | lacks_mark))
+
+    notation = column.options.notation or notation_by_range(column.span)
+    if notation == "fraction":
+        values[is_percentage] /= 100
+    numbers = Numbers(values, (*numbers.notes, PERCENT_NOTES[notation]), notation=notation)
+    lacks_sign = ~is_percentage & ~np.isnan(values) & (values != 0)
+    if not lacks_sign.any() or lacks_mark.any():  # A doubt about the decimal mark comes before one about signs.
+        return numbers
+
+    # Some numbers have a sign and others have none. Usually those without one are in doubt. But if a model counts in
+    # percent they are right as they are, and a few stray signs should cost only their own rows a prediction.
+    counts_in_percent = column.file.is_for_scoring and notation == "percent"
+    if counts_in_percent and is_percentage.sum() < lacks_sign.sum():
+        doubt = Doubt(is_percentage, "a number with a percent sign, and others have none", "write all alike")
+    else:
+        doubt = Doubt(lacks_sign, "a number without a percent sign, and others have one", "write all alike")
+    return replace(numbers, doubt=doubt)
+
+
+# Currencies
+
+
+def currency_notes(numerals: Numerals) -> list[Note]:
+    """Return how signs of a currency were read."""
+    notes = []
+    if numerals.is_dash.any():
+        notes.append(Note("currency", "a dash with a currency sign is read as 0"))
+    if numerals.currencies:
+        notes.append(Note("currency", f"the currency sign {numerals.currencies[0]} is left out"))
+    return notes
+
+
+def _doubt_about_currencies(numerals: Numerals, lacks_mark: Flags) -> Doubt:
+    problem = f"amounts are in {' and '.join(numerals.currencies)}"
+    cells = (numerals.currency != "") | lacks_mark
+    return Doubt(cells, problem, "convert them to one currency", is_of_column=True)
+
+
+# Yes and no
+
+
+def _may_be_flag(values: NDArray[np.float64], span: Span | None) -> bool:
+    """Return whether the range holds 0 and 1, and the column has no other number. Then yes and no stand for them."""
+    if span is None:
+        return False
+    low, high = span
+    return low <= 0 and high >= 1 and bool((np.isnan(values) | np.isin(values, (0, 1))).all())
+
+
+def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
+    """Return 1 for yes, 0 for no, and nan for other texts."""
+    words = [text.lower() for text in texts]
+    # Beside other texts, a single Latin letter is neither: F may be female. A Chinese character has several bytes.
+    has_only_answers = ANSWERS.issuperset(words)
+    answers = [word for word in YES | NO if has_only_answers or len(word.encode()) > 1]
+    value_of = {word: float(word in YES) for word in answers}
+    return np.array([value_of.get(word, math.nan) for word in words], np.float64)
+
+
+# Dates
+
+
+def _with_dates(column: _Column, numbers: Numbers) -> Numbers:
+    """Return the numbers with dates read as years, if this is a column of dates; else return them unchanged."""
+    options = column.options
+    dates = _dates(column.numerals.written.to_pylist(), options.dates, is_for_scoring=column.file.is_for_scoring)
+    is_date = ~np.isnan(dates.values)
+    # Unless the notation says that they are dates, they must outnumber the plain numbers.
+    are_dates = is_date.any() if options.notation else is_date.sum() > (~np.isnan(numbers.values)).sum()
+    if dates.doubt is None and not are_dates:
+        return numbers
+    span = column.span_without_unit
+    doubt_about_unit = doubt_about_dates(column.name, is_date, span) if span else None
+    values = np.where(is_date, dates.values, numbers.values)
+    return replace(dates, values=values, doubt=doubt_about_unit or dates.doubt)
+
+
+def _dates(texts: list[str], order: str | None, *, is_for_scoring: bool) -> Numbers:
+    """Read texts as dates. A text like 31/01/2024 proves that days come first; else the member's `order` decides."""
     dates = read_dates(texts)
     notes = [DATES_NOTE]
-    if dates.proves_day_first.any() != dates.proves_month_first.any():
+    is_one_order_proven = dates.proves_day_first.any() != dates.proves_month_first.any()
+    if is_one_order_proven:
         proven = "day-first" if dates.proves_day_first.any() else "month-first"
-        is_open = dates.needs_order & ~dates.proves_day_first & ~dates.proves_month_first
-        if every_row and proven != order and is_open.any():
+        is_ambiguous = dates.needs_order & ~dates.proves_day_first & ~dates.proves_month_first
+        if is_for_scoring and proven != order and is_ambiguous.any():
             notes.append(Note("dates", _decided_by_others(f"01/02/2024 is {proven}", f"dates={proven}")))
         order = proven
     doubt = None

@@ -1,7 +1,12 @@
-"""The columns of a study that no table has: derived ones, and those of a propensity model.
+"""The columns that a study uses although a member's table does not have them.
 
-No member computes a proposer's function of a row. It derives a column by its own declaration, and takes a propensity
-model from its own copy of an earlier answer.
+* A *derived* column is computed from other columns, such as "weight / height^2". Each member *declares* the expression
+  in its own peer.toml. The proposal shows the proposer's expression, but only for comparison.
+* The *propensity* columns hold each row's probability of treatment and weights from it. They come from the model of an
+  earlier study, which each member loads from its own copy of that study's answer.
+
+So a member never runs a function of the proposer's choice on its rows, which could be made to single out one person.
+A job's `charter` is the proposal that the members sign.
 """
 
 import json
@@ -21,15 +26,15 @@ ANSWER_FOLDER = "answer"
 
 
 def table_columns(charter: StudyCharter) -> tuple[str, ...]:
-    """Return the columns that a study reads of a member's data set."""
-    made = PROPENSITY_COLUMNS if charter.study.propensity else ()
-    names = (name for name in charter.columns if name not in made)
+    """Return the columns to read from a member's data set: the study's own, and its propensity model's inputs."""
+    computed = PROPENSITY_COLUMNS if charter.study.propensity else ()
+    names = (name for name in charter.columns if name not in computed)
     return tuple(dict.fromkeys([*names, *(charter.propensity_columns or ())]))
 
 
 def declarations(dataset: Dataset, names: Iterable[str]) -> dict[str, str]:
     """Return a data set's expressions for the derived columns among `names`, and for those that they are made from."""
-    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - a peer loads this only when it reads a table
 
     derive = options_of(dataset.data).derive
     return {name: derive[name] for name in sorted(declarations_for(names, derive))}
@@ -40,11 +45,11 @@ def notes_and_warnings(job: OwnJob[StudyCharter]) -> tuple[list[str], list[str]]
 
     Members may need different expressions for one meaning, as for pounds and kilograms. Only a person can tell.
     """
-    own = declarations(job.dataset, table_columns(job.charter))
+    declared = declarations(job.dataset, table_columns(job.charter))
     proposed = job.charter.derived or {}
     notes = []
     warnings = []
-    for name, expression in own.items():
+    for name, expression in declared.items():
         if name in proposed and parse_expression(proposed[name]) != parse_expression(expression):
             warnings.append(
                 f"{name} is derived as {expression} here, and as {proposed[name]} by {job.proposer}; "
@@ -91,10 +96,11 @@ def propensity_model(job: OwnJob[StudyCharter]) -> Fitted | None:
     Raises:
         InvalidConfig: this member has not fitted such a model on this data set.
     """
-    wanted = job.charter.study.propensity
-    if not wanted:
+    fitting_job_id = job.charter.study.propensity
+    if not fitting_job_id:
         return None
-    earlier = next((each for each in job.earlier() if each.id == wanted and each.is_own and each.result), None)
+    signed_and_finished = (each for each in job.earlier() if each.is_own and each.result)
+    earlier = next((each for each in signed_and_finished if each.id == fitting_job_id), None)
     if earlier is None or earlier.datasets.get(job.member) != job.dataset.name:
         raise InvalidConfig(
             f"the propensity model is of no finished job in which the data set {job.dataset.name} took part; "

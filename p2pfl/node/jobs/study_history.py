@@ -1,10 +1,14 @@
 """What a member remembers of its studies, so that two of them together do not reveal what each one hides.
 
-The difference of two answers can show two things:
+A member runs these checks before it approves a study. The difference of two answers can show two things:
 
-* Single rows, if the two studies had nearly the same rows. So a study's folder has a *record* of its rows: `OwnRows`,
-  and a sketch from `p2pfl.studies.overlap`. `near_jobs` compares the sketches.
-* One member's own sums, if they had nearly the same members. `exposed_members` finds those from the ledger.
+* Single rows, if the two studies had nearly the same rows. So each study's folder keeps a *record* of this member's
+  rows: `OwnRows`, and a *sketch*, which is a set of counts from which the difference to another study's rows can be
+  estimated. `near_jobs` compares the sketches.
+* One member's sums, if the two studies had nearly the same members. `exposed_members` finds such members.
+
+Earlier jobs are known from the *ledger*, the signed log of the consortium's jobs. `missing_records` and
+`unknown_history` warn where the records or the ledger are incomplete.
 """
 
 import json
@@ -39,7 +43,7 @@ class OwnRows(Settings):
 
     Attributes:
         digest: of the rows after the filter.
-        near: the jobs whose rows differ by few, of which the approver was warned.
+        near: the ids of the jobs whose rows differ from these in only a few. The approver was warned of them.
         levels: the values of each category that were listed at the approval.
         starts: how often the study has started with these rows.
     """
@@ -61,7 +65,7 @@ def read_own_rows(folder: Path) -> OwnRows | None:
 
 
 def keep_own_rows(folder: Path, rows: OwnRows, sketch: Sketch | None = None) -> None:
-    """Write them durably, for this member's eyes only."""
+    """Write the record into a job's folder, in files that only their owner can read."""
     folder.mkdir(parents=True, exist_ok=True)
     if sketch is not None:
         plain = {name: counts.tolist() for name, counts in sketch.items()}
@@ -69,7 +73,7 @@ def keep_own_rows(folder: Path, rows: OwnRows, sketch: Sketch | None = None) -> 
     write_atomic(folder / ROWS_FILE, rows.model_dump_json().encode(), KEY_MODE)
 
 
-def _record(folder: Path) -> tuple[OwnRows, Sketch] | None:
+def _read_record(folder: Path) -> tuple[OwnRows, Sketch] | None:
     """Return what `keep_own_rows` has written; None if any of it is missing or damaged."""
     try:
         rows = read_own_rows(folder)
@@ -82,18 +86,21 @@ def _record(folder: Path) -> tuple[OwnRows, Sketch] | None:
 
 def _lost_studies(job: OwnJob[Any]) -> list[EarlierJob]:
     """Return the studies that this member has signed, and of whose rows it has no record although it should."""
-    lost = []
-    for earlier in job.earlier():
-        folder = earlier.folder
-        if earlier.kind not in STUDIES or not earlier.is_own or (folder / LOST_FILE).exists():
-            continue
-        if earlier.is_noisy_study:  # It keeps no record: its noise hides the rows by which two answers differ.
-            continue
-        # A study that a policy has approved gets its record when it starts.
-        needs_record = earlier.result is not None or (folder / ROWS_FILE).exists()
-        if earlier.is_forgotten or (needs_record and _record(folder) is None):
-            lost.append(earlier)
-    return lost
+    signed_studies = [each for each in job.earlier() if each.kind in STUDIES and each.is_own]
+    return [each for each in signed_studies if _has_lost_record(each)]
+
+
+def _has_lost_record(study: EarlierJob) -> bool:
+    folder = study.folder
+    if (folder / LOST_FILE).exists():  # The operator has accepted the loss.
+        return False
+    if study.is_noisy_study:  # It keeps no record: its noise hides the rows by which two answers differ.
+        return False
+    if study.is_forgotten:  # Its folder was deleted, or was restored from a backup that is older than the study.
+        return True
+    # A study that was approved automatically, by a policy, gets its record only when it starts.
+    needs_record = study.result is not None or (folder / ROWS_FILE).exists()
+    return needs_record and _read_record(folder) is None
 
 
 def missing_records(job: OwnJob[Any]) -> list[str]:
@@ -107,26 +114,27 @@ def missing_records(job: OwnJob[Any]) -> list[str]:
 
 
 def unknown_history(job: OwnJob[Any]) -> list[str]:
-    """Return warnings of the studies from before this member's ledger begins. Reads no table.
+    """Return warnings that there may be studies from before this member's ledger begins. Reads no table.
 
-    A member that has joined later, or has a new folder, gets no entries of earlier versions of the charter.
+    A member that has joined later, or has a new folder, gets no entries of earlier versions of the charter. Each
+    warning stops once a study of this data set has finished whose approver must have read it.
     """
-    if job.first_version == 1:
+    if job.first_version == 1:  # The ledger is complete.
         return []
-    # The approver of a noisy study has not read these warnings.
+    # Noisy studies are left out, because their approvers are not shown these warnings.
     exact_studies = [each for each in job.earlier() if each.kind in STUDIES and not each.is_noisy_study]
-    own_studies = [
+    finished_studies = [
         each for each in exact_studies if each.result is not None and each.datasets.get(job.member) == job.dataset.name
     ]
     begins = f"this folder's ledger begins with version {job.first_version} of the charter"
     warnings = []
-    if not own_studies:  # No policy approves with a warning, so a person reads this one once.
+    if not finished_studies:  # A warning prevents automatic approval, so a person will read it.
         warnings.append(
             f"{begins}; if the data set {job.dataset.name} was in studies before, under another key or folder, nobody "
             "can tell whether their answers and this one together show single rows"
         )
-    has_usual_members = any(each.datasets.keys() == {*job.charter.names()} for each in own_studies)
-    if not has_usual_members and job.member not in job.options.consent:
+    had_same_members = any(each.datasets.keys() == {*job.charter.names()} for each in finished_studies)
+    if not had_same_members and job.member not in job.options.consent:
         warnings.append(
             f"{begins}; if the others have done studies without {job.member} before, the differences expose its sums, "
             f"and they refuse this one unless you approve with --consent {job.member}"
@@ -135,39 +143,50 @@ def unknown_history(job: OwnJob[Any]) -> list[str]:
 
 
 def near_jobs(job: OwnJob[StudyCharter], sketch: Sketch, min_rows: int) -> dict[str, int]:
-    """Return the studies whose rows differ from these by few, with that number; see also `missing_records`.
+    """Return the studies whose rows differ from the sketched ones in 1 to `min_rows` - 1, by id with that number.
 
-    Those count that have started or still may, and no proposal that has ended before its start.
+    Only studies that have started, or still may, are compared. One that has ended before its start shows nothing.
     """
     distances = {}
     signed = {each.id for each in job.earlier() if each.is_own}
     for path in sorted(job.home.path.glob(f"{JOBS_FOLDER}/*/{SKETCH_FILE}")):
-        other, record = path.parent.name, _record(path.parent)
+        other = path.parent.name  # that job's id
+        record = _read_record(path.parent)
         if other == job.folder.name or record is None:
             continue
         rows, other_sketch = record
-        if rows.starts or other in signed or job.is_open(other):
-            distances[other] = closest(sketch, other_sketch, min_rows, is_same_table=rows.dataset == job.dataset.name)
-    return {other: distance for other, distance in distances.items() if distance}  # 0: the same rows, or far apart
+        may_have_answer = rows.starts or other in signed or job.is_open(other)
+        if not may_have_answer:
+            continue
+        distance = closest(sketch, other_sketch, min_rows, is_same_table=rows.dataset == job.dataset.name)
+        if distance:  # It is 0 in both harmless cases: the rows are the same, or differ in many.
+            distances[other] = distance
+    return distances
 
 
 def exposed_members(
-    job: OwnJob[Any], colluders: int, counts: Callable[[EarlierJob], bool] = lambda each: each.kind in STUDIES
+    job: OwnJob[Any], colluders: int, is_relevant: Callable[[EarlierJob], bool] = lambda each: each.kind in STUDIES
 ) -> list[str]:
     """Return the members whose own sums follow from this job and the earlier ones on its data sets.
+
+    For example, a total over A, B and C, less an earlier one over A and B, is the sum of C alone.
 
     Args:
         job: the new job.
         colluders: how many members may pool what they know.
-        counts: says which earlier jobs to consider; by default the studies.
+        is_relevant: says which earlier jobs to consider; by default the studies.
     """
-    earlier = [set(each.datasets.items()) for each in job.earlier() if counts(each)]
+    earlier = [set(each.datasets.items()) for each in job.earlier() if is_relevant(each)]
     # The others' names for their data sets are not known here. Most likely they are the same.
     datasets = {(name, job.dataset.name) for name in job.charter.names()}
-    groups = {frozenset(name for name, _ in each) for each in _connected(datasets, earlier)}
+    groups = {_members_of(study) for study in _connected(datasets, earlier)}
     if not groups or frozenset(job.charter.names()) in groups:  # the same members again give no new difference
         return []
     return sorted(_victims([*groups, job.charter.names()], colluders))
+
+
+def _members_of(study: _Datasets) -> frozenset[str]:
+    return frozenset(member for member, _ in study)
 
 
 def _connected(datasets: _Datasets, studies: list[_Datasets]) -> list[_Datasets]:
@@ -191,6 +210,7 @@ def _victims(groups: list[Collection[str]], colluders: int) -> Iterator[str]:
         for group in groups:
             if indices := [index for index, name in enumerate(names) if name in group]:
                 numbered_groups.append(indices)
+        # Which member's sums are the easiest to isolate, and how many colluders does that take at least?
         isolation = isolating_set(group_sums(numbered_groups, released=True))
         if isolation is None or isolation.at_least > colluders:
             return

@@ -1,4 +1,9 @@
-"""The study "trees": gradient boosting (Chen and Guestrin 2016) on secret shares. See also `boosting/`."""
+"""The study "trees": gradient boosting (Chen and Guestrin 2016) on the rows of all members.
+
+This file has the study's options, its checks, and the tables and notes of its answer. `boosting/` grows the trees. It
+computes on secret shares, so that no member sees the histograms from which splits are chosen. A function that returns a
+`Circuit` is a generator that pauses for each exchange with the other members.
+"""
 
 import math
 from typing import Annotated, Literal
@@ -22,10 +27,13 @@ from p2pfl.studies.study import MaybeName, Name, Names, Needs, Study
 
 HELD_OUT = 0.2
 """The share of rows that `patience` holds out by default."""
-LEAST_L2, LARGEST_L2 = 0.25, 2.0**40
-"""In units of about the mean weight. The least outweighs the rounding of hessians, and the largest fits 64 bits."""
+LEAST_L2 = 0.25
+"""The smallest L2 penalty, in units of about a row's mean weight. It outweighs the rounding errors of the hessians."""
+LARGEST_L2 = 2.0**40
+"""The largest L2 penalty in that unit, so that the computation fits into 64 bits."""
 LEAVES_PER_ROW = 4
-"""With more leaves for each of its rows, a member is warned: each leaf is a rough equation for its rows' targets."""
+"""A member is warned if the model can have more leaves than this for each of its rows. Each leaf's value is a rough
+equation for the targets of its rows, and with enough equations the others can solve for them."""
 MAX_CLASSES_NAMED = 20
 
 
@@ -64,21 +72,28 @@ class Trees(Study):
 
     def needs(self) -> Needs:
         """Return the inputs, which may have missing values, the target and the weights."""
-        complete = (self.target, self.weights) if self.weights else (self.target,)
-        if twice := [name for name in complete if name in self.columns or complete.count(name) > 1]:
-            raise InvalidConfig(f"{twice[0]!r} can be only one of the target, the weights and an input; remove it")
-        monotone = (*self.increasing, *self.decreasing)
-        wrong = [name for name in monotone if name not in self.columns or monotone.count(name) > 1]
-        if self.columns and wrong:
-            raise InvalidConfig(f"{wrong[0]!r} must be an input, and either increasing or decreasing; correct it")
+        complete = (self.target, self.weights) if self.weights else (self.target,)  # Rows without these are left out.
+        self._verify_column_names(complete)
         if self.predicts == "classes":
-            return Needs(self.columns, complete, outcomes=(self.target,))
+            return Needs(self.columns, complete, outcomes=(self.target,))  # read as a category
         if self.predicts == "auto":
-            return Needs(self.columns, complete, target=self.target)
+            return Needs(self.columns, complete, target=self.target)  # read as a category if it has few values
         return Needs(self.columns, complete)
 
+    def _verify_column_names(self, target_and_weights: tuple[str, ...]) -> None:
+        """Check that no column has two roles, and that each monotone column is an input with one direction."""
+        for name in target_and_weights:
+            if name in self.columns or target_and_weights.count(name) > 1:
+                raise InvalidConfig(f"{name!r} can be only one of the target, the weights and an input; remove it")
+        if not self.columns:  # The default inputs are not known yet.
+            return
+        monotone = (*self.increasing, *self.decreasing)
+        for name in monotone:
+            if name not in self.columns or monotone.count(name) > 1:
+                raise InvalidConfig(f"{name!r} must be an input, and either increasing or decreasing; correct it")
+
     def subject(self) -> str:
-        """Return the name of the target."""
+        """Return the study's title."""
         return f"Boosted trees for {self.target}"
 
     def detail(self) -> str:
@@ -100,7 +115,7 @@ class Trees(Study):
 
     def warnings(self, rows: Rows) -> list[str]:
         """Return a warning if the model has many leaves for this member's rows."""
-        models = len(np.unique(rows[self.by].values)) if self.by else 1  # Each group gets its own.
+        models = len(np.unique(rows[self.by].values)) if self.by else 1  # --by fits a model for each of its values.
         leaves = models * self.trees * 2**self.depth
         if leaves <= LEAVES_PER_ROW * count(rows):
             return []
@@ -125,8 +140,8 @@ class Trees(Study):
         roles = roles_among(member.place, member.members, self.colluders)
         trained = yield from train(member, roles, terms, objective, examples)
 
-        categories = tuple(map(bool, examples.levels))
-        forest = Forest(self.columns, categories, len(classes), objective.base, trained.trees)
+        is_category = tuple(levels > 0 for levels in examples.levels)
+        forest = Forest(self.columns, is_category, len(classes), objective.base, trained.trees)
         target = Part(column=self.target)
         described = about("trees", rows, self.columns, target, classes=classes, held_out=self._held_out_share())
         tables, plots = self._figures(member, forest, objective, trained)
@@ -139,10 +154,12 @@ class Trees(Study):
         return self.held_out
 
     def _examples(self, rows: Rows, classes: list[str]) -> Examples:
+        """Return this member's rows as arrays for the training. A class is given by its position in `classes`."""
         target = rows[self.target]
         y = target.values
         if classes:
-            y = target.recoded([*map(classes.index, target.levels[:-1]), math.nan])
+            class_of_level = [classes.index(level) for level in target.listed_levels]
+            y = target.recoded([*class_of_level, math.nan])  # A last level stands for all unlisted values.
         columns = [rows[name].values for name in self.columns]
         is_held = np.zeros(count(rows), bool)
         if share := self._held_out_share():
@@ -151,6 +168,7 @@ class Trees(Study):
         return Examples(columns, [len(rows[name].levels) for name in self.columns], y, weights, is_held)
 
     def _terms(self, member: StudyMember, objective: Objective) -> TrainingTerms:
+        """Return the options as the training takes them. It divides the rows' weights by `weight_scale`, and so l2."""
         l2 = min(max(self.l2 / objective.weight_scale, LEAST_L2), LARGEST_L2)
         rules = GrowthRules(self.trees, self.depth, self.rate, l2, floor=max(self.leaf_rows, member.min_rows))
         directions = dict.fromkeys(self.increasing, 1) | dict.fromkeys(self.decreasing, -1)
@@ -160,17 +178,21 @@ class Trees(Study):
     def _figures(
         self, member: StudyMember, forest: Forest, objective: Objective, trained: Trained
     ) -> tuple[list[Table], list[Plot]]:
-        measured_rows = "held-out" if trained.own_losses else "training"
+        """Return the tables and plots of the answer: the columns' importance, the fit, and this member's losses."""
+        measured_rows = "held-out" if _has_held_out_rows(trained) else "training"
         loss_name = f"{measured_rows} log loss" if forest.classes else f"{measured_rows} RMSE"
         gains = sorted(zip(self.columns, forest.gains(), strict=True), key=lambda pair: -pair[1])
-        fit = [*objective.rows, len(forest.trees) // forest.width, trained.loss]
+        training_rows, held_rows = objective.rows
+        trees_per_class = len(forest.trees) // forest.width
+        fit = [training_rows, held_rows, trees_per_class, trained.loss]
         tables = [
             Table("importance", "Importance", ["column", "share of the gain"], gains),
             Table("fit", "Fit", ["rows", "held out", "trees", loss_name], [fit]),
         ]
         bars = Series("", [gain for _, gain in gains], names=[name for name, _ in gains])
         plots = [Plot("importance", "Importance", "bars", "share of the gain", "", [bars])]
-        if losses := trained.own_losses:
+        if _has_held_out_rows(trained):
+            losses = trained.own_losses  # of this member's held-out rows, after 0, 1, 2, ... trees
             title = "Loss of the member's own rows; it is not sent"
             lines = [[trees, loss, member.name] for trees, loss in enumerate(losses)]
             tables.append(Table("losses", title, ["trees", loss_name, "member"], lines, is_shown=False, is_own=True))
@@ -181,9 +203,9 @@ class Trees(Study):
     def _notes(self, classes: list[str], rules: GrowthRules, objective: Objective, trained: Trained) -> list[str]:
         predicted = f"the classes {','.join(classes[:MAX_CLASSES_NAMED])}" if classes else "a number"
         notes = [f"The model predicts {predicted}.", "The loss is rounded, by less than 1 %."]
-        if not trained.own_losses:
+        if not _has_held_out_rows(trained):
             notes.append("No rows were held out, so the loss looks better than it is; see --patience and --held-out.")
-        if not trained.has_room:
+        if not trained.has_room:  # The rows are few compared with `floor`, the least size of a leaf.
             notes.append(
                 f"Many splits are blocked, because they would leave fewer than {rules.floor} rows of other members in "
                 "a leaf. Rows with a nearly certain target hardly count. "
@@ -196,9 +218,14 @@ class Trees(Study):
         return notes
 
 
+def _has_held_out_rows(trained: Trained) -> bool:
+    """Return whether any member has held rows out. Only then does the training record losses."""
+    return bool(trained.own_losses)
+
+
 def _classes_of(target: Column) -> list[str]:
     """Return the names of a target's classes; none for a number. Of two, a word for yes comes last."""
-    classes = list(target.levels[:-1])
+    classes = list(target.listed_levels)
     if len(classes) == 2:
         classes.sort(key=lambda name: name.casefold() in EVENTS)
     return classes
