@@ -24,7 +24,8 @@ from p2pfl.learning.tasks.script import Script
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.jobs.training.script_channel import Channel, connect
-from p2pfl.node.jobs.training.script_task import JoinedScript, _Link
+from p2pfl.node.jobs.training.script_link import ScriptLink
+from p2pfl.node.jobs.training.script_task import JoinedScript
 from p2pfl.node.script.frameworks import weights_of
 from p2pfl.node.script.joined import Joined
 from p2pfl.node.script.peer_link import PeerLink
@@ -96,9 +97,9 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
 
 def serve(task: Script, model: torch.nn.Module, run: Path, rounds: int) -> None:
     """Be the peer: have the script train in each round."""
-    link = _Link(run)
+    link = ScriptLink(run)
     joined = JoinedScript(task)
-    joined.take(link.hello, link)
+    joined.accept_hello(link.hello, link)
     for number in range(rounds):
         joined.train(model, number)
     link.ask({})  # The script ends the connection.

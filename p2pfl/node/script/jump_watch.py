@@ -1,8 +1,14 @@
-"""Notices that a torch model jumps back to its own weights after an average. The member would train alone, in silence.
+"""Warns if a script's torch model jumps back to its weights from before the average. The member would train alone.
 
-It happens if an optimizer steps a copy of the weights and writes that over the model, as in mixed precision, or if the
-script loads a checkpoint of its own. The end of a round does not show it: where members' data differ, honest training
-also returns to where it was. But it gets there step by step. So hooks look at a few values after the *first* step.
+`p2pfl.join` writes the average into the model at the start of each round. That is undone if an optimizer steps a copy
+of the weights and writes that over the model, as in mixed precision, or if the script loads a checkpoint of its own.
+
+The end of a round does not show it: where members' data differ, honest training also returns to where it was. But it
+gets there step by step. So a hook samples a few parameters in each backward pass, and there are two signs of a jump:
+
+* After the *first* step, the model is much nearer to its old weights than to the average (`_has_jumped`).
+* An optimizer has a *stale copy* of a parameter, which still had the old weights after the average, and at the end of
+  the round the parameter equals that copy (`was_overwritten_by_copy`). This also works in rounds of a single step.
 """
 
 import warnings
@@ -18,7 +24,7 @@ from p2pfl.node.script.shards import shard_of
 _WATCHED_TENSORS = 16
 _SAMPLE_SIZE = 256
 _NEAR = 0.25
-"""A model has jumped back if its distance from its own weights is less than this part of that from the average."""
+"""A model has jumped back if its distance from its old weights is less than this share of that from the average."""
 
 
 class JumpWatch:
@@ -26,7 +32,7 @@ class JumpWatch:
 
     Args:
         state: returns the model's tensors by key.
-        keep: the script's objects. Among them, optimizers may have a copy of the weights.
+        keep: the objects that the script gave to `p2pfl.join`. Its optimizers are searched for copies of the weights.
     """
 
     def __init__(self, state: Callable[[], Mapping[str, Tensor]], keep: Sequence[Any]) -> None:
@@ -64,12 +70,14 @@ class JumpWatch:
         """Return a probe for each watched parameter that the average has changed."""
         of_model = {id(tensor) for tensor in self._state().values()}
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        foreign = [tensor for group in groups for tensor in group["params"] if id(tensor) not in of_model]
+        # An optimizer's tensor that is not in the model may be a copy of a parameter with the same shape.
+        outside_model = [tensor for group in groups for tensor in group["params"] if id(tensor) not in of_model]
         probes = []
         for key, parameter in self._watched().items():
             before = self._samples_before_average.get(key)
             if before is not None and not torch.equal(before, _sample(parameter)):
-                probes.append(_Probe(parameter, before, [each for each in foreign if each.shape == parameter.shape]))
+                possible_copies = [each for each in outside_model if each.shape == parameter.shape]
+                probes.append(_Probe(parameter, before, possible_copies))
         return probes
 
     def _warn(self, round: int, advice: str) -> None:
@@ -85,8 +93,9 @@ class _Probe:
     """Samples of one parameter in one round.
 
     Attributes:
-        before, average: from before the average was loaded, and of the average.
-        after_step: from the first backward pass in which it no longer has the average; None until then.
+        before: the sample from before the average was written into the model.
+        average: the sample of the average.
+        after_step: the first sample that differs from the average; None until an optimizer has made a step.
     """
 
     def __init__(self, parameter: Tensor, before: Tensor, possible_copies: list[Tensor]) -> None:
@@ -102,19 +111,20 @@ class _Probe:
         return self.parameter.register_post_accumulate_grad_hook(self.look)  # type: ignore[no-untyped-call]
 
     def look(self, _: Tensor) -> None:
-        """Take a sample, during a backward pass."""
+        """Sample the parameter in a backward pass. Before the first step, note which of its copies are stale."""
         if self.after_step is not None:
             return
         if self.parameter.is_cuda and torch.cuda.is_current_stream_capturing():  # A CUDA graph allows no reading.
             return
         now = _sample(self.parameter)
-        if torch.equal(now, self.average):
+        is_before_first_step = torch.equal(now, self.average)
+        if is_before_first_step:
             self._stale_copies = [each for each in self._possible_copies if self._has_values(each, self.before)]
         else:
             self.after_step = now
 
     def was_overwritten_by_copy(self) -> bool:
-        """Return whether the parameter now equals a tensor that has missed the average. One step is enough for that."""
+        """Return whether the parameter now equals one of its stale copies."""
         now = _sample(self.parameter)
         return any(self._has_values(copy, now) for copy in self._stale_copies)
 
@@ -123,6 +133,7 @@ class _Probe:
 
 
 def _has_jumped(probes: Sequence[_Probe]) -> bool:
+    """Return whether the first step has brought the parameters much nearer to their old values than to the average."""
     squares_from_before = 0.0
     squares_from_average = 0.0
     for probe in probes:
@@ -138,7 +149,7 @@ def _is_trained(tensor: Tensor) -> bool:
 
 
 def _sample(tensor: Tensor) -> Tensor:
-    """Return a copy of evenly spaced values of this rank's shard, in float64 on the processor."""
+    """Return a copy of evenly spaced values of the part that this process holds, in float64 on the processor."""
     values = shard_of(tensor).reshape(-1)
-    stride = values.numel() // _SAMPLE_SIZE | 1  # odd, so that it does not stay in one column
+    stride = (values.numel() // _SAMPLE_SIZE) | 1  # odd, so that the sample does not stay in one column of a matrix
     return values[::stride].cpu().to(torch.float64, copy=True)

@@ -1,4 +1,9 @@
-"""The peer that a script talks to: one that it starts itself, or one that runs already."""
+"""Finds or starts the peer for a user's script that has called `p2pfl.join`.
+
+The script trains, and a peer in another process talks to the other members. If the user runs that peer already, with
+`p2pfl peer` or `p2pfl serve`, the script only connects to it. Otherwise it starts one as its child, and stops it at the
+end. It does so at most once: a peer that ends before its last round is an error, and is not started again.
+"""
 
 import os
 import signal
@@ -20,15 +25,17 @@ from p2pfl.node.jobs.training.script_channel import SCRIPT, Channel, connect
 OUTPUT_FILE = "peer-output.txt"
 """In the run folder: what the peer of a script has printed."""
 POLL_SECONDS = 0.05
-STOP_SECONDS = (0.3, 30.0)
-"""How long a peer gets after the first signal, which lets it end its round, and after the second, to save its model."""
+FIRST_SIGNAL_SECONDS = 0.3
+"""How long to wait after the first SIGTERM, which asks a peer to stop at the end of its round."""
+SECOND_SIGNAL_SECONDS = 30.0
+"""How long to wait after the second SIGTERM, on which a peer saves its model and stops at once."""
 
 
 class PeerProcess:
     """Finds or starts the peer of a member's folder.
 
     Raises:
-        InvalidConfig: the folder is no member's.
+        InvalidConfig: the folder is not a member's, or has no training that a script could join.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -46,24 +53,25 @@ class PeerProcess:
             raise InvalidConfig(f"{folder}: p2pfl serve trains this charter's task itself; stop it, or name a job")
 
     def home(self) -> Home:
-        """Return the folder's settings, with the charter and the run folder that hold now."""
+        """Return the folder's settings, read anew because the charter and its run folder may have changed."""
         return open_home(self._folder)
 
     def connect(self) -> Channel | None:
-        """Return a connection to the peer; None if it has completed all rounds.
+        """Wait for a connection to the peer, and start a peer if there is none. Return None if all rounds are done.
 
         Raises:
             P2pflError: the peer has ended before that.
         """
         while True:
-            is_running = self._is_peer_running()  # first, so that all that it did before its end is seen below
+            # Ask this first. If the peer has ended by now, the checks below see all that it has written.
+            is_running = self._is_peer_running()
             if (channel := connect(self.home().run_path)) is not None:
                 self._has_connected = True
                 return channel
             if not is_running:
                 if self._is_finished():
                     return None
-                self._verify_first_start()
+                self._raise_if_peer_has_died()
                 self._start()
             time.sleep(POLL_SECONDS)
 
@@ -72,7 +80,7 @@ class PeerProcess:
         child = self._child
         if child is None:
             return
-        for seconds in STOP_SECONDS:
+        for seconds in (FIRST_SIGNAL_SECONDS, SECOND_SIGNAL_SECONDS):
             child.send_signal(signal.SIGTERM)
             with suppress(subprocess.TimeoutExpired):
                 child.wait(seconds)
@@ -80,9 +88,10 @@ class PeerProcess:
         child.wait()
 
     def _is_peer_running(self) -> bool:
+        """Return whether a peer is at work, so that it is worth waiting for its socket."""
         if self._child is not None:
             return self._child.poll() is None
-        # Under `p2pfl serve`, the charter's own training has a process that may not listen yet.
+        # `p2pfl serve` starts the training in a process of its own, which may not be listening yet.
         is_served = Consortium(self._folder).peer.is_serving and not self._is_finished()
         if is_served:
             return True
@@ -93,11 +102,12 @@ class PeerProcess:
         home = self.home()
         return has_finished(home.run_path, load_charter(home.charter_path))
 
-    def _verify_first_start(self) -> None:
-        """If there has been a peer, it has ended too early: raise its error, the last one that it printed."""
+    def _raise_if_peer_has_died(self) -> None:
+        """Raise if this script has had a peer before. It is called when none runs, although rounds remain."""
         if self._child is not None:
             lines = self._output.read_text(errors="replace").strip().splitlines()
-            last = next((line.removeprefix("error: ") for line in reversed(lines) if line.startswith("error: ")), None)
+            errors = [line.removeprefix("error: ") for line in lines if line.startswith("error: ")]
+            last = errors[-1] if errors else None
             failure = InvalidConfig if self._child.returncode == InvalidConfig.exit_code else RoundFailed
             raise failure(last or f"the peer has ended before the last round; see {self._output}, and start again")
         if self._has_connected:

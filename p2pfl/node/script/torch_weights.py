@@ -1,4 +1,11 @@
-"""The `Weights` of a script that trains a `torch.nn.Module`. Its keys are those of the model's `state_dict`."""
+"""Gives `p2pfl.join` access to a user's `torch.nn.Module`: it writes each average into it, and reads it after training.
+
+Tensors are named by their *keys* in the model's `state_dict`. `keep` is the argument of `p2pfl.join` with the objects,
+such as optimizers, whose states are to survive a restart. Together these states are the *kept state*.
+
+A script may run in several processes, its *ranks*, and each of these may hold only a *shard* of each tensor. Only the
+first rank talks to the peer.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -19,7 +26,7 @@ from p2pfl.node.script.jump_watch import JumpWatch
 from p2pfl.node.script.weights import Evaluate
 
 OF_RANKS = "ranks"
-"""The only key of a kept state that `ranks.link` has put together from the different states of several ranks."""
+"""If the ranks' kept states differ, `ranks/link.py` stores them as a list under this key."""
 
 
 class TorchWeights:
@@ -28,10 +35,10 @@ class TorchWeights:
     If the model is sharded, all ranks call each method together.
 
     Attributes:
-        is_first_rank: False in a process whose tensors the peer does not get.
+        is_first_rank: False in the other ranks, which take part in each read but get no tensors.
 
     Raises:
-        InvalidConfig: `keep` has the model, or an object without a state; or no average could reach the model.
+        InvalidConfig: `keep` has the model or an object without a state, or the model's weights cannot be written.
     """
 
     def __init__(self, model: nn.Module, keep: Sequence[Any]) -> None:
@@ -59,10 +66,14 @@ class TorchWeights:
         return shapes
 
     def tied(self) -> dict[str, str]:
-        """Return, for each further key of a tied tensor, its first key."""
-        state = self._state()
-        first_keys = {id(tensor): key for key, tensor in reversed(state.items())}
-        return {key: first_keys[id(tensor)] for key, tensor in state.items() if first_keys[id(tensor)] != key}
+        """Return the keys that name the same tensor as an earlier key (tied weights), each with the first such key."""
+        first_keys: dict[int, str] = {}  # by the identity of the tensor
+        tied = {}
+        for key, tensor in self._state().items():
+            first_key = first_keys.setdefault(id(tensor), key)
+            if first_key != key:
+                tied[key] = first_key
+        return tied
 
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
         """Copy these values into the model."""
@@ -72,7 +83,7 @@ class TorchWeights:
                 shards.copy_into(state[key], tensor_of(raw))
 
     def read(self, keys: Collection[str]) -> dict[str, RawTensor]:
-        """Return the present values of these tensors."""
+        """Return the present values of these tensors, gathered from all shards. Other ranks than the first get none."""
         state = self._state()
         tensors = {}
         for key in keys:
@@ -86,12 +97,12 @@ class TorchWeights:
         return self._jump_watch.round(round) if self.is_first_rank else nullcontext()
 
     def frozen_checksums(self) -> dict[str, int]:
-        """Return the checksums of the parameters that require no gradient. All ranks get the same of a sharded one."""
+        """Return by key the checksum of each parameter that requires no gradient, summed over its shards."""
         frozen = {key: tensor for key, tensor in self._state().items() if _is_frozen(tensor)}
         return {key: shards.sum_over_shards(each, checksum(shards.shard_of(each))) for key, each in frozen.items()}
 
     def metrics(self, evaluate: Evaluate) -> object:
-        """Return what the user's function says of the model in the mode `eval`."""
+        """Call the user's function with the model in the mode `eval`, and restore each module's mode afterwards."""
         modes = [(module, module.training) for module in self.model.modules()]
         self.model.eval()
         metrics = evaluate(self.model)
@@ -109,8 +120,8 @@ class TorchWeights:
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""
         kept = decode(kept_state)
-        if OF_RANKS in kept:
-            raise other_number_of_ranks(len(kept[OF_RANKS]), 1)
+        if OF_RANKS in kept:  # With several ranks, each would have been given only its own state.
+            raise other_number_of_ranks(before=len(kept[OF_RANKS]), now=1)
         if kept["kinds"] != self._kinds():
             raise InvalidConfig(
                 f"p2pfl.join: keep had [{', '.join(kept['kinds'])}] before the restart, and has "
@@ -124,13 +135,13 @@ class TorchWeights:
         return [type(each).__name__ for each in self._keep]
 
     def _state(self) -> dict[str, Tensor]:
-        """Return the model's tensors under all their keys, as they are now: `to` replaces buffers."""
+        """Return the model's tensors under all their keys. They are not cached, since `model.to` replaces buffers."""
         state = unwrapped(self.model).state_dict(keep_vars=True)
         return {key: value for key, value in state.items() if isinstance(value, Tensor)}
 
 
 def other_number_of_ranks(before: int, now: int) -> InvalidConfig:
-    """Return the error for kept states that cannot be divided anew."""
+    """Return the error for a restart with another number of ranks, if each rank had a kept state of its own."""
     return InvalidConfig(
         f"p2pfl.join: keep has another state for each of the {before} ranks before the restart, and now there are "
         f"{now}; start {before} again"

@@ -1,17 +1,21 @@
-"""The peer's side of `p2pfl.join`: a task whose loop runs in a user's script.
+"""The peer's side of `p2pfl.join`: a task whose training loop runs in a user's script, in another process.
 
-The script connects to the peer over a socket (`script_channel`), and first sends a *hello*: what it has. From then on
-the peer's task is a `JoinedScript`, which sends the model to the script to be trained or evaluated. The script's side
-is `p2pfl.node.script.joined`. A model's *constants* are tensors that training never changes.
+The script connects to the peer (`script_link.py`), and first sends a *hello* that describes its model and data. From
+then on the peer's task is a `JoinedScript`, which sends the model to the script to be trained or evaluated. The
+script's side is `p2pfl.node.script.joined`.
+
+Two arguments of `p2pfl.join` matter here. `keep` has objects, such as an optimizer, whose states the peer stores so
+that they survive a restart. `same` has values that must be equal at all members, such as the list of classes.
+
+A model's *constants* are tensors that training never changes. Its *personal* tensors stay with one member, and may have
+other shapes than in the charter's model.
 """
 
 import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +33,8 @@ from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
 from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, read_bytes, write_atomic
-from p2pfl.node.jobs.training.script_channel import SCRIPT, SOCKET_FILE, Channel, listen
+from p2pfl.node.jobs.training.script_channel import SCRIPT
+from p2pfl.node.jobs.training.script_link import ScriptLink
 
 HELLO_FILE = "script.state"
 """In the run folder: the script's first message, without which the shapes in a checkpoint are unknown."""
@@ -56,10 +61,11 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     if not trains:
         return _as_last_joined(task, run)
     script_pid = os.environ.get(SCRIPT)  # None unless a script has started this peer
-    if script_pid is None and not isinstance(task, Script):
+    is_trained_by_script = script_pid is not None or isinstance(task, Script)
+    if not is_trained_by_script:
         return task
-    has_own_measure = type(task).measure is not Task.measure
-    if has_own_measure:
+    overrides_measure = type(task).measure is not Task.measure
+    if overrides_measure:
         raise InvalidConfig(
             f"the task {charter.task.source} measures its data before it trains, which no script does; run p2pfl peer"
         )
@@ -67,15 +73,21 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
     verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
     if is_held(run) or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
+    link = _wait_for_script(run, script_pid)
+    joined.accept_hello(link.hello, link)
+    return joined
+
+
+def _wait_for_script(run: Path, script_pid: str | None) -> ScriptLink:
+    """Return the link once a script has connected, and store its hello. `script_pid`: the one that started the peer."""
     if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
         threading.Thread(target=_end_with, args=(int(script_pid),), daemon=True).start()
     make_folder(run)
-    link = _Link(run)
+    link = ScriptLink(run)
     write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
-    joined.take(link.hello, link)
-    return joined
+    return link
 
 
 def same_of(task: Task) -> Mapping[str, str]:
@@ -96,7 +108,7 @@ def _as_last_joined(task: Task, run: Path) -> Task:
     if not (run / HELLO_FILE).exists():
         return task
     joined = JoinedScript(task)
-    joined.take(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
+    joined.accept_hello(decode(read_bytes(run / HELLO_FILE, "what the script has told")))
     return joined
 
 
@@ -104,74 +116,15 @@ def _end_with(parent: int) -> None:
     """End the process when the script was killed, so that its next start finds the folder and the port free."""
     while os.getppid() == parent:
         time.sleep(_WATCH_SECONDS)
-    os._exit(1)  # as in a crash, for which all is on the disk
-
-
-class _Link:
-    """The connection to a script. If the script ends, the next one takes its place.
-
-    Attributes:
-        hello: the script's first message: `examples`, `evaluates`, and `own`, its tensors with shapes of their own.
-        same: the digests of what the first script gave as `same`, by key. Each later one must give these.
-        warnings: what the script is to show with its next round.
-        is_new: whether this script has not got the constants yet.
-        lacks_state: whether it has not got back what its predecessor kept.
-    """
-
-    def __init__(self, run: Path) -> None:
-        self._listener = listen(run)
-        weakref.finalize(self, self._listener.close)
-        weakref.finalize(self, (run / SOCKET_FILE).unlink, missing_ok=True)  # programs for backups stumble over it
-        self._channel: Channel | None = None
-        self.same: dict[str, str] | None = None
-        self.warnings: list[str] = []
-        self.wait()
-
-    def wait(self) -> None:
-        """Return when a script is connected."""
-        while self._channel is None:
-            channel = Channel(self._listener.accept()[0])
-            with suppress(OSError):
-                self._greet(channel)
-            if self._channel is None:
-                channel.close()
-
-    def _greet(self, channel: Channel) -> None:
-        """Read a script's hello, and either take the script or tell it why not."""
-        hello = channel.receive()
-        if self.same is None:
-            self.same = hello["same"]
-        if differences := hello["same"].items() ^ self.same.items():  # The others have compared theirs with the first.
-            key, _ = min(differences)
-            refusal = f"p2pfl.join: same[{key!r}] is not as when this training began; give what the first script gave"
-            channel.send({"refusal": refusal})
-            return
-        own = {name: tensor_of(raw).clone() for name, raw in hello["tensors"].items()}
-        self.hello = {"own": own, "examples": hello["examples"], "evaluates": hello["evaluates"]}
-        self._channel = channel
-        self.is_new = True
-        self.lacks_state = True
-
-    def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
-        """Return the script's answer; None if it is gone."""
-        if self._channel is None:
-            return None
-        try:
-            self._channel.send(request)
-            self.is_new = False
-            return self._channel.receive()
-        except OSError:
-            self._channel.close()
-            self._channel = None
-            return None
+    os._exit(1)  # This is as safe as a crash: all that a restart needs is on the disk.
 
 
 class JoinedScript(LoopTask):
-    """Has the model of another task, and lets a script train and evaluate it."""
+    """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
-        # Attributes named `_p2pfl…` are shared by all copies of a task. They hold its constants, which are taken over
-        # here; and the original task and the link, which must not be copied.
+        # When a task is copied, its attributes named `_p2pfl…` are shared instead. The wrapped task keeps its constants
+        # in such attributes, so they are taken over. The wrapped task and the link get such names to be shared too.
         vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
         self._p2pfl_task = task
         self._personal: dict[str, Tensor] = {}
@@ -179,9 +132,9 @@ class JoinedScript(LoopTask):
         self._kept = bytearray()
         """The states of what the script gave as `keep`, such as its optimizer, after its last round."""
 
-    def take(self, hello: Mapping[str, Any], link: _Link | None = None) -> None:
-        """Take what a script has told of itself, and the link to train over."""
-        self._personal = hello["own"]
+    def accept_hello(self, hello: Mapping[str, Any], link: ScriptLink | None = None) -> None:
+        """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
+        self._personal = hello["own"]  # The key is fixed, since hellos are stored.
         self._examples = hello["examples"]
         vars(self)[OWN_SHAPES] = frozenset(self._personal)  # so that loading a model does not insist on their shapes
         if link is not None:
@@ -206,8 +159,8 @@ class JoinedScript(LoopTask):
         answer = None
         while answer is None:
             link.wait()
-            kept = self._kept if link.lacks_state else b""
-            link.lacks_state = False
+            kept = self._kept if link.needs_kept_state else b""
+            link.needs_kept_state = False
             answer = link.ask(
                 {"round": round, "tensors": self._tensors(model), "kept": kept, "warnings": link.warnings}
             )
@@ -230,7 +183,7 @@ class JoinedScript(LoopTask):
         return {"kept": torch.frombuffer(self._kept, dtype=torch.uint8)} if self._kept else {}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Keep them for the script's first round."""
+        """Store the states from `state_dict`. The script gets them with its first round."""
         kept = state.get("kept")
         if isinstance(kept, Tensor):
             self._kept = bytearray(kept.numpy().data)
@@ -239,5 +192,5 @@ class JoinedScript(LoopTask):
 
     def _tensors(self, model: nn.Module) -> dict[str, RawTensor]:
         """Return the tensors to send. A script gets the constants only once."""
-        already_sent = () if self._p2pfl_link.is_new else constants_of(self)
+        already_sent = () if self._p2pfl_link.needs_constants else constants_of(self)
         return {name: raw_of(tensor) for name, tensor in tensors_of(model).items() if name not in already_sent}

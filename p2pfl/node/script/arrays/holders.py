@@ -1,7 +1,12 @@
-"""One class for each kind of object that has arrays: a nest, an object of Flax's NNX, a Keras model or optimizer.
+"""Lets `p2pfl.join` read and write the arrays of models and optimizers that are not torch's, all in the same way.
 
-A *buffer* is an array that is a statistic and no parameter, as in batch norm. Masked sums give it a wider range.
-A *frozen* array is never trained, and never sent.
+A *holder* wraps one such object: a *nest*, which is dicts, lists or tuples with arrays in them; an object of Flax's
+NNX; or a Keras model or optimizer. `holder_of` chooses the class for a model. Each array, or *leaf*, has a *key* such
+as `layers.0.bias`. A holder returns its `leaves`, and can `write` new values. A model's holder also lists:
+
+* `buffers`: the arrays that are statistics and not parameters, as in batch norm. Their values can be much larger, so
+  the fixed-point numbers of a masked sum give them a wider range.
+* `frozen`: the arrays that are never trained, and therefore never sent.
 """
 
 import sys
@@ -17,10 +22,10 @@ from p2pfl.node.script.arrays.nests import leaves_of, with_tensors
 
 
 class Nest:
-    """Arrays in containers; see `nests`.
+    """Holds dicts, lists, tuples or JAX's pytrees with arrays in them; see `nests.py`.
 
     Attributes:
-        value: the nest. After `write` it is another object, unless it is a dict or a list.
+        value: the nest. `write` changes a dict or a list in place, and replaces any other container by a new one.
     """
 
     def __init__(self, value: Any) -> None:
@@ -40,7 +45,7 @@ class Nest:
         return [key for key in self.leaves() if "batch_stats" in key.split(".") or key.endswith(endings)]
 
     def frozen(self) -> list[str]:
-        """Return no keys: what a script does not train, it leaves out of the nest."""
+        """Return no keys, since a script leaves the arrays that it does not train out of the nest."""
         return []
 
 
@@ -54,7 +59,8 @@ class FlaxObject:
 
     def __init__(self, value: Any, *, is_model: bool) -> None:
         self.value = value
-        self._nnx = nnx = sys.modules["flax.nnx"]
+        nnx = sys.modules["flax.nnx"]  # The script has imported it; p2pfl does not depend on Flax.
+        self._nnx = nnx
         not_of_model = nnx.Any(nnx.RngState, nnx.Intermediate, nnx.Cache, nnx.Perturbation)
         self._filter = nnx.Not(not_of_model) if is_model else nnx.Everything()
 
@@ -130,7 +136,11 @@ class KerasModel:
 
 
 class KerasOptimizer:
-    """The variables of a Keras optimizer by their numbers. It is built now, so that a restart finds all of them."""
+    """A Keras optimizer. The key of a variable is its position.
+
+    Keras creates these variables at the first step. They are built here already, so that stored values can be written
+    into them after a restart.
+    """
 
     def __init__(self, value: Any, model: Any) -> None:
         if not value.built:
@@ -155,7 +165,7 @@ ModelHolder = Nest | FlaxObject | KerasModel
 
 
 def holder_of(model: Any) -> ModelHolder:
-    """Return the access to a model's arrays.
+    """Return the holder for a model.
 
     Raises:
         InvalidConfig: it is no model, or has no arrays.
@@ -194,7 +204,7 @@ def _unused(key: str, used: Container[str]) -> str:
 
 
 def _leaf_of(variable: Any) -> Any:
-    """Return the array of a Keras variable: its own with JAX, torch and numpy, else a copy."""
+    """Return the array inside a Keras variable if the backend is JAX, torch or numpy; else a copy as a numpy array."""
     return variable.value if is_leaf(variable.value) else variable.numpy()
 
 
