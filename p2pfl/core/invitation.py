@@ -2,7 +2,10 @@
 
 After `PREFIX` it has, in base64url, the msgpack array [VERSION, fields...] and the first 4 bytes of its SHA-256.
 
-Whoever has the line can read the draft and ask to join it. It holds no key of a member, and puts nothing into force.
+Whoever has the line can read the draft of the federation's charter, and ask to join. It holds no member's key, and does
+not make anybody a member: for that, all have to sign the charter.
+
+People send invitations by mail, so the reader also finds one in a saved mail, where its line may be broken or quoted.
 """
 
 import base64
@@ -27,7 +30,7 @@ MAX_LINE = 16_384
 MAX_TEXT = 4 << 20
 """How much of a saved mail is searched, in bytes. Its attachments come last."""
 MAX_FOUND = 32
-"""How many places that begin like an invitation are tried."""
+"""How many occurrences of `PREFIX` in a text are tried."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,7 @@ class Invitation:
         peer: the peer id of the member who answers.
         addresses: where it is reached.
         suite: the cipher suite of the connection.
-        channel: 32 bytes that both ends name when they connect.
+        channel: an identifier of 32 bytes, which both ends must give when they connect.
         secret: 16 bytes, from which the keys are derived that new members connect with; see
             `p2pfl.crypto.charter.guest_keys`.
     """
@@ -54,7 +57,7 @@ class Invitation:
     def __str__(self) -> str:
         """Return the line of text."""
         body = msgpack.packb([VERSION, *astuple(self)])
-        return PREFIX + base64.urlsafe_b64encode(body + _check(body)).decode().rstrip("=")
+        return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
 def text_of_mail(content: bytes) -> str:
@@ -79,11 +82,12 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
         InvalidConfig: the text holds no invitation, or not all of it.
     """
     joined = re.sub(r"[\s>\"'“”\u200b\xad]", "", text)  # without what mail programs put into a long line
-    lines = joined.split(PREFIX, MAX_FOUND)[1:]
-    if not lines:
+    _, *candidates = joined.split(PREFIX, MAX_FOUND)  # the text after each prefix
+    if not candidates:
         raise InvalidConfig(f"{where}: there is no invitation, which begins with {PREFIX}")
-    values = next(filter(None, map(_values, lines)), None)  # of the first line that is not damaged
-    if values is None or values[0] is None:
+    values = _first_intact(candidates)
+    version = values[0] if values else None
+    if version is None:
         raise InvalidConfig(f"{where}: is not complete; copy the whole line, or ask for it again")
     match values:
         case [1, str(name), str(peer), [*addresses], str(suite), bytes(channel), bytes(secret)]:  # 1 is `VERSION`
@@ -93,8 +97,20 @@ def read_invitation(text: str, where: str = "the invitation") -> Invitation:
     raise InvalidConfig(f"{where}: was made by another version of p2pfl; all members need the same version")
 
 
-def _values(line: str) -> list[Any]:
-    """Return the values of the invitation with which a text begins; none if it is damaged. msgpack knows its end."""
+def _first_intact(candidates: list[str]) -> list[Any]:
+    """Return the array of the first invitation that is not damaged; an empty list if all are."""
+    for candidate in candidates:
+        if values := _decoded_array(candidate):
+            return values
+    return []
+
+
+def _decoded_array(line: str) -> list[Any]:
+    """Return the msgpack array with which a base64url text begins; an empty list if it is damaged.
+
+    Spaces were removed, so the mail's next words may follow directly. That does no harm: msgpack stops at the end of
+    the array, and the checksum comes right after it.
+    """
     letters = re.split(r"[^A-Za-z0-9_-]", line[:MAX_LINE], maxsplit=1)[0]
     padding = "A" * (-len(letters) % 4)  # Unlike "=", this fits any number of letters.
     content = base64.urlsafe_b64decode(letters + padding)
@@ -105,9 +121,9 @@ def _values(line: str) -> list[Any]:
     except Exception:  # noqa: BLE001 - msgpack raises many types
         return []
     end = reader.tell()
-    is_intact = content[end : end + CHECK_BYTES] == _check(content[:end])
+    is_intact = content[end : end + CHECK_BYTES] == _checksum(content[:end])
     return values if is_intact and isinstance(values, list) else []
 
 
-def _check(body: bytes) -> bytes:
+def _checksum(body: bytes) -> bytes:
     return hashlib.sha256(body).digest()[:CHECK_BYTES]

@@ -1,10 +1,14 @@
 """The initial weights of a built-in task as a function of a seed, so that every member can compute them again.
 
-Whoever chooses the initial model can build it so that updates show single rows. A seed leaves no room for that.
+A member that may choose the initial model freely can craft weights under which the others' updates reveal single rows
+of their data. So the charter names a seed, and each member checks the model's file with `follows_from_seed`.
 
 The weights have the distributions that the tasks' own layers draw from. But torch does not promise equal random numbers
-across its releases and platforms, so they come from numpy's `RandomState`, whose numbers are frozen (NEP 19). Signed
-terms rely on what this module computes: a change needs a new key in the terms. It loads no torch.
+across its releases and platforms, so they come from numpy's `RandomState`, whose numbers are frozen (NEP 19). This
+module does not import torch.
+
+Never change what a seed gives: charters that are already signed would fail the check. Another way to draw weights needs
+a new setting in the charter.
 """
 
 import math
@@ -32,16 +36,25 @@ def seeded_weights(source: str, shapes: Shapes, seed: int) -> dict[str, NDArray[
         shapes: of all tensors of its model, by name.
         seed: from 0 to 2^32 - 1.
     """
-    if source != "tabular":
-        return {name: _tensor(name, shapes, seed) for name in shapes}
+    if source == "tabular":
+        return _tabular_weights(shapes, seed)
+    return {name: _tensor(name, shapes, seed) for name in shapes}
+
+
+def _tabular_weights(shapes: Shapes, seed: int) -> dict[str, NDArray[np.float32]]:
+    """Return the tensors of the task `tabular`, whose model scales its inputs and then applies `layers`.
+
+    The tensors of the scaling are zero, since they are measured from the data later. A linear model is all zero,
+    because random weights would only add noise to it.
+    """
     weights = {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
     layers = [name for name in shapes if name.startswith("layers.")]
-    # The scaling is not measured yet. A linear model starts at zero, too; see `p2pfl.learning.vector.untrained`.
-    has_hidden_layers = any(not name.startswith("layers.0.") for name in layers)
-    if has_hidden_layers:
-        for name in layers:
-            gain = FIRST_LAYER_GAIN if name == "layers.0.weight" else 1.0
-            weights[name] = gain * _tensor(name, shapes, seed)
+    is_linear = all(name.startswith("layers.0.") for name in layers)
+    if is_linear:
+        return weights
+    for name in layers:
+        gain = FIRST_LAYER_GAIN if name == "layers.0.weight" else 1.0
+        weights[name] = gain * _tensor(name, shapes, seed)
     return weights
 
 

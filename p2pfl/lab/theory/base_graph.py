@@ -3,15 +3,19 @@
 The source is Takezawa et al. 2023, "Beyond Exponential Graph" (arXiv 2305.11420), algorithms 1 to 3. Each round is a
 list of links with a receiver, a sender and a weight. Peers without links keep their vectors.
 
-k, the `degree`, is the most others that a peer meets in a round. There are three constructions, each on the one before:
+k, the `degree`, is the most others that a peer meets in a round. Each of three constructions builds on the one before:
 
-    `_hypercube`         for numbers of nodes with no prime factor above k + 1: small groups average, round by round
-    `simple_base_graph`  for any number: parts that have a hypercube, and rounds in which they meet
-    `base_graph`         the same with fewer rounds, if the number has some small factors
+1. `_hypercube` works if n has no prime factor above k + 1. Six nodes form a 3 x 2 grid. If the columns average in one
+   round and the rows in the next, all have the exact average. The paper calls this a hyper-hypercube.
+2. `simple_base_graph` works for any n. It splits the nodes into *parts* that each have a hypercube, and adds rounds in
+   which the parts exchange. A part consists of equal *blocks*. With k = 2, seven nodes are 21 in base 3: one part has
+   two blocks of three nodes, and the other has one block of one node.
+3. `base_graph` combines the two, which can save rounds if n has both small and large prime factors.
 """
 
 from dataclasses import dataclass
 from functools import cache
+from itertools import cycle
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,8 +32,12 @@ class Links:
     weights: NDArray[np.float64]
 
 
-def base_graph(n: int, degree: int) -> list[list[Links]]:
-    """Return the rounds of the Base-(degree+1) graph on nodes 0 to n-1 (algorithm 3), as [rounds][parts].
+Round = list[Links]
+"""The mixing matrix of one round, in pieces."""
+
+
+def base_graph(n: int, degree: int) -> list[Round]:
+    """Return the rounds of the Base-(degree+1) graph on nodes 0 to n-1 (algorithm 3).
 
     Let n = p q, where q has no factor up to degree + 1. The nodes are divided into p subsets of q nodes. First each
     subset runs a simple base graph, then a hyper-hypercube connects the subsets. If a simple base graph of all nodes
@@ -59,7 +67,7 @@ def _in_each(subsets: Nodes, links: Links) -> Links:
     return Links(receivers, senders, np.tile(links.weights, len(subsets)))
 
 
-def simple_base_graph(nodes: Nodes, degree: int) -> list[list[Links]]:
+def simple_base_graph(nodes: Nodes, degree: int) -> list[Round]:
     """Return the rounds of the simple Base-(degree+1) graph on `nodes` (algorithm 2).
 
     The digits a_l of n to base degree + 1 divide the nodes into parts of a_l (degree+1)^p_l nodes. First each part
@@ -67,23 +75,37 @@ def simple_base_graph(nodes: Nodes, degree: int) -> list[list[Links]]:
     blocks, with weights that give the later parts and each block the mean of all. Finally each block averages within
     itself.
     """
-    if len(nodes) == 1 or _factors(len(nodes), degree + 1) is not None:
-        return [[average(groups)] for groups in _hypercube(nodes[None], degree)]
+    has_hypercube = len(nodes) == 1 or _factors(len(nodes), degree + 1) is not None
+    if has_hypercube:
+        return [[average(groups)] for groups in _hypercube(_as_one_block(nodes), degree)]
     parts = _parts(nodes, degree + 1)  # each [blocks, size of a block]
-    # The largest part needs the most rounds: `first` as a whole, one to meet the others, and more for its blocks.
     largest = parts[0]
-    first = len(_hypercube(largest.reshape(1, -1), degree))
-    rounds: list[list[Links]] = [[] for _ in range(first + 1 + len(_hypercube(largest, degree)))]
+    # The largest part takes the longest: to average as a whole, one round to exchange, and to average its blocks.
+    first_exchange = len(_hypercube(_as_one_block(largest), degree))
+    round_count = first_exchange + 1 + len(_hypercube(largest, degree))
+    rounds: list[Round] = [[] for _ in range(round_count)]
     for part in parts:
-        _repeat(rounds, 0, first, part.reshape(1, -1), degree)
-    for number, part in enumerate(parts[:-1]):
-        rest = np.concatenate([later.ravel() for later in parts[number + 1 :]])
-        rounds[first + number] += _exchange(part, rest, degree)
-        _repeat(rounds, first + number + 1, len(rounds), part, degree)
+        _average_blocks(rounds[:first_exchange], _as_one_block(part), degree)
+
+    # The parts exchange with all later ones in turn, one part in each round.
+    *earlier_parts, last_part = parts
+    for number, part in enumerate(earlier_parts):
+        exchange = first_exchange + number
+        later_nodes = np.concatenate([later.ravel() for later in parts[number + 1 :]])
+        rounds[exchange] += _exchange(part, later_nodes, degree)
+        _average_blocks(rounds[exchange + 1 :], part, degree)
+
     # The last part has no later one to meet. If its blocks are single nodes, it averages as a whole.
-    last = parts[-1].reshape(1, -1) if parts[-1].shape[1] == 1 else parts[-1]
-    _repeat(rounds, first + len(parts) - 1, len(rounds), last, degree)
+    _, block_size = last_part.shape
+    last_blocks = _as_one_block(last_part) if block_size == 1 else last_part
+    after_exchanges = first_exchange + len(earlier_parts)
+    _average_blocks(rounds[after_exchanges:], last_blocks, degree)
     return rounds
+
+
+def _as_one_block(nodes: Nodes) -> Nodes:
+    """Return all these nodes as a single block, [1, nodes]."""
+    return nodes.reshape(1, -1)
 
 
 def average(groups: Nodes) -> Links:
@@ -101,28 +123,28 @@ def _exchange(part: Nodes, rest: Nodes, degree: int) -> list[Links]:
     because training changes the vectors in between.
     """
     blocks = len(part)
-    share = part.size / (part.size + len(rest))
-    met = part[:, : len(rest)].ravel()
-    meeting = np.tile(rest, blocks)
-    weights = np.full(len(met), share / blocks)
+    share = part.size / (part.size + len(rest))  # the part's share of the nodes that are left
+    # Pair i is partners[i] and visitors[i]: node j of `rest` meets node j of each block.
+    partners = part[:, : len(rest)].ravel()
+    visitors = np.tile(rest, blocks)
+    weights = np.full(len(partners), share / blocks)
     links = [
-        Links(met, meeting, weights),
-        Links(meeting, met, weights),
-        Links(met, met, 1.0 - weights),
+        Links(partners, visitors, weights),
+        Links(visitors, partners, weights),
+        Links(partners, partners, 1.0 - weights),  # what each keeps of its own vector
         Links(rest, rest, np.full(len(rest), 1.0 - share)),
     ]
+    # The other nodes average in groups of degree + 1, and those left over in one smaller group.
     idle = part[:, len(rest) :].ravel()
-    full = len(idle) - len(idle) % (degree + 1)
-    groups = (idle[:full].reshape(-1, degree + 1), idle[None, full:])
+    in_full_groups = len(idle) - len(idle) % (degree + 1)
+    groups = (idle[:in_full_groups].reshape(-1, degree + 1), idle[None, in_full_groups:])
     return links + [average(each) for each in groups if each.size]
 
 
-def _repeat(rounds: list[list[Links]], start: int, stop: int, blocks: Nodes, degree: int) -> None:
-    """Let each row of `blocks` repeat the rounds of its hyper-hypercube from round `start` to `stop`."""
-    cube = _hypercube(blocks, degree)
-    for number in range(start, stop):
-        if cube:
-            rounds[number].append(average(cube[(number - start) % len(cube)]))
+def _average_blocks(rounds: list[Round], blocks: Nodes, degree: int) -> None:
+    """Add links to these rounds with which each row of `blocks` runs its hypercube, again and again."""
+    for links, groups in zip(rounds, cycle(_hypercube(blocks, degree))):
+        links.append(average(groups))
 
 
 def _hypercube(blocks: Nodes, degree: int) -> list[Nodes]:

@@ -1,4 +1,8 @@
-"""The pictures of `p2pfl topology`: who could isolate whose update, and who hears whom. Needs the extra `report`."""
+"""The pictures of `p2pfl topology`. They need the extra `report`.
+
+`topology_figure` shows a weakness: peers that pool what they see, the *colluders*, can work out the update of another
+peer, the *victim*. `schedule_figure` shows who sends to whom in a topology that changes from round to round.
+"""
 
 import math
 from collections.abc import Collection, Sequence
@@ -10,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 
+from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.report import TopologyReport, first_groups
 from p2pfl.lab.topology.schedule_report import ScheduleReport
 from p2pfl.lab.topology.text import title_of
@@ -32,27 +37,38 @@ from p2pfl.report.drawing import (
 
 
 def topology_figure(report: TopologyReport) -> Figure:
-    """Draw the graph, and an example of who learns whose update if neighborhoods were summed.
+    """Draw a topology, with an example of colluders and their victim."""
+    if report.name == "groups":
+        return _groups_figure(report)
+    return _fixed_graph_figure(report)
 
-    Of groups, draw those of round 0, and who learns an update in the smallest of them.
-    """
-    graph = nx.Graph()
-    graph.add_nodes_from(range(len(report.names)))
-    modes = {mode.name: mode for mode in report.modes}
-    if report.name != "groups":
-        graph.add_edges_from(report.links)
-        example = modes["neighborhoods"]
-        title = title_of(report.name, report.options)
-        return leakage_figure(graph, report.names, title, example.colluders, example.victim, report.places)
-    drawn = first_groups(report)
-    for group in drawn:
+
+def _fixed_graph_figure(report: TopologyReport) -> Figure:
+    """Draw a fixed graph, and who could learn an update if each peer got the sum of its neighbors' updates."""
+    graph = nx.empty_graph(len(report.names))
+    graph.add_edges_from(report.links)
+    example = _mode(report, "neighborhoods")
+    title = title_of(report.name, report.options)
+    return leakage_figure(graph, report.names, title, example.colluders, example.victim, report.places)
+
+
+def _groups_figure(report: TopologyReport) -> Figure:
+    """Draw the groups of round 0. In the smallest one, all members but one collude against the last."""
+    groups = first_groups(report)
+    graph = nx.empty_graph(len(report.names))
+    for group in groups:
         graph.add_edges_from(combinations(group, 2))
-    *others, victim = (report.names[peer] for peer in min(drawn, key=len))
     title = "groups of round 0"
-    places = group_places(drawn)
-    if modes["groups"].refused:
-        return leakage_figure(graph, report.names, title, (), None, places)
-    return leakage_figure(graph, report.names, title, others, victim, places)
+    places = group_places(groups)
+    if _mode(report, "groups").refused:  # Groups are not possible with these numbers of peers and colluders.
+        return leakage_figure(graph, report.names, title, colluders=(), victim=None, at=places)
+    *colluders, victim = (report.names[peer] for peer in min(groups, key=len))
+    return leakage_figure(graph, report.names, title, colluders, victim, places)
+
+
+def _mode(report: TopologyReport, name: str) -> Mode:
+    """Return what the report says about one way of summing updates."""
+    return next(mode for mode in report.modes if mode.name == name)
 
 
 def schedule_figure(report: ScheduleReport) -> Figure:
@@ -77,18 +93,12 @@ def leakage_figure(
         title: what the graph is.
         colluders: names of the colluding peers.
         victim: the peer whose update they learn; None: nobody.
-        at: the nodes' positions; None: nodes that form a ring in their order are put on a circle, others where springs
-            pull.
+        at: the nodes' positions; None to choose them.
     """
     figure, axes = new_figure(f"{title}: {len(graph)} peers, {graph.number_of_edges()} links")
     axes.set_axis_off()
     axes.set_aspect("equal")
-    if at is not None:
-        places = np.array(at)
-    elif all(graph.has_edge(node, (node + 1) % len(graph)) for node in graph):
-        places = circle(len(graph))
-    else:
-        places = np.array([*nx.spring_layout(graph, seed=0).values()])
+    places = _layout(graph) if at is None else np.array(at)
     axes.add_collection(
         LineCollection([places[[i, j]] for i, j in graph.edges], colors=GREY, linewidths=line_width(graph))
     )
@@ -109,14 +119,23 @@ def leakage_figure(
     return figure
 
 
+def _layout(graph: nx.Graph) -> Places:
+    """Return positions for the nodes: on a circle if they form a ring in their order, else by a spring layout."""
+    has_ring = all(graph.has_edge(node, (node + 1) % len(graph)) for node in graph)
+    if has_ring:
+        return circle(len(graph))
+    return np.array([*nx.spring_layout(graph, seed=0).values()])
+
+
 def group_places(groups: Sequence[Sequence[int]]) -> list[tuple[float, float]]:
     """Return positions by node, so that each group lies on a circle of its own, and these in rows."""
-    across = math.isqrt(len(groups) - 1) + 1
+    across = math.ceil(math.sqrt(len(groups)))
+    spacing = 2.8  # between the centers of circles with radius 1
     places = {}
     for number, group in enumerate(groups):
         row, column = divmod(number, across)
         for node, (x, y) in zip(group, circle(len(group)), strict=True):
-            places[node] = (float(x) + 2.8 * column, float(y) - 2.8 * row)
+            places[node] = (float(x) + spacing * column, float(y) - spacing * row)
     return [places[node] for node in sorted(places)]
 
 
@@ -126,7 +145,7 @@ def rounds_figure(title: str, peers: int, rounds: Sequence[Sequence[tuple[int, i
     Args:
         title: the figure's title.
         peers: how many; put on a circle, clockwise from the top.
-        rounds: at most `ROUNDS_DRAWN`, each of pairs (sender, receiver).
+        rounds: for each round to draw, its pairs (sender, receiver).
     """
     figure = Figure(figsize=INCHES, layout="constrained")
     figure.suptitle(title, fontsize=14, x=0.01, ha="left")
@@ -150,7 +169,8 @@ def _draw_round(axes: Axes, places: Places, pairs: Sequence[tuple[int, int]]) ->
     peers = len(places)
     links = set(pairs)
     mutual = [(one, other) for one, other in links if one < other and (other, one) in links]
-    draw_links(axes, places, mutual, BLUE, max(0.3, min(1.4, 60.0 / max(1, len(links)))))
+    thickness = max(0.3, min(1.4, 60.0 / max(1, len(links))))  # the more links, the thinner
+    draw_links(axes, places, mutual, BLUE, thickness)
     one_way = [(sender, receiver) for sender, receiver in pairs if (receiver, sender) not in links]
     if one_way:
         senders, receivers = np.array(one_way).T
