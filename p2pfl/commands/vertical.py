@@ -149,7 +149,7 @@ def _progress_printer() -> Callable[[str, int, int], None]:
 
 def _ungrouped(parameters: dict[str, Any]) -> dict[str, Any]:
     """Return a command's parameters with the options of each group in the group's place."""
-    given = {}
+    given: dict[str, Any] = {}
     for name, value in parameters.items():
         given |= value if isinstance(value, dict) else {name: value}
     return given
