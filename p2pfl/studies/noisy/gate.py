@@ -1,11 +1,20 @@
-"""The only way from a member's rows to a sum of a noisy study. docs/design/noisy-studies.md proves the guarantee.
+"""The gate makes a study differentially private: it is the only way from a member's rows to a sum over all members.
 
-A study hands the gate a vector for each row, a bound on its length, and a *share* of the job's budget. It must keep one
-rule: **a row's vector follows from that row, the terms and earlier totals, and from no other row.**
+For each sum, a study hands the gate a vector for each row, a bound on the vector's length, and the *share* of the job's
+privacy budget that it wants to spend. The gate then
 
-The noise is always the same, a discrete Gaussian of deviation `NOISE`. A share only sets the length L to which a row is
-scaled. So the account is kept in integers: the L^2 of all sums add up to at most the *allowance*, 2 rho h `NOISE`^2,
-where h is the number of members that surely add their noise.
+1. clips each vector to the bound, and scales it to integers, called *words*, so that its length is at most L;
+2. adds up the rows, and adds discrete Gaussian noise of the fixed deviation `NOISE` to each word;
+3. writes the noisy words to a *journal* on the disk. After a restart it sends the same words again, because fresh noise
+   on the same sum could be averaged away;
+4. yields them as a `SumRequest`, is sent the total of all members, and scales that back.
+
+The noise never changes: a larger share buys a larger L, and so less noise relative to the rows. That keeps the account
+in integers. The L^2 of all sums add up to at most the *allowance*, 2 rho h `NOISE`^2, where rho is the job's budget and
+h is the number of members that surely add their noise. docs/design/noisy-studies.md proves the guarantee.
+
+A study must keep one rule: **a row's vector follows from that row, the terms and earlier totals, and from no other
+row.**
 """
 
 import hashlib
@@ -29,7 +38,7 @@ _HASH_BYTES = 32
 _BLOCK_ROWS = 2**16
 
 Journal = Callable[[int, bytes], bytes]
-"""Keeps the record of a step for good, unless the step has one already. Returns the record that the step has then."""
+"""A durable `dict.setdefault`: it stores a record under the number of a sum, unless an earlier run has stored one."""
 
 
 class Noisy(NamedTuple):
@@ -46,7 +55,7 @@ class Gate:
     Neither depends on a row.
 
     Args:
-        rho: what the job may cost one person, in zCDP.
+        rho: what the job may cost one person, in zero-concentrated differential privacy.
         members: how many take part.
         colluders: how many of them may cheat. Their noise does not count.
         takes_part: bool [rows], true for at most one row of each person. The other rows add zero.
@@ -79,9 +88,9 @@ class Gate:
         self._takes_part = np.array(takes_part, bool)
         self._gaussian = Gaussian(suite, entropy(32), bytes(32), float(NOISE))
         self._journal = journal
-        self._step = 0
+        self._sum_number = 0
         self._history = _hash(charter)
-        """A hash of all questions and totals so far."""
+        """A hash of the labels, shapes and totals of all sums so far."""
 
     @property
     def left(self) -> float:
@@ -93,22 +102,22 @@ class Gate:
         return NOISE * math.sqrt(self.members / (share * self.allowance))
 
     def vectors(self, label: str, share: float, rows: Array, bound: float) -> Sums[Noisy]:
-        """Return the total [width] of `rows` [rows, width], each cut to the length `bound`."""
-        words, unit = self._words(rows, self._charge(share), bound)
-        return (yield from self._send(label, words.sum(0), unit))
+        """Return the total [width] of `rows` [rows, width], each clipped to the length `bound`."""
+        words, scale = self._words(rows, self._charge(share), bound)
+        return (yield from self._send(label, words.sum(0), scale))
 
     def squares(self, label: str, share: float, rows: Array, bound: float) -> Sums[Noisy]:
-        """Return the total [width, width] of the outer products of `rows`, each cut to the length `bound`.
+        """Return the total [width, width] of the outer products of `rows`, each clipped to the length `bound`.
 
         The deviation is that of the diagonal. Other values are the mean of two, and so have half its variance.
         """
-        # An outer product is as long as the square of its row's length.
-        words, unit = self._words(rows, math.isqrt(self._charge(share)), bound)
+        # The norm of a row's outer product is the square of the row's length, so a row may have the length sqrt(L).
+        words, scale = self._words(rows, math.isqrt(self._charge(share)), bound)
         products = np.zeros((rows.shape[1], rows.shape[1]), np.int64)
         for begin in range(0, len(words), _BLOCK_ROWS):
             block = words[begin : begin + _BLOCK_ROWS].astype(float)
             products += (block.T @ block).astype(np.int64)  # Exact in any order: all are integers below 2^53.
-        total = yield from self._send(label, products, unit * unit)
+        total = yield from self._send(label, products, scale * scale)
         return Noisy((total.value + total.value.T) / 2, total.deviation)
 
     def counts(
@@ -120,31 +129,35 @@ class Gate:
         values: Sequence[Array] | None = None,
         bound: float = 1.0,
     ) -> Sums[Noisy]:
-        """Return a list of tables, [size] or with `values` [size, width]. A row is in at most one cell of each.
+        """Count the rows in the cells of several tables, such as histograms, in one sum.
+
+        The total is a list of tables [size]. With `values`, each cell sums vectors, and the tables are [size, width].
 
         Args:
             label: names the sum.
             share: of the job's budget, for all tables together.
             cells: for each table, each row's cell [rows]. A row with NaN, or a cell out of range, is in none.
-            sizes: the cells of each table.
+            sizes: the number of cells of each table.
             values: for each table, what each row adds [rows, width]. None if it adds 1.
-            bound: the length to which these are cut.
+            bound: the length to which these are clipped.
         """
+        # A row adds to one cell of each table, so the tables divide its L^2 among them.
         length = math.isqrt(self._charge(share) ** 2 // len(sizes))
         _verify_length(length, width=1)
-        unit = float(length)
+        scale = float(length)
         tables = []
-        for at, (own_cells, size) in enumerate(zip(cells, sizes, strict=True)):
-            is_counted = self._takes_part & (own_cells >= 0) & (own_cells < size)
-            places = np.where(is_counted, own_cells, size).astype(np.int64)  # A further cell takes all other rows.
+        for number, (cell_of_row, size) in enumerate(zip(cells, sizes, strict=True)):
+            is_counted = self._takes_part & (cell_of_row >= 0) & (cell_of_row < size)
+            # The other rows go to one more cell at the end, which is then dropped.
+            positions = np.where(is_counted, cell_of_row, size).astype(np.int64)
             if values is None:
-                table = np.bincount(places, minlength=size + 1) * length
+                table = np.bincount(positions, minlength=size + 1) * length
             else:
-                words, unit = self._words(values[at], length, bound)
+                words, scale = self._words(values[number], length, bound)
                 table = np.zeros((size + 1, words.shape[1]), np.int64)
-                np.add.at(table, places, words)
+                np.add.at(table, positions, words)
             tables.append(table[:size])
-        total = yield from self._send(label, np.concatenate(tables), unit)
+        total = yield from self._send(label, np.concatenate(tables), scale)
         return Noisy(np.split(total.value, np.cumsum(sizes)[:-1]), total.deviation)
 
     def _charge(self, share: float) -> int:
@@ -158,50 +171,58 @@ class Gate:
         return length
 
     def _words(self, rows: Array, length: int, bound: float) -> tuple[Array, float]:
-        """Return int64 rows of at most this length, whatever `rows` holds, and the integer that stands for 1."""
+        """Clip `rows` [rows, width] to `bound`, and scale and round them to int64 rows of at most `length`.
+
+        A row becomes 0 if it takes no part or is not finite. Return the words, and the factor by which they are scaled.
+        """
         if not 1e-100 < bound < 1e100:  # also NaN
             raise NoAnswer("the totals so far give no bound for the next sum")
         width = rows.shape[1]
         _verify_length(length, width)
-        unit = (length - _rounding_room(width)) / float(bound)
+        scale = (length - _rounding_room(width)) / float(bound)
         with np.errstate(all="ignore"):
-            factors = unit * np.minimum(1, bound / np.sqrt(_squared_lengths(rows.astype(float, copy=False))))
+            factors = scale * np.minimum(1, bound / np.sqrt(_squared_lengths(rows.astype(float, copy=False))))
             scaled = np.rint(rows * factors[:, None])
             is_in_range = _squared_lengths(scaled) < 2.0**61  # False for NaN. Below this, no integer square overflows.
         words = np.where((is_in_range & self._takes_part)[:, None], scaled, 0).astype(np.int64)
         words[_squared_lengths(words) > length**2] = 0  # The proof rests on this line, and on no arithmetic of floats.
-        return words, unit
+        return words, scale
 
-    def _send(self, label: str, words: Array, unit: float) -> Sums[Noisy]:
-        """Add noise to int64 words, and return their total. In a later run, the same question gets the same words."""
+    def _send(self, label: str, words: Array, scale: float) -> Sums[Noisy]:
+        """Add noise to this member's int64 words, and return the total of all members, divided by `scale`."""
         if words.nbytes > MAX_SUM_BYTES:
             raise NoAnswer(f"one sum would have {words.size:,} numbers, which is too many; use fewer columns or levels")
         label = f"{label}/{self.spent}"
-        question = _hash(canonical([self._history, label, *words.shape]))
+        sum_id = _hash(canonical([self._history, label, *words.shape]))
         noisy = (words + self._noise(words.size).reshape(words.shape)).astype("<u8")  # modulo 2^64
-        self.request = SumRequest(label, self._journaled(question, noisy))
+        self.request = SumRequest(label, self._journaled(sum_id, noisy))
         total = (yield self.request).astype("<i8")
-        self._step += 1
-        self._history = _hash(question + total.tobytes())
-        return Noisy(total / unit, NOISE * math.sqrt(self.members) / unit)
+        self._sum_number += 1
+        self._history = _hash(sum_id + total.tobytes())
+        return Noisy(total / scale, NOISE * math.sqrt(self.members) / scale)
 
     def _noise(self, count: int) -> Array:
         return self._gaussian.take(count)
 
-    def _journaled(self, question: bytes, noisy: Array) -> Array:
-        """Return the words that the journal has for this step: these, unless an earlier run was first."""
-        content = question + noisy.tobytes()
-        record = self._journal(self._step, _hash(content) + content)
-        checksum, kept = record[:_HASH_BYTES], record[_HASH_BYTES:]
-        if checksum != _hash(kept):
+    def _journaled(self, sum_id: bytes, noisy: Array) -> Array:
+        """Store noisy words in the journal, and return them; or return those that an earlier run has stored.
+
+        A record is a checksum, the `sum_id`, and the words. The id hashes all earlier totals, so it differs from the
+        stored one if another member has sent other numbers than in the earlier run.
+        """
+        content = sum_id + noisy.tobytes()
+        record = self._journal(self._sum_number, _hash(content) + content)
+        checksum, stored = record[:_HASH_BYTES], record[_HASH_BYTES:]
+        if checksum != _hash(stored):
             raise RoundFailed("the journal of this study's noise is damaged; propose the study anew")
-        if kept[:_HASH_BYTES] != question:
+        stored_id, stored_words = stored[:_HASH_BYTES], stored[_HASH_BYTES:]
+        if stored_id != sum_id:
             raise RoundFailed("an earlier start of this study had other totals, so a member cheats; propose it anew")
-        return np.frombuffer(kept[_HASH_BYTES:], "<u8").reshape(noisy.shape)
+        return np.frombuffer(stored_words, "<u8").reshape(noisy.shape)
 
 
 def _squared_lengths(rows: Array) -> Array:
-    """Return the squared length of each row. A library's sum could round a row differently among other rows."""
+    """Return the squared length of each row. With `np.sum`, a row's rounding could depend on the other rows."""
     squares = np.zeros(len(rows), rows.dtype)
     for column in rows.T:
         squares += column * column
@@ -209,7 +230,7 @@ def _squared_lengths(rows: Array) -> Array:
 
 
 def _rounding_room(width: int) -> float:
-    """Return how much longer a row can become by rounding, and one unit more for the errors of floats."""
+    """Return how much longer a row can become by rounding, and 1 more for the errors of floats."""
     return math.sqrt(width) / 2 + 1
 
 

@@ -1,12 +1,20 @@
-"""A logistic regression by a fixed number of noisy Newton steps, with errors that include the noise.
+"""Fits a logistic regression under differential privacy, by a fixed number of Newton steps on noisy sums.
 
-Each step sums two things at the present estimate: the *score*, which is the gradient of the log likelihood, and the
-*information*, its curvature. Noise is the same in every direction. So rows are first *whitened*: multiplied by a basis
-in which the information of a mean row is about the identity. Rough steps find that basis, and fine steps keep it.
+`regression.py` calls `fit_logistic`. Each sum over all members' rows goes through the `Gate`, which clips each row's
+vector to a bound, adds noise in proportion to that bound, and charges a *share* of the privacy budget.
 
-The gate would cut a long score only if the row's outcome is the surprising one, and so bias the fit. Instead, a row
-gets a weight with which its score fits the bound for either outcome (Mallows 1975). Its expected score stays 0.
+A step sums two things at the present estimates: the *score*, which is the gradient of the log likelihood, and the
+*information*, which is its negative Hessian. The noise is equally large in every direction, so the rows are first
+*whitened*: they are multiplied by a basis in which the mean information is about the identity. The fit has three parts:
 
+1. Cheap *rough* steps come near the optimum, and find that basis.
+2. More precise *fine* steps keep the basis. Their results are averaged.
+3. One more sum gives the covariance of the estimates, which includes the noise.
+
+Clipping would shorten a row's score only if its outcome is the surprising one, and so bias the fit. Instead, a row gets
+a weight with which its score is within the bound for either outcome (Mallows 1975). Its expected score stays 0.
+
+The factors in the bounds are tuning constants, which trade noise against bias; privacy does not depend on them.
 Members may differ in the last bits of a basis. That does no harm: no share, shape or refusal follows from one.
 """
 
@@ -21,13 +29,13 @@ from p2pfl.studies.noisy.gate import Gate
 
 
 class Shares(NamedTuple):
-    """What the two sums of one step cost."""
+    """The shares of the privacy budget that the two sums of one step cost."""
 
     information: float
     score: float
 
     def of(self, budget: float) -> "Shares":
-        """Return these shares of a part of the budget."""
+        """Convert shares of the fit's `budget` into shares of the whole job's budget."""
         return Shares(self.information * budget, self.score * budget)
 
 
@@ -36,18 +44,20 @@ FINE_STEPS = 3
 ROUGH = Shares(0.045, 0.022)
 FINE = Shares(0.07, 0.155)
 ERRORS_SHARE = 0.057
-"""All these are shares of the fit's budget."""
+"""The cost of the sum for the covariance. With the costs of all steps, it makes up the fit's budget."""
 _LEAST_EIGENVALUE = 0.02
+_ROUGH_DAMPING = 0.85
+"""A rough step goes this part of the way that Newton's method would go."""
 
 
 class Sample(NamedTuple):
-    """A member's rows, and what the survey has found of all members' rows.
+    """The rows of one member, and two noisy figures about the rows of all members.
 
     Attributes:
         x: [columns, rows]. The first column is 1, and the others have about the mean 0 and the variance 1.
         y: [rows], 1 for the event, else 0.
         rows: the noisy number of all rows.
-        rate: the share of events among them.
+        rate: the fraction of events among them.
     """
 
     x: Array
@@ -55,16 +65,32 @@ class Sample(NamedTuple):
     rows: float
     rate: float
 
+    @property
+    def outcome_variance(self) -> float:
+        """The variance of y, which is at most 0.25."""
+        return self.rate * (1 - self.rate)
+
 
 class Bounds(NamedTuple):
-    """The greatest squared length of a whitened row's root of information, and the greatest length of its score."""
+    """How much one whitened row may add to the two sums of a step.
+
+    Attributes:
+        information: a row adds the outer product of a vector with itself. This bounds that vector's squared length.
+        score: bounds the length of the row's score.
+    """
 
     information: float
     score: float
 
 
 class Slope(NamedTuple):
-    """The noisy information [columns, columns] and score [columns] of a mean row, and the deviations of their noise."""
+    """The first and second derivatives of the log likelihood, as noisy means over all rows.
+
+    Attributes:
+        information: [columns, columns].
+        score: [columns].
+        information_noise, score_noise: the standard deviation of the noise in each of their values.
+    """
 
     information: Array
     score: Array
@@ -72,17 +98,18 @@ class Slope(NamedTuple):
     score_noise: float
 
     def power(self, exponent: float, caution: float = 1) -> Array:
-        """Return a power of the information. No eigenvalue counts as less than `caution` times what noise can give."""
-        floor = caution * max(_LEAST_EIGENVALUE, self.information_noise * math.sqrt(2 * len(self.score)))
-        values, vectors = np.linalg.eigh(self.information)
-        return np.asarray(vectors * np.maximum(values, floor) ** exponent @ vectors.T)
+        """Return a matrix power of the information, such as its inverse for -1; see `_floored_power`."""
+        return _floored_power(self.information, self.information_noise, exponent, caution)
 
 
 class Fit(NamedTuple):
-    """The coefficients of `Sample.x`, their covariance, and the standard deviation of the rows' fitted log odds.
+    """The result of `fit_logistic`.
 
     Attributes:
-        weights: from 0 to 1, of this member's rows in the fit. Like the rows, they may only go to the gate.
+        estimates: the coefficients of `Sample.x`, [columns].
+        covariance: of the estimates, [columns, columns].
+        log_odds_deviation: the standard deviation of the fitted log odds over all rows.
+        weights: of this member's rows in the fit, from 0 to 1. They are as private as the rows.
     """
 
     estimates: Array
@@ -91,76 +118,164 @@ class Fit(NamedTuple):
     weights: Array
 
 
+class _RowLengths(NamedTuple):
+    """Rough sizes of whitened rows. The bounds are multiples of these, so that few rows are clipped.
+
+    Attributes:
+        width: the number of columns, which is the squared length of a typical row.
+        extreme: the squared length of a row that has a rare level, or lies in a column's tail.
+        squared_score: the squared length of a typical event's score. It grows as events become rare.
+        tail_score: the length of the score of a row far out in a long tail.
+    """
+
+    width: int
+    extreme: float
+    squared_score: float
+    tail_score: float
+
+
+class _RoughFit(NamedTuple):
+    """The estimates after the rough steps, the whitening basis [columns, columns], and the slope of the first step."""
+
+    estimates: Array
+    basis: Array
+    first_slope: Slope
+
+
+class _FineFit(NamedTuple):
+    """The result of the fine steps.
+
+    Attributes:
+        estimates: the final coefficients.
+        slope: the mean over the fine steps.
+        last_step: the Newton step that `slope` gives, in the whitening basis.
+        score_bound: the bound on a row's score in these steps.
+    """
+
+    estimates: Array
+    slope: Slope
+    last_step: Array
+    score_bound: float
+
+
 def fit_logistic(gate: Gate, budget: float, sample: Sample, rarest_share: float, kurtosis: float) -> Sums[Fit | None]:
     """Return the fit; None if the noise hides the information in some direction.
 
     Args:
-        gate: this member's.
-        budget: the share that the fit spends.
+        gate: adds the noise to this member's sums.
+        budget: the share of the job's privacy budget that the fit spends.
         sample: the rows.
-        rarest_share: of a value that has a column. Such rows are long, and must not be cut.
-        kurtosis: the highest of a column that is a number. If its far rows counted much less, a model that does not
-            quite fit would get other estimates than without noise.
+        rarest_share: the fraction of the rows that have the rarest level with an indicator column. Standardizing makes
+            such rows long, and they must not be clipped.
+        kurtosis: the highest among the numeric columns. The bounds grow with it: if far rows counted much less, a model
+            that does not quite fit would get other estimates than without noise.
     """
+    lengths = _row_lengths(sample, rarest_share, kurtosis)
+    rough = yield from _rough_steps(gate, ROUGH.of(budget), sample, lengths)
+    whitened = times(rough.basis.T, sample.x)
+    fine = yield from _fine_steps(gate, FINE.of(budget), sample, lengths, rough, whitened)
+    if not _exceeds_noise(fine.slope):
+        return None
+    scores, _, weights = _row_terms(sample, fine.estimates, whitened, fine.score_bound)
+    score_covariance = yield from _score_covariance(gate, ERRORS_SHARE * budget, sample, lengths, fine, scores)
+    covariance = _sandwich(fine, rough.basis, score_covariance / sample.rows)
+    return Fit(fine.estimates, covariance, _log_odds_deviation(rough.first_slope, fine.estimates), weights)
+
+
+def _row_lengths(sample: Sample, rarest_share: float, kurtosis: float) -> _RowLengths:
     width = len(sample.x)
-    variance = sample.rate * (1 - sample.rate)
-    rarity = max(1, 0.25 / variance)  # A rare event has a long score.
-    estimates = np.r_[math.log(sample.rate / (1 - sample.rate)), np.zeros(width - 1)]
-    basis = np.eye(width) / math.sqrt(variance)
+    rarity = max(1, 0.25 / sample.outcome_variance)  # 1 if half of the rows have the event
+    # Far rows of a very long tail have chances near 0 or 1. They add little information, so whitening stretches them.
+    tail_score = max(1.7 * math.sqrt(kurtosis), kurtosis / 2) / math.sqrt(sample.outcome_variance)
+    return _RowLengths(width, max(1 / rarest_share, kurtosis), width * rarity, tail_score)
 
-    def bounds_for(shares: Shares, least: Bounds, steps: int) -> Bounds:
-        """Return wider bounds than the least, if so many rows can afford them."""
-        information = 0.04 * sample.rows / gate.multiplier(shares.information)
-        score = 0.4 * math.sqrt(sample.rows) / gate.multiplier(shares.score * steps)
-        return Bounds(max(least.information, information), max(least.score, score))
 
-    rough_slopes = []
-    shares = ROUGH.of(budget)
-    longest = max(1 / rarest_share, kurtosis)  # Either is about the squared length of the rows that a column rests on.
-    bounds = bounds_for(shares, Bounds(max(1.5 * width, 1.2 * longest), 2.5 * math.sqrt(width * rarity)), 1)
+def _rough_steps(gate: Gate, shares: Shares, sample: Sample, lengths: _RowLengths) -> Sums[_RoughFit]:
+    """Start from the model with only an intercept. Each step improves both the estimates and the whitening basis."""
+    identity = np.eye(lengths.width)
+    estimates = np.r_[math.log(sample.rate / (1 - sample.rate)), np.zeros(lengths.width - 1)]
+    basis = identity / math.sqrt(sample.outcome_variance)
+    least = Bounds(
+        information=max(1.5 * lengths.width, 1.2 * lengths.extreme), score=2.5 * math.sqrt(lengths.squared_score)
+    )
+    bounds = _widened(least, gate, shares, sample.rows, averaged_steps=1)
+    slopes = []
     for _ in range(ROUGH_STEPS):
         slope = yield from slope_at(gate, sample, estimates, times(basis.T, sample.x), shares, bounds)
-        rough_slopes.append(slope)
-        slope = slope._replace(information=_shrunk(slope.information, np.eye(width), slope.information_noise))
-        step = 0.85 * slope.power(-1, caution=2) @ slope.score
-        estimates = estimates + basis @ step / max(1, math.sqrt(step @ step / variance))
-        basis = basis @ slope.power(-0.5)
+        slopes.append(slope)
+        shrunk = slope._replace(information=_shrunk(slope.information, identity, slope.information_noise))
+        step = _ROUGH_DAMPING * shrunk.power(-1, caution=2) @ shrunk.score
+        # The step is shortened if it would change a typical row's log odds by more than 1.
+        log_odds_change = math.sqrt(step @ step / sample.outcome_variance)
+        estimates = estimates + basis @ step / max(1, log_odds_change)
+        basis = basis @ shrunk.power(-0.5)
+    return _RoughFit(estimates, basis, first_slope=slopes[0])
 
-    # Each fine step starts from the mean of all before it, so that no noisy score is wasted.
-    whitened = times(basis.T, sample.x)
-    shares = FINE.of(budget)
-    # The far rows of a very long tail have chances near 0 or 1. They add little information, and so whiten to more.
-    for_tails = max(1.7 * math.sqrt(kurtosis), kurtosis / 2) / math.sqrt(variance)
-    least = Bounds(max(4 * width, 2 * longest), max(3.5 * math.sqrt(width * rarity), for_tails))
-    bounds = bounds_for(shares, least, FINE_STEPS)
+
+def _fine_steps(
+    gate: Gate, shares: Shares, sample: Sample, lengths: _RowLengths, rough: _RoughFit, whitened: Array
+) -> Sums[_FineFit]:
+    """Refine the estimates. Each step uses the mean of all points and slopes so far, which averages the noise."""
+    least = Bounds(
+        information=max(4 * lengths.width, 2 * lengths.extreme),
+        score=max(3.5 * math.sqrt(lengths.squared_score), lengths.tail_score),
+    )
+    bounds = _widened(least, gate, shares, sample.rows, averaged_steps=FINE_STEPS)
+    estimates = rough.estimates
+    points = []
     slopes = []
-    places = []
     for _ in range(FINE_STEPS):
-        places.append(estimates)
+        points.append(estimates)
         slopes.append((yield from slope_at(gate, sample, estimates, whitened, shares, bounds)))
-        slope = _mean_of(slopes)
-        step = slope.power(-1) @ slope.score
-        estimates = np.mean(places, 0) + basis @ step
-    # Cholesky's method gives the same bits everywhere, so all members agree on this.
-    _, is_used = whitening_basis(slope.information - slope.information_noise * math.sqrt(width) * np.eye(width))
-    if not is_used.all():
-        return None
+        mean_slope = _mean_of(slopes)
+        step = mean_slope.power(-1) @ mean_slope.score
+        estimates = np.mean(points, 0) + rough.basis @ step
+    return _FineFit(estimates, mean_slope, step, bounds.score)
 
-    # The sandwich (White 1982). If the model is right, the scores' covariance is the information.
-    scores, _, weights = _row_terms(sample, estimates, whitened, bounds.score)
-    share = ERRORS_SHARE * budget
-    reach = max(8 * width * rarity, for_tails**2 / 2, 0.05 * sample.rows / gate.multiplier(share))
-    products = yield from gate.squares("errors", share, scores, min(math.sqrt(reach), bounds.score))
-    of_scores = _shrunk(products.value / sample.rows, slope.power(1), products.deviation / sample.rows)
-    of_scores = slope._replace(information=of_scores).power(1)
-    of_noise = slope.score_noise**2 + slope.information_noise**2 * (step @ step)
-    inverse = basis @ slope.power(-1)
-    covariance = inverse @ (of_scores / sample.rows + of_noise * np.eye(width)) @ inverse.T
 
-    # At the start all rows had the same variance, so the first information has the moments of the columns.
-    moments = rough_slopes[0].power(1)
-    of_columns = moments - np.outer(moments[0], moments[0]) / moments[0, 0]
-    return Fit(estimates, covariance, math.sqrt(max(estimates @ of_columns @ estimates, 0)), weights)
+def _widened(least: Bounds, gate: Gate, shares: Shares, rows: float, averaged_steps: int) -> Bounds:
+    """Return the `least` bounds, or wider ones if there are so many rows that the further noise hardly matters."""
+    information = 0.04 * rows / gate.multiplier(shares.information)
+    score = 0.4 * math.sqrt(rows) / gate.multiplier(shares.score * averaged_steps)
+    return Bounds(max(least.information, information), max(least.score, score))
+
+
+def _exceeds_noise(slope: Slope) -> bool:
+    """Return whether the information stays positive definite when the size of its noise is taken off the diagonal."""
+    width = len(slope.score)
+    # `whitening_basis` uses Cholesky's method, which gives the same bits everywhere. So all members agree on this.
+    _, is_positive = whitening_basis(slope.information - slope.information_noise * math.sqrt(width) * np.eye(width))
+    return bool(is_positive.all())
+
+
+def _score_covariance(
+    gate: Gate, share: float, sample: Sample, lengths: _RowLengths, fine: _FineFit, scores: Array
+) -> Sums[Array]:
+    """Return the covariance of a row's score over all members, given this member's `scores` [rows, columns]."""
+    affordable = 0.05 * sample.rows / gate.multiplier(share)
+    squared_bound = max(8 * lengths.squared_score, lengths.tail_score**2 / 2, affordable)
+    products = yield from gate.squares("errors", share, scores, min(math.sqrt(squared_bound), fine.score_bound))
+    # If the model is right, this covariance equals the information, which is therefore the guess to shrink toward.
+    shrunk = _shrunk(products.value / sample.rows, fine.slope.power(1), products.deviation / sample.rows)
+    return _floored_power(shrunk, fine.slope.information_noise, exponent=1)
+
+
+def _sandwich(fine: _FineFit, basis: Array, mean_score_covariance: Array) -> Array:
+    """Return the robust covariance of the estimates (White 1982), with the noise added to the sampling error."""
+    slope = fine.slope
+    noise_variance = slope.score_noise**2 + slope.information_noise**2 * (fine.last_step @ fine.last_step)
+    bread = basis @ slope.power(-1)
+    meat = mean_score_covariance + noise_variance * np.eye(len(basis))
+    return np.asarray(bread @ meat @ bread.T)
+
+
+def _log_odds_deviation(first_slope: Slope, estimates: Array) -> float:
+    """Return the standard deviation of the fitted log odds over all rows, without a further sum."""
+    # In the first step all rows had the same chance, so its information is the mean of the products of the columns.
+    moments = first_slope.power(1)
+    means = moments[0]  # the products with the first column, which is 1
+    column_covariance = moments - np.outer(means, means) / moments[0, 0]
+    return math.sqrt(max(estimates @ column_covariance @ estimates, 0))
 
 
 def slope_at(
@@ -175,7 +290,12 @@ def slope_at(
 
 
 def _row_terms(sample: Sample, estimates: Array, whitened: Array, bound: float) -> tuple[Array, Array, Array]:
-    """Return each row's weighted score and root of information [rows, columns], and its weight for the bound."""
+    """Return what each row adds to the sums of a step.
+
+    Returns:
+        The weighted scores [rows, columns]; the roots [rows, columns], whose outer products add up to the information;
+        and the weights [rows], which keep each score within `bound` for either outcome.
+    """
     chances = 1 / (1 + np.exp(-times(estimates, sample.x)))
     lengths = np.sqrt(times(np.ones(len(whitened)), whitened * whitened))
     weights = np.minimum(1, bound / (lengths * np.maximum(chances, 1 - chances)))
@@ -191,8 +311,20 @@ def _mean_of(slopes: list[Slope]) -> Slope:
 
 
 def _shrunk(noisy: Array, guess: Array, deviation: float) -> Array:
-    """Return a symmetric matrix, moved toward a guess as far as its noise explains their distance (James-Stein)."""
+    """Return a noisy symmetric matrix, moved toward a guess as far as noise explains their distance (James-Stein)."""
     width = len(noisy)
-    of_noise = deviation**2 * width * (width + 1) / 2
-    distance = ((noisy - guess) ** 2).sum()
-    return np.asarray(guess + (noisy - guess) * (1 - of_noise / max(distance, of_noise)))
+    expected_from_noise = deviation**2 * width * (width + 1) / 2
+    squared_distance = ((noisy - guess) ** 2).sum()
+    kept_fraction = 1 - expected_from_noise / max(squared_distance, expected_from_noise)
+    return np.asarray(guess + (noisy - guess) * kept_fraction)
+
+
+def _floored_power(matrix: Array, deviation: float, exponent: float, caution: float = 1) -> Array:
+    """Return a power of a symmetric matrix whose values have noise of this standard deviation.
+
+    Noise can make an eigenvalue tiny or negative. So each is first raised to at least `caution` times the largest
+    eigenvalue that the noise alone would have. With the exponent 1, that only makes the matrix positive definite.
+    """
+    floor = caution * max(_LEAST_EIGENVALUE, deviation * math.sqrt(2 * len(matrix)))
+    values, vectors = np.linalg.eigh(matrix)
+    return np.asarray(vectors * np.maximum(values, floor) ** exponent @ vectors.T)

@@ -1,8 +1,12 @@
-"""The base class of noisy studies: which rows take part, and a run in which only the gate asks for sums.
+"""The base class of *noisy* studies, which are differentially private: it chooses the rows, and runs the study.
 
-A noisy study has the terms of an exact one, with `epsilon`. It shares none of its course: `Study.prepare` and
-`Study.run` refuse by rows, and send exact counts. Here nothing may depend on a row but that row's vectors. So a study
-never raises an error because of a row, and never looks at several rows at once; see `gate.py`.
+A study computes statistics from sums over all members' rows. Its *terms* are its options, such as a formula. A noisy
+study has the same terms as an exact one, plus `epsilon`. It uses neither `Study.prepare` nor `Study.run`, because these
+send exact counts, and refuse some tables. Instead it gives a vector for each row to the `Gate`, which adds them up and
+adds noise.
+
+The guarantee holds only if a row affects nothing but its own vectors. So a noisy study never raises an error because of
+a row, and never computes a row's vector from other rows.
 """
 
 from abc import ABC, abstractmethod
@@ -22,7 +26,7 @@ from p2pfl.studies.study import MAX_GROUPS, Study
 
 Terms = TypeVar("Terms", bound=Study)
 NOBODY = -1
-"""The person of a row with an empty key. Such a row takes no part."""
+"""In `persons`, marks a row whose person is unknown, because its id is empty. Such a row takes no part."""
 _ALWAYS_OFFERED = ("epsilon", "where", "levels", "complete", "min_rows", "colluders", "open_sums")
 _WHY_NOT = {
     "by": ", because each group needs a study of its own (choose one with --where)",
@@ -36,7 +40,7 @@ class NoisyStudy(ABC, Generic[Terms]):
 
     Attributes:
         reveals: what every member learns from it, for the proposal.
-        offered: the terms that may differ from their defaults, beside those that all noisy studies take.
+        offered: the options that work with noise, beside `_ALWAYS_OFFERED`. All others must keep their defaults.
 
     Raises:
         InvalidConfig: the terms have an option that is not offered.
@@ -76,10 +80,12 @@ class NoisyStudy(ABC, Generic[Terms]):
         if self.terms.by and len(columns[self.terms.by].values or ()) > MAX_GROUPS:
             raise InvalidConfig(f"column {self.terms.by!r} has more than {MAX_GROUPS} values; list fewer")
         self.verify(columns)
-        self.takes_part({name: Column(name, np.zeros(0), terms) for name, terms in columns.items()}, None)
+        # A trial on an empty table raises the errors of the filter.
+        empty_table = {name: Column(name, np.zeros(0), terms) for name, terms in columns.items()}
+        self.takes_part(empty_table, None)
 
     def takes_part(self, rows: Rows, persons: Array | None) -> Array:
-        """Return which rows take part, bool [rows]: each person's first that meets the filter, and can be used.
+        """Return which rows take part, bool [rows]: of each person, the first usable row that meets the filter.
 
         Args:
             rows: all rows of the file.
@@ -98,17 +104,20 @@ class NoisyStudy(ABC, Generic[Terms]):
         return takes_part
 
     def run(self, gate: Gate, rows: Rows) -> Sums[Answer]:
-        """Return the answer, with its title and a note on the noise.
+        """Run `compute`, and return its answer with a title and a note on the noise.
+
+        `compute` is a generator: it yields a request for each sum, and is sent the total of all members. This method
+        passes both on as `yield from` would, but first checks that each request comes from the gate.
 
         Raises:
             NoAnswer: the noisy totals give none.
-            OutOfTurn: the study has asked for a sum past the gate, which is a bug. That sum is not sent.
+            OutOfTurn: the study has asked for a sum without the gate, which is a bug. That sum is not sent.
         """
         steps = self.compute(gate, rows)
         total = None
         while True:
             try:
-                with np.errstate(all="ignore"):  # A warning would tell of a row.
+                with np.errstate(all="ignore"):  # A warning of numpy would reveal something about a row.
                     request = next(steps) if total is None else steps.send(total)
             except StopIteration as end:
                 answer: Answer = end.value

@@ -15,8 +15,8 @@ from p2pfl.studies import Describe, Evaluate, Regression, Scorecard, Survival, r
 from p2pfl.studies.answer import MODEL_FILE, Answer
 from p2pfl.studies.fitted import read_fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
+from p2pfl.studies.noisy.life_table import LifeTable
 from p2pfl.studies.noisy.needs import TooNoisy
-from p2pfl.studies.noisy.survival import _Group
 from p2pfl.studies.rehearsal import rehearse_rows
 from p2pfl.web.advice import for_people
 from tests.studies.noisy.people import LEVELS, STUDIES, answer_of, people, rows_of, with_levels
@@ -198,14 +198,14 @@ def test_quantiles_of_a_column_with_many_zeros_are_zero_and_never_negative(rando
 
 def test_the_noisy_end_of_a_curve_does_not_move_its_sure_points():
     counts = np.array([[0, 0, 0, 2000, 30], [100, 100, 100, -4, 0]], float)  # censored rows, and events
-    shares = _Group(counts, 2.0, np.arange(1.0, 5)).share_with(slice(1, None)).value
+    shares = LifeTable(counts, 2.0, np.arange(1.0, 5)).share_with(slice(1, None)).value
     assert shares == pytest.approx(np.array([100, 200, 300, 300]) / 2326, abs=0.003)
 
 
 def test_false_totals_that_make_a_curve_overflow_give_no_answer():
     counts = np.array([[0, *[1e10] * 50], [*[-1e10] * 50, 1e4]])  # censored rows, and events
     with np.errstate(all="ignore"), pytest.raises(NoAnswer, match="give no curve"):
-        _Group(counts, 5.0, np.arange(1.0, 51)).share_with(slice(1, None))
+        LifeTable(counts, 5.0, np.arange(1.0, 51)).share_with(slice(1, None))
 
 
 def test_a_scorecard_keeps_given_cuts_and_is_monotone_unless_told_otherwise(random):
