@@ -1,10 +1,16 @@
-"""What others ask a peer for after a round is over, and what they send before a round has begun.
+"""Handles the messages that concern another round than the one that this peer is in. `inbox.py` calls these classes.
 
-Both are bounded, whatever others send: two past rounds and two future ones are kept, and each member has a budget of
-messages (`Members.may_send`). `inbox.py` calls these classes.
+    PastRounds        sends the newest average to a member that has missed rounds, and catches up
+    Announcements     sends this group's average to members of other groups, if they combine the groups' averages
+    EarlyStatements   keeps what members send for rounds that this peer has not entered yet
 
-A *session* is the sum of one round. An average's *proof* is the signed statements which show that a group released it.
-A request that names no session asks for a proof; one that names a session asks for that session's values.
+A `Session` is one group's sum in one round. Its average is *released* once the group has agreed on it, and the signed
+statements that show this are its *proof*. A member first sends a request (`Want`) without a session's id, and gets a
+proof. It then names that proof's session in a second request, and gets the values. A member's *place* is its position
+in the roster.
+
+Memory and traffic are bounded, whatever others send. Only two past and two future rounds are kept. And since a short
+request gets a long answer, each answer is charged to the asker's budget of messages (`Members.may_send`).
 """
 
 from collections.abc import Iterable
@@ -16,6 +22,7 @@ from p2pfl.core.statements import Advert, Enrollment, Statement
 from p2pfl.core.wire import Chunk, Part, Proof, Want
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import NO_SESSION, Session
 
@@ -38,7 +45,12 @@ BYTES_PER_COST = 1e5
 
 
 class SettledAverage(NamedTuple):
-    """The last average as a committee has settled it: its proof, and the bytes that `Released.open` reads."""
+    """The final average of a large consortium, which a single group, the *committee*, computes for all members.
+
+    Attributes:
+        released: its round, session and proof.
+        values: the encoded average.
+    """
 
     released: Released
     values: Payload
@@ -47,10 +59,11 @@ class SettledAverage(NamedTuple):
 class PastRounds:
     """Answers questions about rounds that are over, and sends their averages to peers that catch up.
 
-    Ordinarily the answers come from the sessions that this peer has kept. If there is a `last`, it goes before them.
+    Ordinarily the answers come from the sessions that this peer has kept. A peer outside the committee has no session
+    for the final average, so it keeps that in `last`.
 
     Attributes:
-        last: the last average of the whole run, if a committee without this peer has settled it; else None.
+        last: the final average, if a committee without this peer has computed it and this peer has it; else None.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -77,8 +90,8 @@ class PastRounds:
         return self._sessions.get(round)
 
     def _newest_release(self) -> Round:
-        """Return the latest round of which an average is kept; -1 if there is none."""
-        return max((round for round, past in self._sessions.items() if past.is_released), default=Round(-1))
+        """Return the latest round of which an average is kept; `NO_ROUND` if there is none."""
+        return max((round for round, past in self._sessions.items() if past.is_released), default=NO_ROUND)
 
     def answer(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
@@ -88,7 +101,6 @@ class PastRounds:
 
     def _send_proof(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         newest = self._newest_release() if self.last is None else self.last.released.round
-        # Amplification: a short request gets a long proof.
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
         proof = self._sessions[newest].proof() if self.last is None else self.last.released.proof
@@ -96,17 +108,17 @@ class PastRounds:
 
     def _send_average(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         past = self._sessions.get(want.round)
-        is_last = self.last is not None and self.last.released.session == want.session
-        is_past = past is not None and past.id == want.session
-        # Amplification: a short request gets a whole model.
-        if not (is_last or is_past) or not self._members.may_send(place, now, AVERAGE_COST):
+        if self.last is not None and self.last.released.session == want.session:
+            if not self._members.may_send(place, now, AVERAGE_COST):
+                return []
+            return self._average_message(place, want, self.last.values)
+        if past is None or past.id != want.session:
             return []
-        if self.last is not None and is_last:
-            values = self.last.values
-        elif past is not None and past.is_released:
-            values = past.released()
-        else:
+        if not self._members.may_send(place, now, AVERAGE_COST) or not past.is_released:
             return []
+        return self._average_message(place, want, past.released())
+
+    def _average_message(self, place: int, want: Want, values: Payload) -> list[Effect]:
         message = Chunk(self._plan.charter, want.round, want.session, Part.AVERAGE, 0, values.nbytes)
         return [SendBulk((self._plan.roster[place],), message, values)]
 
@@ -114,7 +126,7 @@ class PastRounds:
 class Announcements:
     """Announces the averages of this peer's groups to members of other groups, which combine them.
 
-    Whoever asks before a round is over gets the answer when it is.
+    A request that comes before its round is over is remembered, and `end_round` answers it.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -136,19 +148,20 @@ class Announcements:
         if not (self._plan.has_median or self._plan.combines):
             return []
         if want.session == NO_SESSION:
-            # Amplification: a short request gets a long proof.
             if not self._members.may_send(place, now, PROOF_COST):
                 return []
             if is_over:
                 return [self._proof(place, want.round, session)]
             self._asked[place] = want.round
             return []
-        # A request that names a session is for one chunk of its average.
+        return self._send_chunk(place, want, session, now)
+
+    def _send_chunk(self, place: int, want: Want, session: Session | None, now: Seconds) -> list[Effect]:
+        """Send one chunk of the average, if the request names this session and the chunk exists."""
         results = () if session is None or session.id != want.session else session.results()
         if want.chunk >= len(results):
             return []
         result = results[want.chunk]
-        # Amplification: a short request gets a chunk of the model.
         if not self._members.may_send(place, now, 1 + result.nbytes / BYTES_PER_COST):
             return []
         message = Chunk(self._plan.charter, want.round, want.session, Part.ANNOUNCED, want.chunk, result.nbytes)
@@ -177,11 +190,11 @@ class EarlyStatements:
 
     @property
     def senders(self) -> int:
-        """How many members have sent some."""
+        """The number of members of which statements are kept."""
         return sum(map(bool, self._statements.values()))
 
     def add(self, place: int, statement: Statement) -> None:
-        """Keep an advert or an enrollment; the other kinds mean nothing before these."""
+        """Keep a statement if it is of the two kinds that open a round. Others are of no use before it has begun."""
         early = self._statements.setdefault(place, [])
         opens_round = isinstance(statement.content, Advert | Enrollment)
         if opens_round and len(early) < MAX_EARLY * ROUNDS_AHEAD and statement not in early:

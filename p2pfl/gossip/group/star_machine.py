@@ -1,14 +1,19 @@
-"""The machine of a peer on an overlay with masks: first rounds in stars, then gossip until all models are close.
+"""The protocol of a peer that trains with masks on a fixed graph of neighbors.
 
-    rounds     `GroupMachine`: in each star the center and its neighbors average their updates under masks
-    settling   `PeerMachine`: neighbors average their bases without masks, until all are within the tolerance
+A *machine* does no I/O: `handle` takes an input, such as a message or a timer, and returns the effects to carry out.
+`StarMachine` runs two machines, one after the other, and passes each input to the right one:
 
-A base is the initial model or an average that was released before, so settling reveals nothing new about any member.
-Peers do not finish their rounds at the same moment. A peer that settles still answers neighbors that are in earlier
-rounds. A peer that is still in its rounds keeps the vectors of neighbors that settle already.
+    rounds     `GroupMachine` trains. In each round a *star*, a peer and its neighbors, averages updates under masks.
+    settling   `PeerMachine` then averages the peers' models without masks, until all are within a tolerance.
+
+Settling starts from a peer's *base*: the last average of a star, or else the initial model. These are known already,
+so settling reveals nothing new about any member.
+
+Peers do not finish their rounds at the same moment. A peer that settles still answers neighbors that are in their
+rounds. A peer that is still in its rounds records what settling neighbors send, and replays it when it settles itself.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
@@ -48,12 +53,44 @@ from p2pfl.gossip.round.release import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 SETTLING = "settle/"
-"""The prefix of the settling machine's keys, so that they differ from those of the other machine."""
+"""Timers, computations and writes have keys, which come back in the input that reports their end. The keys of the
+settling machine get this prefix, so that such an input finds its machine."""
 ALONE = "alone"
 """The key of the timer that starts settling if no neighbor has come back."""
 EARLY_ROUNDS = 2
-"""The number of settling rounds of which a neighbor's vectors are kept. It gets no further ahead before it stops
-waiting for this peer."""
+"""The number of settling rounds for which a neighbor's early vectors are kept. A neighbor that gets further ahead has
+stopped waiting for this peer."""
+_VALUE_BYTES = 4  # float32
+
+
+@dataclass
+class _Neighbors:
+    """What a peer has heard from its neighbors, recorded for the settling machine, which does not exist yet.
+
+    Attributes:
+        linked: the neighbors with an open link.
+        reported_rounds: the highest round that each has said it is in.
+        last_rounds: the last round of each that has said goodbye.
+        early_vectors: the vectors of neighbors that settle already, by sender and round.
+    """
+
+    linked: list[PeerId] = field(default_factory=list)
+    reported_rounds: dict[PeerId, Round] = field(default_factory=dict)
+    last_rounds: dict[PeerId, Round] = field(default_factory=dict)
+    early_vectors: dict[tuple[PeerId, Round], tuple[Update, Block]] = field(default_factory=dict)
+
+    def record(self, input: Input, own_charter: bytes) -> None:
+        """Take note of an input, if it is about a neighbor's link or round."""
+        match input:
+            case LinkUp(peer) if peer not in self.linked:
+                self.linked.append(peer)
+                self.last_rounds.pop(peer, None)
+            case LinkDown(peer) if peer in self.linked:
+                self.linked.remove(peer)
+            case Received(peer, Hello(charter, round) | Ping(charter, round)) if charter == own_charter:
+                self.reported_rounds[peer] = max(self.reported_rounds.get(peer, round), round)
+            case Received(peer, Bye(charter, round)) if charter == own_charter:
+                self.last_rounds[peer] = round
 
 
 class StarMachine:
@@ -84,23 +121,16 @@ class StarMachine:
         self._rounds = GroupMachine(plan, keyring, initial, resume, masks, weight)
         self._settling: PeerMachine | None = None
         """The settling machine; None while the rounds last."""
-        self._handed_over = False
-        """Whether settling followed the rounds in this run, and was not resumed from a checkpoint."""
-        self._resumed_settling = resume if resume is not None and resume.checkpoint.round > plan.rounds else None
-        """The state of an earlier run, if that was settling already."""
-        # For the settling machine: who is linked, the round that each says to be in, the last round of those that have
-        # said goodbye, and the vectors that came before settling began.
-        self._linked: list[PeerId] = []
-        self._claims: dict[PeerId, Round] = {}
-        self._last_rounds: dict[PeerId, Round] = {}
-        self._early: dict[tuple[PeerId, Round], tuple[Update, Block]] = {}
+        self._checkpoint_in_settling = resume if resume is not None and resume.checkpoint.round > plan.rounds else None
+        """The state of an earlier run that had begun to settle; else None. With it, this run skips the rounds."""
+        self._neighbors = _Neighbors()
 
-    # What others may ask about
+    # The state, for monitoring and tests
 
     @property
     def held(self) -> int:
         """How many statements, chunks and early vectors are in memory."""
-        return self._rounds.held + len(self._early)
+        return self._rounds.held + len(self._neighbors.early_vectors)
 
     @property
     def round(self) -> Round:
@@ -127,61 +157,52 @@ class StarMachine:
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """Take one input; see `p2pfl.core.machine.Machine`."""
-        self._note(input)
+        self._neighbors.record(input, self._settling_plan.charter)
         if self._settling is not None:
             return self._while_settling(self._settling, input, now)
+        # Only settling neighbors send an `Update`. Like any large message, it is offered first, and then received.
         if isinstance(input, BulkOffered) and isinstance(input.message, Update):
             return [self._answer_early_offer(input.peer, input.message)]
         if isinstance(input, BulkReceived) and isinstance(input.message, Update):
-            self._early[input.peer, input.message.round] = (input.message, input.payload)
+            self._neighbors.early_vectors[input.peer, input.message.round] = (input.message, input.payload)
             return []
         effects = self._rounds.handle(input, now)
-        if isinstance(input, Started) and self._resumed_settling is not None:
-            self._settling = self._settling_from(self._resumed_settling)
+        if isinstance(input, Started) and self._checkpoint_in_settling is not None:
+            self._settling = self._settling_from(self._checkpoint_in_settling)
             return _with_prefix(self._settling.handle(input, now))
-        base = self._rounds.released_base
+        base = self._rounds.released_base  # None until the last round is over
         return effects if base is None else effects + self._hand_over(base, now)
-
-    def _note(self, input: Input) -> None:
-        """Remember what the settling machine will need to know about the neighbors."""
-        match input:
-            case LinkUp(peer) if peer not in self._linked:
-                self._linked.append(peer)
-                self._last_rounds.pop(peer, None)
-            case LinkDown(peer) if peer in self._linked:
-                self._linked.remove(peer)
-            case Received(peer, Hello(charter, round) | Ping(charter, round)) if charter == self._settling_plan.charter:
-                self._claims[peer] = max(self._claims.get(peer, round), round)
-            case Received(peer, Bye(charter, round)) if charter == self._settling_plan.charter:
-                self._last_rounds[peer] = round
 
     def _answer_early_offer(self, peer: PeerId, update: Update) -> Effect:
         """Accept a vector that this peer will average once its own rounds are over, or refuse it."""
-        first = self._settling_plan.rounds
-        fits = update.charter == self._settling_plan.charter and update.length == 4 * self._settling_plan.parameters
-        is_new_and_soon = first <= update.round < first + EARLY_ROUNDS and (peer, update.round) not in self._early
-        is_neighbor = peer in self._settling_plan.weights
-        if fits and is_new_and_soon and is_neighbor:
+        plan = self._settling_plan
+        first_settling_round = plan.rounds
+        fits = update.charter == plan.charter and update.length == _VALUE_BYTES * plan.parameters
+        is_soon = first_settling_round <= update.round < first_settling_round + EARLY_ROUNDS
+        is_new = (peer, update.round) not in self._neighbors.early_vectors
+        is_neighbor = peer in plan.weights
+        if fits and is_soon and is_new and is_neighbor:
             return AcceptBulk()
         return RefuseBulk(f"round {update.round}: this peer is in round {self._rounds.round}")
 
     # Settling
 
     def _settling_from(self, resume: Resume) -> PeerMachine:
+        """Return a settling machine that starts at this checkpoint."""
         plan = replace(self._settling_plan, norm_bound=self._rounds.norm_bound)
         return PeerMachine(plan, resume.checkpoint.base, resume, self.weight)
 
     def _hand_over(self, base: Vector, now: Seconds) -> list[Effect]:
         """Begin to settle: pass the links and the received messages of the neighbors to the settling machine."""
-        self._handed_over = True
+        # The new machine starts as if it resumed a run whose training rounds are all done.
         trained = Checkpoint(Round(self._settling_plan.rounds), base, None, self._rounds.released, mixed=False)
         machine = self._settling_from(Resume(trained, above=NO_ROUND))
         self._settling = machine
         effects = _without_events(machine.handle(Started(), now))
-        for peer in self._linked:
+        for peer in self._neighbors.linked:
             effects += self._replay_link(machine, peer, now)
-        have_all_left = all(peer in self._last_rounds for peer in self._settling_plan.weights)
-        if self._linked or have_all_left:
+        have_all_left = all(peer in self._neighbors.last_rounds for peer in self._settling_plan.weights)
+        if self._neighbors.linked or have_all_left:
             effects += machine.begin(now)
         else:  # Links also fall for a moment, so wait for a neighbor to come back.
             effects.append(SetTimer(ALONE, Seconds(now + self._settling_plan.deadlines.round)))
@@ -192,21 +213,22 @@ class StarMachine:
         """Tell the settling machine of a neighbor's link, its round, and its goodbye if it has said one."""
         charter = self._settling_plan.charter
         effects = _without_events(machine.handle(LinkUp(peer), now))
-        effects += machine.handle(Received(peer, Ping(charter, self._claims.get(peer, Round(0)))), now)
-        if peer in self._last_rounds:
-            effects += machine.handle(Received(peer, Bye(charter, self._last_rounds[peer])), now)
+        reported_round = self._neighbors.reported_rounds.get(peer, Round(0))
+        effects += machine.handle(Received(peer, Ping(charter, reported_round)), now)
+        if peer in self._neighbors.last_rounds:
+            effects += machine.handle(Received(peer, Bye(charter, self._neighbors.last_rounds[peer])), now)
         return effects
 
     def _replay_early_vectors(self, machine: PeerMachine, now: Seconds) -> list[Effect]:
         """Offer the settling machine the vectors that came early. Their senders have had their answer already."""
         effects: list[Effect] = []
-        for peer, round in sorted(self._early):
-            update, payload = self._early[peer, round]
+        for peer, round in sorted(self._neighbors.early_vectors):
+            update, payload = self._neighbors.early_vectors[peer, round]
             answers = machine.handle(BulkOffered(peer, update), now)
             effects += [each for each in answers if not isinstance(each, AcceptBulk | RefuseBulk)]
             if any(isinstance(each, AcceptBulk) for each in answers):
                 effects += machine.handle(BulkReceived(peer, update, payload), now)
-        self._early = {}
+        self._neighbors.early_vectors = {}
         return effects
 
     def _while_settling(self, settle: PeerMachine, input: Input, now: Seconds) -> list[Effect]:
@@ -217,7 +239,8 @@ class StarMachine:
             case LinkUp() | LinkDown():
                 of_rounds = _without_events(self._rounds.handle(input, now))
                 of_settling = settle.handle(input, now)
-                if isinstance(input, LinkUp) and self._handed_over:
+                # After `_hand_over`, one neighbor is enough to begin. A restarted machine decides that by itself.
+                if isinstance(input, LinkUp) and self._checkpoint_in_settling is None:
                     of_settling += settle.begin(now)
                 return [*_with_prefix(of_settling), *of_rounds]
             case TimerFired(key) | Computed(key) | Persisted(key):

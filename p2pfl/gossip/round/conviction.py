@@ -1,26 +1,27 @@
-"""Proof that a member has lied, which everybody can check and nobody can forge.
+"""A `Conviction`: the proof that a member has lied in a round, which everybody can check and nobody can forge.
 
-`accusations.py` checks proofs. This file has what they prove.
+This file defines the kinds of lies. `accusations.py` checks the proofs. A proof is a list of signed statements, whose
+types are in `p2pfl.core.statements`. Most proofs use only what the accused member has signed itself. So they convict no
+honest member, no matter how many others lie, which messages got lost, or who restarted:
 
-A proof is a list of signed statements. Most proofs open only what the accused member has committed to itself, so they
-convict no honest member, no matter how many others lie, which messages got lost, or who restarted:
+    DEAL        A member sent another one wrong shares of the secrets behind its masks. The receiver complains and
+                publishes its one-time private keys, with which everybody can decrypt these shares.
+    COMPLAINT   The decrypted shares are correct, so the member that complained has lied.
+    SHARES      A member's shares match its commitments, but do not combine to the secrets that it has committed to.
+    HEADER      Each uploaded chunk of an update has a signed header. Without its mask, this one has impossible values.
+    LENGTH      A member signed a random projection of its update, which shows a norm above `training.clip_norm`.
+    TWICE       A member signed two different statements where the protocol allows one.
 
-    complaint   a member was dealt something wrong. It shows its private keys of that attempt, with which everybody
-                opens the same deal. If nothing is wrong with it, the member that complained has lied
-    shares      a member dealt shares that match its commitments, and give none of the secrets that it had committed to
-    header      the headers of a member's chunks, which it signed, are impossible without their masks
-    length      the projection that a member signed is that of an update beyond `training.clip_norm`
-    twice       a member signed two different statements where the protocol allows one
+Two proofs would need whole vectors. Instead they have the signatures of more witnesses than may collude:
 
-Two proofs would need whole vectors. They have the signatures of more witnesses than may collude instead:
+    SUM         A member signed a sum of uploads, and the witnesses found that it is not their sum.
+    MISMATCH    In several sums the updates were longer than their members said, and only one member explains them all.
 
-    sum         a member signed a result, and the witnesses found that it is not the sum of the uploads that it names
-    mismatch    updates were longer than their members said in so many sessions that only one member explains them all
+`TWICE` must not convict a member that has crashed and forgotten what it signed. So only two sorts of statements count:
 
-Only statements that no honest member signs twice, even after a crash, count as `twice`: those that follow the record
-that its update is spent (`p2pfl.gossip.round.stages.upload`), and under masks also others of a session. A session is
-named by fresh keys of its members, which live in memory only. So whoever restarts is in none of its earlier sessions
-again.
+* Those that a member signs after it has recorded on its disk that it uploads in this round (`stages/upload.py`).
+* Under masks, also others that name a *session*, which is one attempt at a sum. A session's id follows from keys that
+  exist only in memory, so a member that restarts never takes part in the same session again.
 """
 
 from dataclasses import dataclass
@@ -51,7 +52,7 @@ SIGNED_ONCE = Commitments, Headers, Vote, Projection
 SIGNED_ONCE_MASKED = *SIGNED_ONCE, Deal, Ready, Acknowledged, Proposal
 """What an honest member signs only once under masks."""
 SIGNED_ONCE_CHECKED = *SIGNED_ONCE_MASKED, Result, Challenge, Products, Recount
-"""What it signs only once with `averaging.protection = 3`. An older program would refuse such proofs."""
+"""The same with `averaging.protection = 3`. Lower levels omit these, because older releases refuse such proofs."""
 
 
 def signed_once(terms: Terms, *, is_masked: bool) -> tuple[type[Content], ...]:
@@ -79,7 +80,7 @@ class Conviction:
     """A member that has lied.
 
     Attributes:
-        who: the member.
+        who: the member's position in the roster.
         lie: what it did.
         round: in which round.
         proof: the statements that show it.
@@ -96,11 +97,14 @@ class Conviction:
         return self.lie in (Lie.SUM, Lie.MISMATCH)
 
     def is_about(self, attempt: int) -> bool:
-        """Return whether the lie was told in this attempt to enroll. Proofs about a deal begin with its enrollment."""
+        """Return whether the lie was told in this attempt to start the round's sum.
+
+        Only proofs about shares belong to an attempt. They begin with its `Enrollment`, the list of its members.
+        """
         enrollment = self.proof[0].content
         return isinstance(enrollment, Enrollment) and enrollment.attempt == attempt
 
 
 def witnesses_needed(terms: Terms) -> int:
-    """Return how many members must find a sum false to convict its signer: half of the group, and more than c."""
+    """Return how many members must find a sum false to convict its signer: half the group, and more than collude."""
     return max(2, terms.colluders + 1, (len(terms.group) + 1) // 2)

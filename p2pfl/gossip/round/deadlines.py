@@ -1,11 +1,12 @@
-"""Every wait of a round, with its reason, and the clock that they are measured by.
+"""The deadlines of one round, in which a group of peers sums its model updates.
 
-A peer never waits without a deadline, and never gives up while something useful is still coming in.
+`Wait` names everything that a peer can wait for, and `Timeouts` keeps a deadline for each. The steps of the round (see
+`session.py`) set these and ask whether they have passed. A peer never waits without a deadline, and never gives up
+while something useful is still coming in.
 
 Most waits are counted in *stages*. A stage is the time for one step of the protocol, with room to ask again for what
-was lost. Each peer measures it from how fast the others answer (`Patience`), so their stages differ.
-
-`Wait` is a table to look things up in: `session.py` lists the steps, and the file of each says what its words mean.
+was lost. Each peer measures it from how fast the others answer (`Patience`), so the stages of peers differ. The
+*longest stage* is the limit that all have in common.
 """
 
 import math
@@ -15,28 +16,33 @@ from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.traffic import Traffic
 
 REPEATS = 4
-"""How often a peer asks for what it lacks before it gives somebody up. A guess: if every second message is lost, one
-request in sixteen still stays unanswered."""
+"""How often a peer asks for a missing message before it gives up. A guess: if every second message is lost, all four
+attempts fail in one case out of sixteen."""
 LONGEST_SUM = 4
-"""Stages by which a group may exceed the charter's patience if a member dies in the middle. Three were measured where a
-stage took one second and the patience was five."""
+"""By how many stages a round may run late if a member dies in the middle of it. Three were measured, with stages of one
+second and a charter's patience of five."""
 LONGEST_LAG = 24
-"""Longest stages for which a liar can hold a member in a session that others have left: 4 for the uploads, 7 for the
-votes, 10 for the results, 2 to adopt them, and one to spare."""
+"""For how many longest stages a liar can delay a member in a round that the others have finished: 4 for the uploads, 7
+for the votes, 10 for the results, 2 to adopt them, and one to spare."""
 
 VERDICT_STAGES = 9
-"""Stages for which members wait for the checksums of a result."""
+"""For how many stages members wait for the checksums that verify a summed chunk."""
 
 
 class Wait(StrEnum):
-    """What a peer waits for; the value says why the wait ends. Strings, because a plain `Enum` is slow to hash."""
+    """The names of the deadlines, in the order of a round. This is a table for looking up, and has no logic.
+
+    Each value only documents why its wait may end. The values are strings because a plain `Enum` is slow to hash.
+    """
 
     REPEAT = "What got lost is asked for again at regular intervals."
-    # Enroll
-    LATE = "Members that come late into the round with their group are named until the patience is over."
+
+    # Enroll: each member announces itself in an *advert*, and a leader proposes who takes part. Under masks, each then
+    # sends a *deal* with shares of its secrets. The charter's *patience* is how long members wait for each other.
+    LATE = "Until the patience is over, members that still lag in an earlier round are noted as late."
     CLOSE = "The others should not wait longer than the charter's patience for a member's advert."
-    CLOSE_FOR_LATE = "Members that are late with their group get some stages more: their last round may have lost one."
-    HELD_BACK = "A member that a liar has held in the round before would be here by now."
+    CLOSE_FOR_LATE = "Late members get some more stages, because a member may have died in their last round."
+    HELD_BACK = "Even a member that a liar has delayed in the previous round would have arrived by now."
     ALONE = "If the group is still too small by then, no sum will come of this round."
     LEAD = "Leaders before this peer in the order get a stage each to propose who begins."
     ENROLLMENT = "Every possible leader has had its turn, so the members enroll anew."
@@ -45,9 +51,11 @@ class Wait(StrEnum):
     READY = "A member is not ready and gone, so the members enroll anew without it."
     READY_ANYWAY = "A member is there and still does not get ready, so the members enroll anew without it."
     OTHERS_BEGAN = "Others have uploaded, so all members were ready; they should have shown that by now."
-    FAILED = "The last attempt to enroll was in vain."
+    FAILED = "The last allowed attempt to enroll has failed."
     SKIP = "The members of other groups go on without this group's sum, and so may this peer."
-    # Upload and agree
+
+    # Upload and agree: members send chunks of their updates to *aggregators*, which acknowledge them. A leader proposes
+    # the *survivors*, whose updates are summed, and enough votes for them make a *certificate*.
     COLLECT = "The slowest member should have trained and uploaded."
     FORWARD = "Even the slowest third member should have forwarded an upload, or said that it does not get it."
     PROPOSE = "Leaders before this peer in the order get a stage each to propose the survivors."
@@ -55,13 +63,16 @@ class Wait(StrEnum):
     PROPOSE_ANYWAY = "Some acknowledgements will never come, and even the slowest peer would have given them up."
     CERTIFY = "Votes were not enough, even by the measurements of the slowest member."
     VOTERS = "Too few members for a certificate were left, for as long as a vote takes."
-    # Reduce
+
+    # Reduce: survivors reveal what removes the masks, and each aggregator sends the sum of its chunk, the *result*.
     REVEALS = "Survivors that revealed nothing are replaced by shares of their secrets."
     DEPUTY = "An aggregator's result is overdue, so its deputy sums the chunk."
     ORPHANED = "An aggregator's link was down for a whole stage, so its deputy sums the chunk."
     RESULTS = "Missing results will not come any more, even by the measurements of the slowest member."
     HOPELESS = "Nobody who could make the missing results was there, for as long as making them takes."
-    # Check
+
+    # Check: survivors verify the results by random checksums. If these fail, they *recount* from the uploads. A *star*
+    # is a group in which one center sums everything, for its leaves.
     CHECKSUMS = "The other survivors need this peer's checksums, so it signs those that it has."
     CHALLENGERS_GONE = "Survivors that have not signed a challenge were gone for a whole stage."
     TELLERS_GONE = "Survivors that have not signed their checksums were gone for a whole stage."
@@ -70,23 +81,35 @@ class Wait(StrEnum):
     RECOUNT = "The others need to know what this peer found when it compared results with the uploads."
     RECOUNTED = "Nobody will say any more that a result is the sum of the uploads, so it does not count."
     RECOUNTERS_GONE = "A star's center, or all leaves that may still need the uploads, were gone for a whole stage."
-    # Lengths
+
+    # Lengths: survivors show that the norms of their updates are within the limit.
     LENGTHS = "Survivors that have not said how long their updates are will not any more."
     MEASURED_GONE = "Survivors that have not said how long their updates are were gone for a whole stage."
-    # Adopt
+
+    # Adopt: members sign which average they take as their next model, their *base*.
     ADOPTED = "Others should have said by now what they adopted."
     ADOPTERS_GONE = "Members that have not said what they adopted were gone for a whole stage."
     DESERTED = "The others have left with the last average, and had a stage to show this peer how it came about."
-    BASES = "Enough members have the same base; the others had a stage to say theirs, too."
+    BASES = "Enough members have the same base, and the others had a stage to announce theirs."
+
+
+_FIRST_RUN = 0
 
 
 class Timeouts:
     """The deadlines of one round.
 
-    A deadline is set once; setting it again changes nothing. Those of the check exist once for each of its runs.
+    There are three ways to use one:
+
+    * A fixed time: `set` it, and ask `is_due`. Setting it again changes nothing, so a step may do that on every call.
+    * A transfer of large payloads: `set_for_transfer`, and ask `is_over`. The wait goes on beyond its deadline while
+      data comes in, but not beyond a hard limit.
+    * A condition that must hold for some time without a break: call `lasts` repeatedly.
+
+    The check of the results can run twice, so its waits have a deadline for each `run`. All others use only the first.
 
     Attributes:
-        now: the time of the last `advance`.
+        now: the present time in seconds, which the session keeps up to date.
         patience: how fast the members answer.
     """
 
@@ -94,10 +117,10 @@ class Timeouts:
         self.now = now
         self.patience = patience
         self._traffic = traffic
-        self._due: dict[tuple[Wait, int], float] = {}
-        """By wait and run, its deadline."""
-        self._latest: dict[tuple[Wait, int], float] = {}
-        """By wait for a transfer and run, when it ends even if payloads still come in."""
+        self._deadlines: dict[tuple[Wait, int], float] = {}
+        """The time of each deadline, by wait and run."""
+        self._hard_limits: dict[tuple[Wait, int], float] = {}
+        """The time at which a wait for a transfer ends even if data still comes in, by wait and run."""
 
     @property
     def stage(self) -> float:
@@ -112,13 +135,14 @@ class Timeouts:
     @property
     def wakes_at(self) -> float | None:
         """The next deadline; None if there is none."""
-        return min([at for at in (*self._due.values(), *self._latest.values()) if at > self.now], default=None)
+        times = (*self._deadlines.values(), *self._hard_limits.values())
+        return min([at for at in times if at > self.now], default=None)
 
-    def set(self, wait: Wait, seconds: float, run: int = 0) -> None:
+    def set(self, wait: Wait, seconds: float, run: int = _FIRST_RUN) -> None:
         """Let a wait end after so many seconds, unless it has a deadline already."""
-        self._due.setdefault((wait, run), self.now + seconds)
+        self._deadlines.setdefault((wait, run), self.now + seconds)
 
-    def set_for_transfer(self, wait: Wait, seconds: float, transfer: float, run: int = 0) -> None:
+    def set_for_transfer(self, wait: Wait, seconds: float, transfer: float, run: int = _FIRST_RUN) -> None:
         """Set a deadline that is put off while payloads come in.
 
         Args:
@@ -128,55 +152,58 @@ class Timeouts:
             run: which run of the check it is, from 0.
         """
         self.set(wait, seconds, run)
-        self._latest.setdefault((wait, run), self.now + (seconds + transfer))
+        self._hard_limits.setdefault((wait, run), self.now + (seconds + transfer))
 
     def restart(self, wait: Wait, seconds: float = 0.0) -> None:
         """Let a wait end after so many seconds, whatever its deadline was."""
-        self._due[wait, 0] = self.now + seconds
-        if (wait, 0) in self._latest:
-            self._latest[wait, 0] = self.now + seconds
+        self._deadlines[wait, _FIRST_RUN] = self.now + seconds
+        if (wait, _FIRST_RUN) in self._hard_limits:
+            self._hard_limits[wait, _FIRST_RUN] = self.now + seconds
 
     def put_off(self, wait: Wait, until: float) -> None:
         """Let a wait end no earlier than at this time."""
-        self._due[wait, 0] = max(until, self._due.get((wait, 0), until))
+        self._deadlines[wait, _FIRST_RUN] = max(until, self._deadlines.get((wait, _FIRST_RUN), until))
 
     def cancel(self, *waits: Wait) -> None:
         """Forget these deadlines."""
         for wait in waits:
-            self._due.pop((wait, 0), None)
-            self._latest.pop((wait, 0), None)
+            self._deadlines.pop((wait, _FIRST_RUN), None)
+            self._hard_limits.pop((wait, _FIRST_RUN), None)
 
     def keep_only(self, *waits: Wait) -> None:
         """Forget all other deadlines."""
-        self._due = {key: at for key, at in self._due.items() if key[0] in waits}
-        self._latest = {}
+        self._deadlines = {(wait, run): at for (wait, run), at in self._deadlines.items() if wait in waits}
+        self._hard_limits = {}
 
-    def is_due(self, wait: Wait, run: int = 0) -> bool:
+    def is_due(self, wait: Wait, run: int = _FIRST_RUN) -> bool:
         """Return whether a deadline has come; False if none is set."""
-        return self.now >= self._due.get((wait, run), math.inf)
+        return self.now >= self._deadlines.get((wait, run), math.inf)
 
     def is_near(self, wait: Wait) -> bool:
         """Return whether a deadline comes within a stage; True if none is set."""
-        return self.now >= self._due.get((wait, 0), 0.0) - self.stage
+        return self.now >= self._deadlines.get((wait, _FIRST_RUN), 0.0) - self.stage
 
-    def is_over(self, wait: Wait, run: int = 0) -> bool:
-        """Return whether a deadline for transfers has come, and nothing has come in for a stage."""
+    def is_over(self, wait: Wait, run: int = _FIRST_RUN) -> bool:
+        """Return whether a transfer has timed out: it is due and no data came for a stage, or it is at its limit."""
         if self.is_due(wait, run) and self.now >= self._traffic.quiet_at + self.stage:
             return True
-        return self.now >= self._latest.get((wait, run), math.inf)
+        return self.now >= self._hard_limits.get((wait, run), math.inf)
 
-    def left(self, wait: Wait, run: int = 0) -> float:
+    def left(self, wait: Wait, run: int = _FIRST_RUN) -> float:
         """Return the seconds until a deadline comes; 0 if it has, or none is set."""
-        return max(0.0, self._due.get((wait, run), self.now) - self.now)
+        return max(0.0, self._deadlines.get((wait, run), self.now) - self.now)
 
     def latest(self, wait: Wait) -> float:
-        """Return the seconds until a deadline for transfers ends in any case."""
-        return max(0.0, self._latest[wait, 0] - self.now)
+        """Return the seconds until the hard limit of a transfer."""
+        return max(0.0, self._hard_limits[wait, _FIRST_RUN] - self.now)
 
-    def lasts(self, wait: Wait, holds: bool, seconds: float, run: int = 0) -> bool:
-        """Return whether something has held for so many seconds without a break, each time that this was called."""
+    def lasts(self, wait: Wait, holds: bool, seconds: float, run: int = _FIRST_RUN) -> bool:
+        """Return whether a condition has been true for `seconds`.
+
+        `holds` is its present value. The first call with True starts the clock, and any call with False resets it.
+        """
         if not holds:
-            self._due.pop((wait, run), None)
+            self._deadlines.pop((wait, run), None)
             return False
         self.set(wait, seconds, run)
         return self.is_due(wait, run)

@@ -1,10 +1,14 @@
-"""Step 1: the hash H(x) = E(sigma(x)) ⊕ sigma(x) of trees and pads, where E is the suite's block cipher.
+"""The hash function of the oblivious transfers: H(x) = E(sigma(x)) ⊕ sigma(x), where E is a block cipher such as AES.
 
-The chooser knows blocks x, and sees values that depend on H(x ⊕ Δ). Trees need that even H(x ⊕ Δ) ⊕ Δ looks random to
-it: H must be *circular correlation robust*. This H is, if E is a random permutation (Guo, Katz, Wang and Yu 2020,
+A transfer has two parties. The *offerer* has a secret 128-bit block Δ, which the *chooser* must not learn. `trees.py`
+uses H to expand a few seeds into many blocks, and `pads.py` to turn blocks into the transfers' one-time pads. In an
+array, a block is two 64-bit halves, `LOW` and `HIGH`, on the last axis.
+
+The chooser knows blocks x, and sees values that depend on H(x ⊕ Δ). Even H(x ⊕ Δ) ⊕ Δ must look random to it, a
+property called *circular correlation robustness*. H has it if E is a random permutation (Guo, Katz, Wang and Yu 2020,
 "Efficient and secure multiparty computation from fixed-key block ciphers").
 
-Both members know the key of E. One guess of Δ can be tested against all hashes under a key at once, so n of them cost
+Both parties know the key of E. One guess of Δ can be tested against all hashes under a key at once, so n hashes cost
 log2(n) bits of security (Guo, Katz, Wang, Weng and Yu 2020, "Better concrete security for half-gates garbling").
 Therefore the key changes often.
 """
@@ -38,7 +42,7 @@ def sigma(blocks: Array) -> Array:
 
 
 class Hash:
-    """H under one key, which is the next of the stream `keys`."""
+    """H under one key. The key is drawn from `keys`, a pseudo-random stream that is the same at both parties."""
 
     def __init__(self, suite: Suite, keys: Stream) -> None:
         key = keys.draw((suite.key_bytes,)).tobytes()
@@ -49,9 +53,9 @@ class Hash:
     def __call__(self, blocks: Array) -> Array:
         """Return H of each of the blocks [..., 2]. There must be at least one."""
         mixed = sigma(blocks)
-        room = np.empty(mixed.nbytes + BLOCK_BYTES, np.uint8)  # The library asks for a spare block.
-        self._cipher.update_into(mixed.data.cast("B"), room.data)
-        hashes = room[: mixed.nbytes].view(HALF).reshape(mixed.shape)
+        output = np.empty(mixed.nbytes + BLOCK_BYTES, np.uint8)  # `update_into` needs a spare block.
+        self._cipher.update_into(mixed.data.cast("B"), output.data)
+        hashes = output[: mixed.nbytes].view(HALF).reshape(mixed.shape)
         hashes ^= mixed
         return hashes
 

@@ -1,17 +1,22 @@
-"""Agree: decide, without a coordinator, whose vectors are in the sum. These members are the *survivors*.
+"""The stage of a round in which a group decides, without a coordinator, whose vectors go into the sum.
 
-1. `acknowledge`: each aggregator, which sums one chunk of all vectors, signs whose chunks it holds.
-2. `propose`: a leader proposes who survives. If it stays silent, the next one in the order does.
-3. `vote`: each member checks a proposal against the signed acknowledgements, and votes once.
+These members are the *survivors*. Before this stage, each member has cut its vector into chunks, and has uploaded each
+chunk to the member that sums it, its *aggregator*. `Session` calls the public methods of `Agree` again and again. Each
+does its step once it is possible, and otherwise returns no effects:
 
-Equal votes of three quarters of the members (T) are a `Certificate`. A leader can waste time, but it can neither forge
-a proposal nor learn anything by one.
+1. `acknowledge`: each aggregator signs the list of members whose chunks it has received.
+2. `propose`: a leader proposes the members that are on all lists. It may disregard up to a quarter of the lists. All
+   members are leaders in a fixed order; if one stays silent, the next proposes.
+3. `vote`: each member checks a proposal against the signed lists, and votes once. Equal votes of three quarters of the
+   members (`threshold`) settle the survivors, and are called a certificate.
 
-Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. Most of this file is
-for proposals that lack somebody. Each peer compares those with the *best* survivors, which it would propose itself.
+Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. Most of this file deals
+with proposals that lack somebody, because a lying leader may try to exclude an honest member. Each peer compares such a
+proposal with the `best` survivors: those that it would propose itself.
 
-`lists` are the acknowledgements: by aggregator, whose chunks it holds. A proposal names in `live` those that count.
-Waits are counted in stages; see `deadlines.py`.
+Members are numbers. A member *is here* if it has just given a sign of life. Waits are counted in *stages*, each the
+time for one exchange of messages (`deadlines.py`). `terms.guards` says which defenses against liars are turned on. With
+`terms.forwards`, members fetch missing uploads for each other, so a member that is here need not be left out.
 """
 
 from collections import Counter
@@ -28,12 +33,18 @@ from p2pfl.gossip.round.rules import Began, threshold
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
+Acknowledgements = Mapping[int, set[int]]
+"""For each aggregator that has signed its list, the members whose chunks it has received."""
+Survivors = tuple[int, ...]
+
 
 class Agree:
-    """The third stage of a round.
+    """One peer's part in the agreement on the survivors.
 
     Attributes:
-        enrolled: the session.
+        context: the round's terms, its deadlines, and the signed statements that this peer has received.
+        holdings: the chunks that this peer has received. It `is_closed` once this peer has stopped waiting for them.
+        enrolled: the members and aggregators of this sum. Its `id`, the *session*, is in each statement.
         voted: the survivors that this peer votes for; None before. It votes once.
     """
 
@@ -41,23 +52,21 @@ class Agree:
         self.context = context
         self.holdings = holdings
         self.enrolled = began.enrolled
-        self.voted: tuple[int, ...] | None = None
+        self.voted: Survivors | None = None
         self._anonymity_sets = context.anonymity_sets(began.enrolled)
         self._compared: set[int] = set()
-        """Whose votes for other survivors were answered with what this peer has been told."""
+        """The members to which `compare` has sent this peer's statements already."""
 
     def acknowledge(self) -> list[Effect]:
-        """Sign whose chunks are here, once all are, or once the slowest member should have sent them."""
+        """Sign whose chunks have arrived, once all have, or once the slowest member should have sent them."""
         context = self.context
-        deadlines = self.context.deadlines
-        members = self.enrolled.members
         if self.holdings.is_closed:
             return []
+        has_timed_out = context.deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
         missing: set[int] = set()
-        is_over = deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
         for chunk, who in self.holdings.wanted():
             if not self.holdings.is_whole(chunk, who):
-                if not is_over:
+                if not has_timed_out:
                     return []
                 missing.add(who)
         self.holdings.is_closed = True
@@ -66,18 +75,23 @@ class Agree:
         self._set_deadlines()
         if context.terms.me not in self.enrolled.aggregators:
             return []
-        uploaders = set(members) - missing
-        # Members that have cost earlier sums a chunk are not acknowledged, as far as this sum can spare them.
-        for who in context.suspended.for_losses:
-            if len(self._anonymity_sets.hidden(uploaders - {who})) >= self.enrolled.min_survivors:
-                uploaders.discard(who)
+        uploaders = self._without_suspended(set(self.enrolled.members) - missing)
         return [
-            *self._show_signed(missing & context.suspects),
+            *self._pass_on_commitments(missing & context.suspects),
             *context.publish(Acknowledged(context.terms.round, self.enrolled.id, tuple(sorted(uploaders)))),
         ]
 
+    def _without_suspended(self, uploaders: set[int]) -> set[int]:
+        """Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum."""
+        for who in self.context.suspended.for_losses:
+            # A member can survive only if its update is hidden among enough others.
+            would_survive = self._anonymity_sets.hidden(uploaders - {who})
+            if len(would_survive) >= self.enrolled.min_survivors:
+                uploaders = uploaders - {who}
+        return uploaders
+
     def _set_deadlines(self) -> None:
-        """Wait until all others can have acknowledged, whatever they measured: who gives up early is a vote less."""
+        """Set deadlines that leave even the slowest peer time to acknowledge. Giving up early would cost a vote."""
         deadlines = self.context.deadlines
         forwards = self.context.terms.forwards
         others_done_in = deadlines.latest(Wait.COLLECT)
@@ -94,14 +108,15 @@ class Agree:
         """How many stages a vote may take: one for each of up to four leaders, and three more."""
         return min(len(self.enrolled.members), 4) + 3
 
-    def _show_signed(self, liars: Collection[int]) -> list[Effect]:
-        """Pass on what these members have signed of their uploads, in case they signed something else for others."""
+    def _pass_on_commitments(self, suspects: Collection[int]) -> list[Effect]:
+        """Send all members what suspects have signed about their uploads, so that two versions of it are noticed."""
         if not self.context.terms.guards.proves_lies:
             return []
-        kept = [self.context.statements.signed(kind, self.enrolled.id) for kind in (Commitments, Headers)]
-        return self.context.pass_on(
-            [each[who] for each in kept for who in liars if who in each], self.context.terms.group
-        )
+        statements = []
+        for kind in (Commitments, Headers):
+            by_signer = self.context.statements.signed(kind, self.enrolled.id)
+            statements += [by_signer[who] for who in suspects if who in by_signer]
+        return self.context.pass_on(statements, self.context.terms.group)
 
     def propose(self) -> list[Effect]:
         """Propose who survives, when it is this peer's turn."""
@@ -114,74 +129,72 @@ class Agree:
         lists = acknowledged(context.statements, session)
         if terms.me in proposals or not (self._is_my_turn(lists) or self._must_object(lists)):
             return []
-        live, best = self._largest(lists)
-        # What others voted for already has the best chance to be certified. A liar votes for its own proposal, too.
+        counted_aggregators, best = self._largest(lists)
+        # Repeat a proposal that already has votes, because it has the best chance of a certificate.
         votes = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
         for proposal in proposals.values():
-            # A worse proposal is taken up only if an honest member is among its voters.
+            # Liars vote for their own proposals, so a worse one needs more votes than there can be liars.
             least_votes = terms.colluders + 1 if self._is_worse(proposal.survivors, best, lists) else 1
             if votes[proposal.survivors] >= least_votes and self._is_justified(proposal):
                 return context.publish(proposal)
         if len(best) < self.enrolled.min_survivors:
             return []
-        return context.publish(Proposal(terms.round, session, live, best))
+        return context.publish(Proposal(terms.round, session, counted_aggregators, best))
 
-    def _is_worse(self, proposed: tuple[int, ...], best: tuple[int, ...], lists: Mapping[int, set[int]]) -> bool:
+    def _is_worse(self, proposed: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
         """Return whether proposed survivors are worse than the best ones that this peer finds."""
         if len(proposed) < len(best):
             return True
-        # Of two sets that are equally large the lot chooses, and not whoever votes first. `best` follows the lot.
-        does_lot_choose = self.context.terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
-        if does_lot_choose and len(proposed) == len(best) and proposed != best:
+        # A tie is broken by a common random order, so that voting first gains a liar nothing. `best` follows that
+        # order, and is the same at all peers once they have all acknowledgements.
+        is_tie_break_common = self.context.terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
+        if is_tie_break_common and len(proposed) == len(best) and proposed != best:
             return True
         return self._is_unfair(proposed, best)
 
-    def _is_my_turn(self, lists: Mapping[int, set[int]]) -> bool:
-        """Return whether enough acknowledgements are here, the missing ones will not come, and no leader is before.
+    def _is_my_turn(self, lists: Acknowledgements) -> bool:
+        """Return whether this peer has enough acknowledgements, and the leaders before it have had their time.
 
-        A peer that has everything early must not leave out members that still wait, and nobody votes for a proposal
-        with too few acknowledgements. A peer that was cut off must not take members for dead that it just has not
-        heard.
+        Its clock runs only while no acknowledgement is still to be expected. Otherwise a fast peer would leave out
+        members that are merely slower, and a peer that was cut off would take the others for dead.
         """
         context = self.context
+        deadlines = context.deadlines
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
         leaders = sorted(members, key=lambda who: context.rank(self.enrolled.id, who))
         leaders_before = leaders.index(context.terms.me)
         are_enough = len(lists) >= threshold(len(aggregators))
-        are_all = len(lists) == len(aggregators)
-        is_awaited = self._awaits_acknowledgement(lists)
+        is_ready = are_enough and not self._awaits_acknowledgement(lists)
         # Each leader before this peer gets a stage. If anybody is missing, all wait one more, in case it still comes.
-        is_nobody_missing = are_all and all(map(context.is_here, members))
+        is_nobody_missing = len(lists) == len(aggregators) and all(map(context.is_here, members))
         stages = leaders_before if is_nobody_missing else leaders_before + 1
-        is_my_turn = context.deadlines.lasts(
-            Wait.PROPOSE, are_enough and not is_awaited, stages * context.deadlines.stage
-        )
-        return is_my_turn or (are_enough and context.deadlines.is_due(Wait.PROPOSE_ANYWAY))
+        has_waited = deadlines.lasts(Wait.PROPOSE, holds=is_ready, seconds=stages * deadlines.stage)
+        return has_waited or (are_enough and deadlines.is_due(Wait.PROPOSE_ANYWAY))
 
-    def _must_object(self, lists: Mapping[int, set[int]]) -> bool:
-        """Return whether this peer would now have to vote for an unfair proposal, because no leader has made another.
+    def _must_object(self, lists: Acknowledgements) -> bool:
+        """Return whether this peer must propose out of turn, since otherwise it would vote for an unfair proposal.
 
-        A liar can lead, and members measure different stages. So the next leader may come too late.
+        That happens if a liar leads, and the next leader is late because it has measured longer stages.
         """
         if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
             return False
         _, best = self._largest(lists)
         return self._is_unfair(self._choice(self._justified(), best), best)
 
-    def _is_unfair(self, survivors: tuple[int, ...], best: tuple[int, ...]) -> bool:
-        """Return whether survivors lack a member of the best ones that is here, without being more than these."""
+    def _is_unfair(self, survivors: Survivors, best: Survivors) -> bool:
+        """Return whether survivors exclude a member needlessly: it is here, and `best` has it and is no smaller."""
         is_left_out = any(self.context.is_here(who) for who in best if who not in survivors)
         return self.context.terms.forwards and is_left_out and len(survivors) <= len(best)
 
-    def _awaits_acknowledgement(self, lists: Mapping[int, set[int]]) -> bool:
+    def _awaits_acknowledgement(self, lists: Acknowledgements) -> bool:
         """Return whether an aggregator that is here has not acknowledged yet."""
         return any(self.context.is_here(who) for who in self.enrolled.aggregators if who not in lists)
 
-    def _largest(self, lists: Mapping[int, set[int]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """Return whose acknowledgements count at best, and who then survives; see `largest`."""
+    def _largest(self, lists: Acknowledgements) -> tuple[tuple[int, ...], Survivors]:
+        """Return this peer's own proposal: the aggregators whose lists it would count, and the `best` survivors."""
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
-        # Not drawn from the session's id, which the last member to advert can choose.
+        # The order that breaks ties does not follow from the session's id, which the last member to enroll can choose.
         lot = partial(self.context.rank, b"acknowledged") if self.context.terms.guards.draws_lots else None
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
@@ -189,7 +202,7 @@ class Agree:
             lists, members, aggregators, here, self._anonymity_sets, lot=lot, withholders=self.holdings.withholders
         )
 
-    def _justified(self) -> list[tuple[int, ...]]:
+    def _justified(self) -> list[Survivors]:
         """Return the survivors of the proposals that this peer could vote for, those of the first leader first."""
         return [
             proposal.survivors
@@ -198,8 +211,8 @@ class Agree:
         ]
 
     @staticmethod
-    def _choice(justified: Sequence[tuple[int, ...]], best: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the most survivors that were proposed, and of equally many those that this peer would propose."""
+    def _choice(justified: Sequence[Survivors], best: Survivors) -> Survivors:
+        """Return the largest proposed set of survivors. `best` wins a tie, and is returned if none was proposed."""
         return max(justified, key=lambda survivors: (len(survivors), survivors == best), default=best)
 
     def _is_justified(self, proposal: Proposal) -> bool:
@@ -207,15 +220,15 @@ class Agree:
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
         lists = acknowledged(self.context.statements, self.enrolled.id)
-        # Hand-picked survivors: with few acknowledgements, a leader could choose whose updates are summed.
-        if not set(proposal.live) <= set(lists) & set(aggregators) or len(proposal.live) < threshold(len(aggregators)):
+        counted = proposal.live  # the aggregators whose lists the leader has counted
+        # With only a few lists of its own choice, a leader could decide whose updates are summed.
+        if not set(counted) <= set(lists) & set(aggregators) or len(counted) < threshold(len(aggregators)):
             return False
-        return proposal.survivors == shared(
-            {who: lists[who] for who in proposal.live}, members, aggregators, self._anonymity_sets
-        )
+        counted_lists = {who: lists[who] for who in counted}
+        return proposal.survivors == shared(counted_lists, members, aggregators, self._anonymity_sets)
 
     def vote(self) -> list[Effect]:
-        """Vote for the justified proposal with the most survivors; the vote is on the disk before it is signed."""
+        """Choose the justified proposal with the most survivors, and store that vote. `sign_vote` then sends it."""
         context = self.context
         terms = self.context.terms
         session = self.enrolled.id
@@ -234,19 +247,19 @@ class Agree:
         self.voted = choice
         return [Persist(context.key(Step.VOTED), Voted(terms.round, session, choice))]
 
-    def _awaits_better(self, choice: tuple[int, ...], best: tuple[int, ...], lists: Mapping[int, set[int]]) -> bool:
+    def _awaits_better(self, choice: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
         """Return whether to put off the vote for survivors that lack somebody, because better ones may be proposed.
 
-        A leader that lies could leave out a member, such as its deputy, who would find out what it does to a sum. The
-        wait lasts two stages: by then the next leader has proposed, too.
+        A lying leader could leave out the member that would check its sum. The wait lasts two stages: by then the next
+        leader has proposed, too.
         """
         deadlines = self.context.deadlines
         awaits_acknowledgement = self._awaits_acknowledgement(lists)
-        # With `averaging.protection`, the stages begin only when that leader has stopped waiting for acknowledgements:
-        # a liar can delay one by withholding its upload.
+        # A liar can delay an acknowledgement, and with it the next leader, by withholding its upload. With the guard
+        # `awaits_slow`, the two stages therefore begin only when that leader has stopped waiting.
         may_leader_wait = awaits_acknowledgement and not deadlines.is_due(Wait.PROPOSE_ANYWAY)
-        is_clock_held = self.context.terms.guards.awaits_slow and may_leader_wait
-        has_waited = deadlines.lasts(Wait.LARGER, not is_clock_held, 2 * deadlines.stage)
+        is_clock_stopped = self.context.terms.guards.awaits_slow and may_leader_wait
+        has_waited = deadlines.lasts(Wait.LARGER, holds=not is_clock_stopped, seconds=2 * deadlines.stage)
         has_all_members = len(choice) >= len(self.enrolled.members)
         if has_waited or has_all_members:
             return False
@@ -260,7 +273,7 @@ class Agree:
         return self.context.publish(Vote(self.context.terms.round, self.enrolled.id, self.voted))
 
     def compare(self) -> list[Effect]:
-        """Show members that voted for other survivors what this peer was told: somebody may have told them else."""
+        """Send this peer's statements to members that voted differently. A liar may have sent them other versions."""
         context = self.context
         session = self.enrolled.id
         if self.voted is None or not context.terms.guards.proves_lies:
@@ -274,7 +287,8 @@ class Agree:
         """Return whether too few members for a certificate are left, and have been for as long as a vote takes."""
         context = self.context
         members = self.enrolled.members
+        # Those who have voted, and those whose votes can still reach this peer.
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
         seconds = self._voting_stages * context.deadlines.stage
-        return context.deadlines.lasts(Wait.VOTERS, are_few, seconds)
+        return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)
