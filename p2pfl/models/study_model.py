@@ -1,8 +1,11 @@
-"""The model of a study as a `TableModel`: a regression, a scorecard or boosted trees.
+"""Lets `p2pfl predict`, `evaluate` and `export` use the model of a study: a regression, a scorecard or boosted trees.
 
-`p2pfl.studies.fitted.Fitted` does the arithmetic. Its `about` describes the columns and the target, and its `body` has
-the coefficients or the trees. Its *margins* are a row's scores before they become probabilities or counts: one for a
-number or for two classes, and else one for each class.
+`StudyModel` adapts such a model to the interface `TableModel`. `p2pfl.studies.fitted.Fitted` does the arithmetic. Its
+`about` describes the columns and the target, and its `body` has the coefficients or the trees.
+
+A row's *margins* are its scores before they become probabilities or counts: one for a number or for two classes, and
+else one for each class. A column's *effect* is how far it moves a row's margin from that of an average row. A row's
+*problem* is the reason why it cannot be scored, such as an unknown level.
 """
 
 from collections import Counter
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from p2pfl.node.jobs.kind import OwnJob
 
 MAX_EFFECTS = 1 << 22
-"""Effects that are computed at a time: 32 MiB of float64."""
+"""The number of effects that are computed at a time: 32 MiB of float64."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,7 @@ class StudyModel:
         return self.fitted.about.classes
 
     def encode(self, table: Table) -> tuple[Inputs, dict[int, str]]:
-        """Encode each column as float64 [rows]. A row's first problem counts, and those of reading come first."""
+        """Return the columns as float64 [rows], and by row the first problem of each row that has one."""
         inputs = Inputs(len(table), self.fitted.inputs(rows_of(table)))
         problems = dict(table.problems)
         if isinstance(self.fitted.body, Additive | ClassModel):  # Trees have an answer for every value.
@@ -106,12 +109,15 @@ class StudyModel:
         return points
 
     def effects(self, inputs: Inputs, labels: Array | None) -> Array:
-        """Return the effects on the margin of each row's label, against the other classes."""
+        """Return the effects [rows, columns]. For a classifier, they are in favor of each row's class in `labels`."""
         size = inputs.rows * len(self.columns) * max(1, len(self.classes))
         parts = []
         for rows in np.array_split(np.arange(inputs.rows), 1 + size // MAX_EFFECTS):
             on_margins = self.fitted.effects(inputs.take(rows).columns, len(rows))
-            parts.append(on_margins[..., 0] if labels is None else self._effects_on_labels(on_margins, labels[rows]))
+            if labels is None:  # The model predicts a number, so it has a single margin.
+                parts.append(on_margins[..., 0])
+            else:
+                parts.append(self._effects_on_labels(on_margins, labels[rows]))
         return np.concatenate(parts)
 
     def _effects_on_labels(self, on_margins: Array, labels: Array) -> Array:
@@ -124,7 +130,7 @@ class StudyModel:
         return np.asarray(on_label - on_others)
 
     def labelled_rows(self, file: Path | None) -> LabelledRows:
-        """Return a file's rows; without one, those of the member's table that the study has held out, or else used."""
+        """Return the rows of a file. Without a file, return the member's held-out rows, or else its training rows."""
         if file is None:
             return self._rows_of_member()
         columns = {**self.columns, self.target: self.fitted.about.target_terms}
@@ -135,32 +141,47 @@ class StudyModel:
         """Read the member's table again, and choose the rows that the study chose."""
         if self.job is None:
             raise NoOwnRows("a study's folder has no rows; name a table with the target, or use --job")
-        from p2pfl.node.jobs.study_rows import table_path  # noqa: PLC0415 - a model from a file needs no jobs
-
-        study = self.job.charter.study
-        computed_columns = study.made_columns()  # The study computed them from propensity scores; no file has them.
-        choosing_rows = {*columns_in(parse_filter(study.where)), *(study.complete or ())}
-        needed = {*choosing_rows, *self.columns, self.target}
-        if not needed.isdisjoint(computed_columns):
-            raise NoOwnRows("the study used propensity scores, which the data set lacks; name a table with the target")
-        id_columns = study.all_needs().keys
-        unread = {*id_columns, *computed_columns} - choosing_rows
-        columns = {name: terms for name, terms in self.job.charter.columns.items() if name not in unread}
-        table = read_table(table_path(self.job.dataset), columns, self.options, every_row=True)
-        share = self.fitted.about.held_out
-        source = "held-out rows" if share else "rows that it was trained on"
-        rows = self._usable_rows(table, source, study, share)
+        table = self._table_of_member(self.job)
+        held_out_share = self.fitted.about.held_out
+        source = "held-out rows" if held_out_share else "rows that it was trained on"
+        rows = self._usable_rows(table, source, self.job.charter.study, held_out_share)
         if not has_changed_since(self.job.folder, self.job.dataset.data):
             return rows
         change = "the table has changed since the study, so these may be other rows than it had"
-        if share:  # Unchanged rows stay on their side, by their hashes.
+        if held_out_share:  # A hash of a row's values decides whether it is held out, so an edit can change that.
             change += "; a row that was edited may have been trained on"
         return replace(rows, notes=(*rows.notes, Note("changed", change)))
+
+    def _table_of_member(self, job: "OwnJob[Any]") -> Table:
+        """Read the study's columns from the member's table.
+
+        Raises:
+            NoOwnRows: a column that is needed is in no file, because the study computed it from propensity scores.
+        """
+        from p2pfl.node.jobs.study_rows import table_path  # noqa: PLC0415 - a model from a file needs no jobs
+
+        study = job.charter.study
+        propensity_columns = study.made_columns()
+        filter_columns = {*columns_in(parse_filter(study.where)), *(study.complete or ())}
+        needed = {*filter_columns, *self.columns, self.target}
+        if not needed.isdisjoint(propensity_columns):
+            raise NoOwnRows("the study used propensity scores, which the data set lacks; name a table with the target")
+        id_columns = study.all_needs().keys  # such as a patient's id, which matters here only if the filter uses it
+        skipped = {*id_columns, *propensity_columns} - filter_columns
+        columns = {name: terms for name, terms in job.charter.columns.items() if name not in skipped}
+        return read_table(table_path(job.dataset), columns, self.options, every_row=True)
 
     def _usable_rows(
         self, table: Table, source: str, study: Study | None = None, held_out_share: float = 0.0
     ) -> LabelledRows:
-        """Return the rows without a problem; with a `study` those that it chose, with a share the held-out ones."""
+        """Return the rows that have a target and no problem.
+
+        Args:
+            table: the rows.
+            source: what they are called in messages.
+            study: if given, only the rows that pass its filter and have its required columns are used.
+            held_out_share: if above 0, only the rows that a study with this share holds out are used.
+        """
         rows = rows_of(table)
         inputs, problems = self.encode(table)
         targets = self.fitted.truth(rows[self.target])
@@ -181,7 +202,7 @@ class StudyModel:
         return LabelledRows(inputs.take(used), targets[used], source, dict(left_out.most_common()), table.notes)
 
     def trained_alone(self) -> None:
-        """Return None: only a training has such a model."""
+        """Return None: a study has no model that the member has trained alone, for comparison."""
 
     def export(self, path: Path) -> list[str]:
         """Write the model as JSON or as ONNX."""

@@ -1,7 +1,13 @@
-"""What a member's data is worth, without any sum over a subset of the members. See docs/design/contributions.md.
+"""Estimates what each member's data is worth to a training. See docs/design/contributions.md.
 
-One masked sum gives the means and covariances of all members' held-out rows. From these, all draw the same made-up
-rows, and each measures on them the model that it has trained alone.
+The usual way compares models that were trained with and without a member, but their difference would reveal that
+member's data. Instead each member trains a model alone, and all score theirs on one common, synthetic test set:
+
+1. `pooled_products` sums the products of the columns over all members' held-out rows.
+2. `made_up_rows` draws the test set from a normal distribution with the same means and covariances.
+3. `above_chance` gives the score of a member's model on it.
+
+`pooled_products` is a generator, like every study: it yields this member's part of a sum, and is sent the total.
 """
 
 import numpy as np
@@ -10,36 +16,37 @@ from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import small_cells
 
 ROWS, SEED = 4000, 0
-"""Of the made-up rows. Auditors draw them again, so neither may change."""
+"""The number of made-up rows, and their random seed. Auditors draw them again, so neither may change."""
 
 
 def pooled_products(member: StudyMember, inputs: Array, targets: Array, classes: int) -> Sums[Array]:
-    """Return the sums of products over all members' rows, float64 [width, width]; 0 where few rows stand behind one.
+    """Return X'X, float64 [width, width], where X has the rows of all members.
 
-    A row is a flag for each class and then its inputs. Without classes it is a 1, its inputs, and its target.
+    A row of X is its one-hot class, followed by its inputs. If the target is a number, it is a 1, the inputs, and the
+    target. An entry that rests on so few rows that it could expose them is 0; `small_cells` finds these privately.
 
     Args:
         member: this member.
         inputs: [rows, inputs].
-        targets: [rows]; numbers, or the places of classes.
-        classes: how many there are; 0 for a number.
+        targets: [rows]; numbers, or the indices of classes.
+        classes: the number of classes; 0 if the target is a number.
 
     Raises:
         NoAnswer: too few rows are held out.
     """
     if classes:
-        flags = np.eye(classes)[targets]
-        rows = np.column_stack([flags, inputs])
+        one_hot = np.eye(classes)[targets]
+        rows = np.column_stack([one_hot, inputs])
     else:
-        flags = np.ones((len(targets), 1))
-        rows = np.column_stack([flags, inputs, targets])
-    is_rare = yield from small_cells(member, flags.sum(0).astype(np.int64))
-    # Rows of a rare class enter no sum: the other classes' sums could be taken off the total.
-    rows = rows[~flags[:, is_rare].any(1)]
+        one_hot = np.ones((len(targets), 1))
+        rows = np.column_stack([one_hot, inputs, targets])
+    is_rare = yield from small_cells(member, one_hot.sum(0).astype(np.int64))
+    # Rows of a rare class are dropped. Otherwise their sums would follow from the total less the other classes' sums.
+    rows = rows[~one_hot[:, is_rare].any(1)]
 
     width = rows.shape[1]
     upper = np.triu_indices(width)
-    # A product that is 0 in all but a few rows would be about these rows.
+    # A product that is 0 in all but a few rows would expose these rows.
     is_nonzero = (rows != 0).astype(float)
     is_small = yield from small_cells(member, (is_nonzero.T @ is_nonzero)[upper].astype(np.int64))
     totals = yield SumRequest("products", (rows.T @ rows)[upper] * ~is_small)
@@ -47,7 +54,7 @@ def pooled_products(member: StudyMember, inputs: Array, targets: Array, classes:
     products[upper] = totals
     products.T[upper] = totals
 
-    filled_classes = np.count_nonzero(products.diagonal()[: flags.shape[1]])
+    filled_classes = np.count_nonzero(products.diagonal()[: one_hot.shape[1]])
     if classes and filled_classes < 2:
         raise NoAnswer("the members hold out too few rows of all classes but one")
     if not filled_classes:
@@ -56,16 +63,21 @@ def pooled_products(member: StudyMember, inputs: Array, targets: Array, classes:
 
 
 def made_up_rows(products: Array, classes: int) -> tuple[Array, Array]:
-    """Return inputs, float32 [ROWS, inputs], and targets: normal, with the classes' means and common covariance."""
-    flags = max(classes, 1)  # The rows of `pooled_products` begin with so many; a number is like a single class.
-    counts = products.diagonal()[:flags].clip(0)  # [classes]
-    sums = products[:flags, flags:]  # [classes, other columns]
+    """Return inputs, float32 [ROWS, inputs], and targets, given the result of `pooled_products`.
+
+    The rows of each class are normal, with that class's mean and a covariance that all classes share.
+    """
+    # The first columns of X are the one-hot class. If the target is a number, all rows count as a single class.
+    class_columns = max(classes, 1)
+    counts = products.diagonal()[:class_columns].clip(0)  # [classes]
+    sums = products[:class_columns, class_columns:]  # [classes, other columns]
     means = sums / counts.clip(1)[:, None]
-    covariance = (products[flags:, flags:] - sums.T @ means) / counts.sum()
+    covariance = (products[class_columns:, class_columns:] - sums.T @ means) / counts.sum()  # within the classes
     eigenvalues, eigenvectors = np.linalg.eigh(covariance)
     # The symmetric root is unique. Eigenvectors are not, and differ between processors.
     root = (eigenvectors * np.sqrt(eigenvalues.clip(0))) @ eigenvectors.T
-    labels = np.repeat(np.arange(flags), np.ceil(ROWS * counts / counts.sum()).astype(int))
+    rows_per_class = np.ceil(ROWS * counts / counts.sum()).astype(int)
+    labels = np.repeat(np.arange(class_columns), rows_per_class)
     noise = np.random.RandomState(SEED).standard_normal((len(labels), len(root)))  # frozen for all versions (NEP 19)
     rows = means[labels] + noise @ root
     if classes:
@@ -95,7 +107,9 @@ def above_chance(outputs: Array, targets: Array) -> float:
 
 def _auc(scores: Array, labels: Array) -> float:
     """Return the chance that a row with the label 1 has a higher score than one with 0. A tie counts half."""
-    _, tie_of_row = np.unique(scores, return_inverse=True)
-    negatives = np.bincount(tie_of_row, 1 - labels) / (1 - labels).sum()
-    positives = np.bincount(tie_of_row, labels) / labels.sum()
-    return float(positives @ (negatives.cumsum() - negatives / 2))
+    _, rank_of_row = np.unique(scores, return_inverse=True)
+    # For each distinct score in ascending order, the fraction of the negative rows and of the positive ones with it.
+    negatives = np.bincount(rank_of_row, weights=1 - labels) / (1 - labels).sum()
+    positives = np.bincount(rank_of_row, weights=labels) / labels.sum()
+    negatives_below = negatives.cumsum() - negatives / 2
+    return float(positives @ negatives_below)

@@ -1,7 +1,16 @@
-"""The verdict on the terms of a study.
+"""Judges how much a study can reveal about one person, before it runs. Members see this *verdict* when they approve it.
 
-The rules on small cells count the rows of one column at a time, or of an interaction. This file knows what sums can
-show of one person although these rules hold. A verdict follows from the terms alone, so it assumes the worst rows.
+A study computes statistics from sums over the rows of all members. The verdict follows from its *terms* alone, which
+are its options, such as the formula. So it assumes the worst possible rows. There are three verdicts:
+
+    BOUNDED   the study adds enough noise for differential privacy
+    TOTALS    the others learn only totals over many rows
+    PEOPLE    values of single persons can be worked out
+
+Studies without noise follow the *rules on small cells*: they hide any figure that rests on fewer than `min_rows` rows.
+But these rules count the rows of only one column or interaction at a time. Most of this file lists the cases in which
+sums reveal a person although the rules hold. A verdict also lists each *weakness*: a setting that is below the safe
+default, with its consequence.
 """
 
 from collections import Counter
@@ -21,15 +30,18 @@ from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.study import Study
 
 SAFE_MIN_ROWS = 5
-"""The smallest cell that needs no WEAKER line. It is the usual threshold of statistical offices."""
+"""A lower `min_rows` is listed as a weakness. It is the usual threshold of statistical offices."""
 
 
 def judge_study(study: Study, members: int) -> Judgment:
-    """Return what a study can show of one person, if so few members take part."""
+    """Return the verdict on a study. `members` is the smallest number of members with which it may run."""
     if study.epsilon is not None:
         return _judged_with_noise(study.epsilon)
     weaker = tuple(_weaknesses(study, members))
-    if exposure := study.detail() or study.needs_person() or _shown_by_sums(study):
+    # Each of the three returns a reason, or "": the study shows small cells on purpose, is so risky that a human must
+    # approve it, or has sums that give a person away.
+    exposure = study.detail() or study.needs_person() or _shown_by_sums(study)
+    if exposure:
         return Judgment(Verdict.PEOPLE, f"{exposure[0].upper()}{exposure[1:]}.", weaker)
     if study.min_rows == 1:
         return Judgment(Verdict.PEOPLE, "No small cell is hidden, so a total can be one person's value.", weaker)
@@ -39,7 +51,7 @@ def judge_study(study: Study, members: int) -> Judgment:
 
 
 def _judged_with_noise(epsilon: float) -> Judgment:
-    """Return the verdict on a noisy study. No other term matters: the gate bounds whatever a study asks of a row."""
+    """Return the verdict on a noisy study. No other term matters, because the noise covers every sum."""
     if epsilon > SAFE_EPSILON:
         consequence = f"above epsilon {SAFE_EPSILON:g}, noise may not keep others from rebuilding your rows"
         weakness = Weakness("study.epsilon", consequence)
@@ -64,7 +76,8 @@ def _limits_of_totals(study: Study) -> Iterator[str]:
 
 def _shown_by_sums(study: Study) -> str:
     """Return what can be worked out about one row although all rules on small cells hold; empty if nothing is known."""
-    if set(study.made_columns()) & _searched_columns(study):
+    propensity_columns = set(study.made_columns())
+    if propensity_columns & _columns_with_quantiles(study):
         return "a quantile of a propensity score is one person's, and can give away all that person's inputs"
     if _expects_several_rows_per_person(study):
         return "the rules on small cells count rows, so one person with several rows can be all that a sum is about"
@@ -87,7 +100,7 @@ def _shown_of_rare_combinations(study: Study) -> str:
 
 
 def _has_curve(study: FormulaStudy) -> bool:
-    """Return whether the sums have more about a column's values in a category than their mean and deviation."""
+    """Return whether the formula has a spline, or three functions of one column, whose sums show many moments."""
     formula = study.parsed()
     return bool(formula.curves()) or any(factor.spline for factor in formula.inputs())
 
@@ -108,7 +121,7 @@ def _multiplies_three_columns(study: Study) -> bool:
     bring in a third. So does each step of any other fit, which weighs a row by all its inputs.
     """
     if isinstance(study, Scorecard):
-        return len(study.columns) != 1  # Without any, it takes all.
+        return len(study.columns) != 1  # If no columns are listed, it uses all of the table.
     if not isinstance(study, FormulaStudy):
         return False
     formula = study.parsed()
@@ -120,12 +133,16 @@ def _multiplies_three_columns(study: Study) -> bool:
     is_plain_linear = isinstance(study, Regression) and study.family == "linear" and not study.robust
     if is_plain_linear or isinstance(study, Mixed):
         return any(len(term) > 1 for term in formula.terms)
-    return len(inputs) > 1 or formula.has_dot()
+    return len(inputs) > 1 or formula.has_dot()  # A "." stands for all other columns.
 
 
-def _searched_columns(study: Study) -> set[str]:
-    """Return the columns of which a study may search quantiles: all but weights, filters and a model's plain terms."""
-    if isinstance(study, MetaAnalysis):  # Its members search only their own rows.
+def _columns_with_quantiles(study: Study) -> set[str]:
+    """Return the columns of which a study may compute quantiles over all members.
+
+    A column that is only a weight, or only a plain input of a model, has none. But one column can have several roles.
+    So all uses of each column are counted, and those two kinds of use are taken off.
+    """
+    if isinstance(study, MetaAnalysis):  # Its members compute quantiles only of their own rows.
         return set()
     needs = study.needs()
     uses = Counter([*needs.columns, *needs.complete])
@@ -137,14 +154,17 @@ def _searched_columns(study: Study) -> set[str]:
 
 
 def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
+    """Yield each setting that reveals more than the safe default, with its consequence."""
+    # Colluding members can take their own sums off a total. At least two further members must remain in it.
+    has_too_few_members = members < study.colluders + 2
     if study.min_rows < SAFE_MIN_ROWS:
         yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
-    if members < study.colluders + 2 and study.on_shares:
+    if has_too_few_members and study.on_shares:  # It computes on secret shares, and opens only a few sums.
         own_sums = "your numbers of rows and of each class, or your target's mean and deviation"
         yield Weakness("min_members", f"with {members} members, the others can work out {own_sums}")
-    elif members < study.colluders + 2:
+    elif has_too_few_members:
         yield Weakness("study.open_sums", f"with {members} members, the others can work out your own sums")
-    elif study.open_sums:  # It lifts the rules on how many members have rows in a sum.
+    elif study.open_sums:  # This option allows sums in which only few members have rows.
         yield Weakness("study.open_sums", "if few members have rows in a sum, the others can work out your own")
     if isinstance(study, MetaAnalysis):
         if study.show_members:
@@ -158,13 +178,15 @@ def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
 
 
 def _shown_by_own_intercepts(study: Regression, members: int) -> str:
-    """Return which of a member's own figures follow from a fit with own intercepts; empty if none do."""
+    """Return which of a member's own figures follow if each member has its own intercept; empty if none do."""
     if not study.member_intercepts:
         return ""
-    # The null deviance depends on two whole numbers of each member, and its digits suffice to search for them.
+    # The null deviance depends only on each member's numbers of rows and events. It is published with so many digits
+    # that a search can find these whole numbers.
     if study.family in ("logistic", "poisson"):
         return "the others may work out your numbers of rows and events, even small ones, and among three your means"
-    # Sums within members, beside the pooled ones, are a second equation for the two members that are not colluders.
+    # This fit opens sums of deviations from each member's own means, beside the ordinary sums. If only two members do
+    # not collude, that gives two equations for their two unknown means.
     if members == study.colluders + 2:
         return f"with {members} members, one that knows your number of rows can work out your means"
     if study.where or study.by:

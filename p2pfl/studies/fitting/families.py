@@ -12,11 +12,11 @@ import numpy as np
 from p2pfl.core.study import Array
 
 LARGEST_EXPONENT = 50
-"""Keeps `exp` finite, and within the sizes that a sum takes. A step that goes so far is halved."""
+"""Exponents are capped here, so that `exp` stays small enough to be summed. The fit halves a step that goes so far."""
 
 
 class RowLikelihoods(NamedTuple):
-    """Each row's share in a fit, at the dispersion 1.
+    """Each row's log likelihood and its derivatives, float64 [rows], for a dispersion of 1.
 
     Attributes:
         value: its log likelihood less that of a perfect fit. The deviance is -2 times their sum.
@@ -37,10 +37,10 @@ def _linear(eta: Array, y: Array) -> RowLikelihoods:
 def _logistic(eta: Array, y: Array) -> RowLikelihoods:
     # Written with the odds of the less likely class, which are at most 1, so that nothing overflows.
     odds = np.exp(-np.abs(eta))
-    likelier = 1 / (1 + odds)
-    mean = np.where(eta >= 0, likelier, odds * likelier)
+    likelier_chance = 1 / (1 + odds)
+    mean = np.where(eta >= 0, likelier_chance, odds * likelier_chance)
     value = y * eta - np.maximum(eta, 0) - np.log1p(odds)
-    return RowLikelihoods(value, y - mean, odds * likelier * likelier)
+    return RowLikelihoods(value, y - mean, odds * likelier_chance * likelier_chance)
 
 
 def _poisson(eta: Array, y: Array) -> RowLikelihoods:
@@ -59,15 +59,16 @@ def _gamma(eta: Array, y: Array) -> RowLikelihoods:
 class Family:
     """A distribution of the outcome with its link.
 
-    The rules of disclosure must know how a row enters the first step of a fit, in which eta is the offset. The offset
-    either changes the row's outcome (`net_outcome`) or its weight (`first_log_weights`).
+    The last two attributes serve the privacy checks, and not the fit. In the first step of a fit all coefficients are
+    0, so eta is just the offset. An extreme offset can then let one row dominate a sum, and so expose it. Depending on
+    the family, the offset does that through the row's outcome, or through its weight.
 
     Attributes:
-        likelihoods: of eta and y.
+        likelihoods: computes the rows' log likelihoods and derivatives from eta and y.
         ratio: what exp(coefficient) is called; empty if that has no meaning.
         has_dispersion: whether the dispersion is estimated from the residuals. Otherwise it is 1.
-        net_outcome: of y and the offset: the outcome as it enters the first gradient.
-        first_log_weights: of the offset: about the log of each row's weight in the first information.
+        net_outcome: computes from y and the offset the outcome as it enters the first step, such as y - offset.
+        first_log_weights: computes from the offset roughly the log of each row's weight in the first step.
     """
 
     likelihoods: Callable[[Array, Array], RowLikelihoods]

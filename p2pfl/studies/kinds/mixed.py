@@ -1,4 +1,11 @@
-"""The study "mixed": a linear model with a random intercept. `fitting/random_intercept.py` computes the fit."""
+"""The study "mixed": a linear model in which each cluster of rows, such as a ward, has a random intercept.
+
+The rows stay with the members, and only sums are exchanged. A method that returns `Sums` is a generator: it yields this
+member's part of each sum, and is sent the total. This file checks the options, refuses models that would expose few
+rows, and builds the answer. `fitting/random_intercept.py` computes the fit.
+
+The fit works on *whitened* columns, which are transformed to have the mean 0 and the identity as their covariance.
+"""
 
 import math
 from collections.abc import Iterator
@@ -57,7 +64,11 @@ class Mixed(FormulaStudy):
         return f"Linear mixed model {self.formula}{clusters}"
 
     def detail(self) -> str:
-        """Return that clusters can show. The sums at several ratios of the variances tell their sizes apart."""
+        """Return the warning that the study can expose small groups of rows; empty if the members are the clusters.
+
+        The fit sums over the clusters for several ratios of the two variances, with weights that depend on a cluster's
+        size. From these sums, the part of each size can be worked out.
+        """
         if self.member_clusters:
             return ""
         return "the sums can show the means of a cluster whose size is rare, and a cluster may be one person"
@@ -71,24 +82,29 @@ class Mixed(FormulaStudy):
         """Return the coefficients, the two variances, and the model for a new cluster."""
         outcome = self._outcome(rows)
         design = yield from self.design(member, rows)
-        names = list(design.columns)
         if self.member_clusters:
             yield from self._verify_own_means(member, rows, design)
-        columns = yield from whitened(member, names, design.x, outcome)
-        centered = outcome.values - columns.outcome_mean
-        clusters = Clusters(np.vstack([np.ones(len(centered)), columns.z, centered]), self._cluster_of_row(rows))
-        number = yield from self._cluster_count(member, clusters.sizes, columns.rows)
+        columns = yield from whitened(member, list(design.columns), design.x, outcome)
+        centered_outcome = outcome.values - columns.outcome_mean
+        intercept = np.ones(len(centered_outcome))
+        clusters = Clusters(np.vstack([intercept, columns.z, centered_outcome]), self._cluster_of_row(rows))
+        cluster_count = yield from self._cluster_count(member, clusters.sizes, columns.rows)
         is_restricted = self.method == "REML"
-        mean_size = columns.rows / number
+        mean_size = columns.rows / cluster_count
         fit = yield from fit_random_intercept(member, clusters, columns.rows, mean_size, is_restricted=is_restricted)
+        return self._answer_of(rows, design, columns, fit, cluster_count)
 
-        to_coefficients = to_coefficients_of(columns)
+    def _answer_of(self, rows: Rows, design: Design, columns: Whitened, fit: Profile, cluster_count: int) -> Answer:
+        """Return the tables, the notes and the model, with the coefficients in the units of the given columns."""
+        to_coefficients = to_coefficients_of(columns)  # a matrix that undoes the whitening
         estimates = times(to_coefficients, fit.parameters)
-        estimates[0] += columns.outcome_mean
+        estimates[0] += columns.outcome_mean  # The intercept undoes the centering of the outcome.
         covariance = covariance_of(to_coefficients, fit.covariance)
-        coefficients = Coefficients([INTERCEPT, *names], np.r_[True, columns.is_used], estimates, covariance)
+        is_estimated = np.r_[True, columns.is_used]  # the intercept, and each column that is not redundant
+        coefficients = Coefficients([INTERCEPT, *design.columns], is_estimated, estimates, covariance)
         answer = coefficients.answer(design.terms, self.contrasts, design.references)
-        tables = [answer.tables[0], self._variances(fit), self._figures(fit, columns, number), *answer.tables[1:]]
+        coefficients_table, *other_tables = answer.tables
+        tables = [coefficients_table, self._variances(fit), self._figures(fit, columns, cluster_count), *other_tables]
 
         formula = self.parsed()
         inputs = [factor.column for factor in formula.inputs()]
@@ -102,13 +118,19 @@ class Mixed(FormulaStudy):
         return Outcome(str(factor), values_of(factor, rows))
 
     def _cluster_of_row(self, rows: Rows) -> Array:
+        """Return the number of each row's cluster, from 0, among this member's clusters."""
         if self.member_clusters:
             return np.zeros(count(rows), int)
         (name,) = self.parsed().groups
-        return np.unique(rows[name].values, return_inverse=True)[1]
+        _, cluster_of_row = np.unique(rows[name].values, return_inverse=True)
+        return cluster_of_row
 
     def _verify_own_means(self, member: StudyMember, rows: Rows, design: Design) -> Sums[None]:
-        """Refuse the model if some member's own means are about few rows. The refusal names no member or column."""
+        """Refuse the model if a mean over one member's rows would rest on too few of them.
+
+        If members are clusters, their own means can be worked out. So each member first computes them locally, as if it
+        were the only member, to see whether the usual privacy rules refuse that. The refusal names no member or column.
+        """
         outcome = self._outcome(rows)
         is_exposed = False
         if count(rows):
@@ -122,12 +144,16 @@ class Mixed(FormulaStudy):
             raise NoAnswer(f"a member's own mean of some column would be about too few rows; {advice}")
 
     def _cluster_count(self, member: StudyMember, sizes: Array, rows: int) -> Sums[int]:
-        """Return the pooled number of clusters, if the two variances can be told apart."""
+        """Return the number of all clusters, given the `sizes` of this member's clusters and the number of all rows.
+
+        Raises:
+            NoAnswer: the clusters would expose few rows, or cannot separate the two variances.
+        """
         advice = "use the study regression"
         if not self.member_clusters:
             if (yield from is_small_count(member, len(sizes))):
                 raise NoAnswer("the other members have too few clusters; if each is one, use --member-clusters")
-            # Against a plain regression, only the rows that share a cluster make a difference.
+            # The difference from a plain regression comes only from the rows that share a cluster, and exposes them.
             if (yield from is_small_count(member, int(sizes[sizes > 1].sum()))):
                 raise NoAnswer(f"too few rows share a cluster; {advice}")
         clusters = int((yield from total_of("clusters", len(sizes), np.int64)))
@@ -137,6 +163,7 @@ class Mixed(FormulaStudy):
 
     def _variances(self, fit: Profile) -> Table:
         cluster = "member" if self.member_clusters else self.parsed().groups[0]
+        # `fit.variance` is the residual variance, and `fit.ratio` the clusters' variance divided by it.
         variances = [(cluster, fit.ratio * fit.variance), ("Residual", fit.variance)]
         total = (1 + fit.ratio) * fit.variance
         rows = [[name, variance, math.sqrt(variance), variance / total] for name, variance in variances]
@@ -144,9 +171,9 @@ class Mixed(FormulaStudy):
 
     def _figures(self, fit: Profile, columns: Whitened, clusters: int) -> Table:
         deviance = fit.deviance
-        if self.method == "REML":  # The restricted likelihood depends on the units of the columns.
+        if self.method == "REML":  # The restricted likelihood depends on the columns' units, so undo the whitening.
             deviance -= 2 * np.log(np.diag(columns.basis[columns.is_used])).sum()
-        parameters = len(fit.parameters) + 2
+        parameters = len(fit.parameters) + 2  # with the two variances
         figures = {
             "rows": columns.rows,
             "clusters": clusters,
