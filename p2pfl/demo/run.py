@@ -4,7 +4,10 @@ It takes the same steps for all peers that organizations take one by one: init, 
 real: each is a process and uses real sockets. This module has no influence on what they compute.
 
 `prepare_demo` writes the folders, with a charter from `terms.py`. `run_demo` starts the peers (`launcher.py`), and
-shows their traces until they end (`watch.py`).
+shows their traces until they end (`watch.py`). The *charter* is the settings of the training, which all members sign.
+
+With `--chaos`, peers are killed, frozen and disconnected. For that, each peer is reached through a *gate*: a local
+proxy that the demo can close (`chaos.py`).
 """
 
 import hashlib
@@ -16,7 +19,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import tomlkit
 
@@ -47,6 +50,22 @@ DATA_FOLDER = "data"
 """In the run's folder: made-up tables for the task `tabular`."""
 POLL_SECONDS = 0.2
 """Time between two reads of the traces, which only the view needs."""
+_LOCATING_OPTIONS = {"sheet", "header", "skip"}
+"""Reading options that say where a table is in the user's file. They do not apply to other files."""
+
+
+class _DemoData(NamedTuple):
+    """The data of all peers.
+
+    Attributes:
+        table: the description of the columns for the charter; None if the task reads no table.
+        of_peers: for each peer, the section `[data]` of its settings.
+        notes: for the user, on how the table was read.
+    """
+
+    table: TableTerms | None
+    of_peers: list[dict[str, Any]]
+    notes: tuple[str, ...]
 
 
 def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> LocalFederation:
@@ -69,18 +88,18 @@ def prepare_demo(path: Path, settings: DemoSettings, numbered: bool = False) -> 
     path.parent.mkdir(parents=True, exist_ok=True)
     if numbered:
         path = first_free(path)
-        made = True
+        is_new_folder = True
     else:
-        made = _make_folder(path)
-        if not made and any(path.iterdir()):
+        is_new_folder = _make_folder(path)
+        if not is_new_folder and any(path.iterdir()):
             raise InvalidConfig(f"{path}: is not empty; choose another folder")
-    # Two demos may find the same empty folder; only one of them creates this one.
+    # Two demos may find the same empty folder; only one of them can create the subfolder.
     if not _make_folder(path / PEERS_FOLDER):
         raise InvalidConfig(f"{path}: another run has just started there; choose another folder")
     try:
         return _prepare(path, settings)
     except BaseException:
-        if made:
+        if is_new_folder:
             shutil.rmtree(path)
         raise
 
@@ -101,17 +120,19 @@ def _make_folder(path: Path) -> bool:
 
 
 def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
+    """Write the task, the data, the charter and the members' folders into the run's folder."""
     source = _bring_task(path, settings.task)
     terms = basic_terms(settings)
-    table, data, notes = _table_and_data(path, settings)
+    table, data, notes = _write_tables(path, settings) if settings.task == "tabular" else _shared_data(settings)
     if table is not None and settings.has_noise_for_rows:
         terms = with_noise(terms, settings.epsilon)
-        first_table = path / DATA_FOLDER / Path(data[0]["path"]).name  # the first peer stands for the proposer
+        # With noise, the charter fixes each column's scale. Its proposer, here the first peer, measures its own table.
+        first_table = path / DATA_FOLDER / Path(data[0]["path"]).name
         table = TableTerms.model_validate(with_scales(table.model_dump(exclude_none=True), first_table))
     else:
         terms |= privacy_terms(settings, partial(_fewest_examples, source, path, data))
     addresses = gated_addresses(settings.peers) if settings.chaos else None
-    # From the seed, so that equal seeds give equal groups. In a demo no member has to distrust another.
+    # The members' salts decide how peers are grouped. They follow from the seed, so equal seeds give equal groups.
     salts = [hashlib.sha256(f"p2pfl/demo/{settings.seed}/{index}".encode()).digest() for index in range(settings.peers)]
     federation = create_federation(
         path, source, terms, data, settings.seed, addresses=addresses, table=table, salts=salts
@@ -123,32 +144,36 @@ def _prepare(path: Path, settings: DemoSettings) -> LocalFederation:
     return replace(federation, notes=notes)
 
 
-def _table_and_data(
-    path: Path, settings: DemoSettings
-) -> tuple[TableTerms | None, list[dict[str, Any]], tuple[str, ...]]:
-    """Return the columns, if the task reads tables; each peer's `[data]`; and notes for the user."""
-    if settings.task != "tabular":
-        shared = {"partition": "dirichlet", "alpha": settings.alpha, "peers": settings.peers, "seed": settings.seed}
-        given = {"path": str(Path(settings.data).absolute())} if settings.data else {}
-        return None, [{**given, **shared, "index": index} for index in range(settings.peers)], ()
+def _shared_data(settings: DemoSettings) -> _DemoData:
+    """Return the data of a task without tables: all peers load the same data set, and each takes its own part."""
+    partition = {"partition": "dirichlet", "alpha": settings.alpha, "peers": settings.peers, "seed": settings.seed}
+    source = {"path": str(Path(settings.data).absolute())} if settings.data else {}
+    of_peers = [{**source, **partition, "index": index} for index in range(settings.peers)]
+    return _DemoData(table=None, of_peers=of_peers, notes=())
+
+
+def _write_tables(path: Path, settings: DemoSettings) -> _DemoData:
+    """Write a table for each peer and a common test table: parts of the user's table, or else made-up credits."""
     folder = path / DATA_FOLDER
     if settings.target:
         source = Path(settings.data)
         options = options_of({"reading": settings.reading or {}})
-        own = divide_table(source, settings.target, folder, settings.peers, settings.alpha, settings.seed, options)
+        tables = divide_table(source, settings.target, folder, settings.peers, settings.alpha, settings.seed, options)
     else:
         files = write_credits(folder, settings.peers, settings.alpha, settings.seed)
-        own = OwnTables(TABLE, files.banks, files.test, ())
-    above = Path("../..")  # from a peer's folder
-    test = str(above / own.test.relative_to(path))
-    data: list[dict[str, Any]] = [
-        {"path": str(above / file.relative_to(path)), "test_path": test} for file in own.shares
+        tables = OwnTables(TABLE, files.banks, files.test, ())
+
+    def from_peer_folder(file: Path) -> str:
+        return str(Path("../..") / file.relative_to(path))
+
+    of_peers: list[dict[str, Any]] = [
+        {"path": from_peer_folder(file), "test_path": from_peer_folder(tables.test)} for file in tables.shares
     ]
-    # For `predict`. What says where a table is in its file does not hold for other files.
-    reading = {key: value for key, value in (settings.reading or {}).items() if key not in {"sheet", "header", "skip"}}
+    # The peers keep the user's reading options, so that `p2pfl predict` reads new files in the same way.
+    reading = {key: value for key, value in (settings.reading or {}).items() if key not in _LOCATING_OPTIONS}
     if reading:
-        data = [{**each, "reading": reading} for each in data]
-    return own.terms, data, own.review
+        of_peers = [{**data, "reading": reading} for data in of_peers]
+    return _DemoData(tables.terms, of_peers, tables.review)
 
 
 def _fewest_examples(source: str, path: Path, data: Sequence[Mapping[str, Any]]) -> int:
@@ -157,7 +182,7 @@ def _fewest_examples(source: str, path: Path, data: Sequence[Mapping[str, Any]])
 
 
 def _bring_task(path: Path, source: str) -> str:
-    """Copy a user's task file to the charter's folder, as each member would have it; return the task's new source."""
+    """If the task is "FILE:NAME" and not a built-in one, copy that file to the run's folder. Return the new source."""
     file, colon, name = source.rpartition(":")
     if not colon:
         return source
@@ -188,7 +213,8 @@ def run_demo(
         KeyboardInterrupt: the user pressed Ctrl-C or closed the terminal; all peers have been stopped.
     """
     launcher = Launcher(federation, debug, lies)
-    with interrupted_by_signals(), _faults(federation, launcher) if chaos else nullcontext() as faults:
+    chaos_if_wanted = _faults(federation, launcher) if chaos else nullcontext()
+    with interrupted_by_signals(), chaos_if_wanted as faults:
         watch = Watch(launcher, view, faults)
         try:
             launcher.start()
@@ -207,7 +233,7 @@ def run_demo(
 
 @contextmanager
 def _faults(federation: LocalFederation, launcher: Launcher) -> Iterator[Chaos]:
-    """Return the faults of this run, while the gates in front of the peers are open."""
+    """Open the gates in front of the peers, and yield the `Chaos` that injects this run's faults."""
     charter = load_charter(federation.path / CHARTER_FILE)
     names = [home.config.name for home in federation.homes]
     with gates_of(federation) as gates:

@@ -1,18 +1,19 @@
-"""Reads single columns of a member's table from a file of any format, and hides the differences.
+"""Reads a member's table from a file of any format, such as CSV, Excel or Parquet, and hides the differences.
 
-Cells are numbers, or text without surrounding spaces. Rows are counted from 1, the first one below the header. Rows
-without any content are not part of the table, and neither are repeated headers and totals at its end. A note counts
-the rows that are left out for each reason.
+`read_columns` returns `Columns`, whose methods `text` and `numbers` give one column. Cells are numbers, or text without
+surrounding spaces. Rows are numbered from 1, the first one below the header. Empty rows, repeated headers and totals
+at the end are left out, and a `Note` tells the user so.
 
-`read_columns` returns `Columns`, whose `text` and `numbers` give one column. A *span* is the charter's range of a
-column, and None while a charter is drafted. A *doubt* marks cells with two readings, such as 1.234.
+The *charter* is the settings that all members have agreed on, with each column's name, range and values. A *derived*
+column is not in the file, but computed from others by a formula in the member's `ReadOptions`. In a column of texts,
+the suffix `STORED` marks a fraction that the file had stored as a number; it is removed before a text is returned.
 """
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -44,12 +45,12 @@ from p2pfl.tables.typed_files import read_typed
 from p2pfl.tables.units import Doubt, Span
 from p2pfl.tables.values import STORED, cell_text
 
-_ALL_WITHOUT_LIMIT = ()
-"""As `wanted`: all columns, however many. None also reads all, but refuses more than a charter can have."""
+ColumnChoice = Callable[[Sequence[str]], list[int]]
+"""Returns the positions of the columns to read, given the names in a file's header."""
 
 
 class NoText(InvalidConfig):
-    """A column holds lists, or other values that are neither text nor numbers. `holds` says so."""
+    """A column holds lists, or other values that are neither text nor numbers. `holds` names their type."""
 
     def __init__(self, name: str, kind: object) -> None:
         self.holds = f"holds {kind}"
@@ -70,17 +71,16 @@ class Columns:
 
     Attributes:
         names: the names of all columns of the file, in order.
-        ragged: the rows with more or fewer cells than the header. They are missing in all columns, so that positions in
-            a column are not row numbers.
-        numbers_of_rows: the number of each row in the file, int64 [rows].
-        notes: how the file was read, where that is not plain.
+        ragged: the numbers of the rows with more or fewer cells than the header. These rows are not in `table`.
+        numbers_of_rows: for each row of `table`, its number in the file, int64 [rows].
+        notes: tell the user about anything unusual in how the file was read.
         decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
         table: the Arrow table; its columns are named by their position in `names`.
-        options: the member's answers about its files.
-        left_out: the lines that are no rows of the table, such as totals: what each has, by its number.
-        every_row: whether the rows are read for scoring. Then each stands for itself: none is left out as totals, and
-            none decides how another one is read.
-        labels: of the codes in a column, by its position.
+        options: the member's settings for reading its files.
+        left_out: the reason why a row was left out, such as totals, by the row's number.
+        every_row: whether the file is read to make a prediction for each row. Then no row is left out as totals, and
+            no row affects how another one is read.
+        labels: by a column's position, the labels of its codes, as SPSS and Stata store them: 1 is "male".
         shown_in_percent: the positions of the columns in which a workbook shows 0.12 as 12%.
     """
 
@@ -119,7 +119,7 @@ class Columns:
         Args:
             name: the column.
             of_anything: whether lists and records are returned as Python writes them.
-            values: those of the charter. They decide between a code and its label.
+            values: the column's values in the charter. They decide whether a code or its label is returned.
 
         Raises:
             NoText: the cells hold lists or other values that are not text.
@@ -153,8 +153,9 @@ class Columns:
 
         Args:
             name: the column.
-            span: the charter's range. It may decide what 1.234 is; without a notation also about dates and percent.
-            terms: give the notation and the codes for missing values; by default the member's answers do.
+            span: the column's range in the charter, if there is one yet. It helps to read ambiguous cells, such as
+                1.234, and unless a notation is set also dates and percentages.
+            terms: the charter's notation and codes for missing values; by default those in `options` are used.
         """
         declared = self.options.of(name)  # by the member
         notation = declared.notation if terms is None else terms.notation
@@ -197,36 +198,36 @@ class Columns:
         return replace(self, names=names, notes=(*self.notes, *notes))
 
     def where(self, rows: NDArray[np.bool_]) -> str:
-        """Return the number of rows that are marked, bool [rows], and the first, for a message."""
+        """Return a text for messages that says how many rows are marked in `rows`, bool [rows], and names the first."""
         return rows_text(self.numbers_of_rows[rows])
 
     def problem_of(self, doubt: Doubt) -> str:
-        """Return what is doubtful in a column, with the first such row."""
+        """Return a text about cells that can be read in two ways, such as 1.234, with the first row that has one."""
         if doubt.is_of_column:
             return doubt.problem
         return f"row {self.numbers_of_rows[np.argmax(doubt.cells)]} has {doubt.problem}"
 
     def without(self, lines: Mapping[int, str]) -> "Columns":
-        """Return the columns without lines that are no rows: what each has, by its number. A note counts them."""
+        """Return the columns without some rows, with a note for each reason. `lines` has the reasons by row number."""
         left_out = {**self.left_out, **lines}
         if not left_out:
             return self
         rows_by_reason: dict[str, list[int]] = {}
-        for row, what in left_out.items():
-            rows_by_reason.setdefault(what, []).append(row)
+        for row, reason in left_out.items():
+            rows_by_reason.setdefault(reason, []).append(row)
         notes = []
-        for what, rows in rows_by_reason.items():
-            text = f"row {min(rows)} has {what}, and is left out"
+        for reason, rows in rows_by_reason.items():
+            text = f"row {min(rows)} has {reason}, and is left out"
             if len(rows) > 1:
                 text += f", with {len(rows) - 1} more like it"
             notes.append(Note("no_row", text))
-        inside = ~np.isin(self.numbers_of_rows, list(left_out))
+        is_kept = ~np.isin(self.numbers_of_rows, list(left_out))
         return replace(
             self,
             ragged=tuple(row for row in self.ragged if row not in left_out),
-            numbers_of_rows=self.numbers_of_rows[inside],
+            numbers_of_rows=self.numbers_of_rows[is_kept],
             notes=(*self.notes, *notes),
-            table=self.table.filter(inside),
+            table=self.table.filter(is_kept),
             left_out=left_out,
         )
 
@@ -241,17 +242,17 @@ def read_columns(
     Raises:
         InvalidConfig: the file cannot be read, or holds no table.
     """
-    # In place of a derived column, those are read from which it is computed.
+    # For a derived column, read the columns from which it is computed.
     stored = None if wanted is None else sources_of(wanted, options.derive)
     with opened(path) as source:
-        columns = _read(path, source.file, source.format, stored, options)
+        columns = _read(path, source.file, source.format, partial(_positions_to_read, path, stored), options)
         lines = _lines_to_leave_out(columns, every_row)
         has_unread_columns = len(columns.table.columns) < len(columns.names)
         if lines and has_unread_columns:
-            # Only all cells show whether a row is empty, or has totals.
-            columns = _read(path, source.file, source.format, _ALL_WITHOUT_LIMIT, options)
+            # Whether a row is really empty, or has totals, depends on its other cells too. So read again with all.
+            columns = _read(path, source.file, source.format, _all_positions, options)
             lines = _lines_to_leave_out(columns, every_row)
-    if not every_row:  # rows to score are in another file than the one that the member counted in
+    if not every_row:  # `options.skip` numbers the rows of the member's own table, not those of a file to predict for.
         last_row = len(columns) + len(columns.ragged) + len(columns.left_out)
         lines |= {row: "its number in reading.skip" for row in options.skip if row <= last_row}
     columns = replace(columns, options=options, every_row=every_row).without(lines)
@@ -259,7 +260,7 @@ def read_columns(
 
 
 def given_columns(path: Path, table: Any, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
-    """Return what `read_columns` would for scoring, from an Arrow table with named columns. Messages name `path`."""
+    """Like `read_columns` with `every_row`, but for an Arrow table in memory. `path` is only for messages."""
     columns = columns_of_named(table, {})
     lines = _lines_to_leave_out(columns, every_row=True) if len(columns) else {}
     columns = replace(columns, options=options, every_row=True).without(lines)
@@ -284,7 +285,7 @@ def with_derived_columns(path: Path, file: Columns, wanted: Collection[str]) -> 
 
 
 def matched_names(names: Sequence[str], wanted: Collection[str] | None) -> tuple[str, ...]:
-    """Return the names of a file's columns, spelled as they are wanted where just one differs in letter case only."""
+    """Return the names of a file's columns, with "AGE" replaced by a wanted "age" unless several columns match that."""
     unmatched = [name for name in wanted or () if name not in names]
     spelling_of = same_texts(names, unmatched)  # for a name in the file, the wanted name that it resembles
     candidates = Counter(spelling_of.values())
@@ -311,31 +312,35 @@ def columns_of_named(table: Any, labels: Mapping[str, Labels], notes: Sequence[N
     return replace(columns, labels={place: labels[name] for place, name in enumerate(names) if name in labels})
 
 
-def _read(path: Path, file: Path, kind: str, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
-    """Read the table in `file`. Messages name `path`, which may be the zip file that held it."""
+def _positions_to_read(path: Path, wanted: Collection[str] | None, names: Sequence[str]) -> list[int]:
+    """Return the positions of the wanted columns in a header; all positions if no column is named.
 
-    def choose(names: Sequence[str]) -> list[int]:
-        """Return the positions of the columns to read, given the file's header."""
-        if wanted is None:
-            verify_width(path, len(names))
-        matched = matched_names(tuple(map(name_of, names)), wanted)
-        # The first column tells rows with content from empty ones, and holds the word for a total.
-        return [place for place, name in enumerate(matched) if not wanted or name in wanted or place == 0]
+    Raises:
+        InvalidConfig: `wanted` is None, and the file has more columns than a charter can have.
+    """
+    if wanted is None:
+        verify_width(path, len(names))
+    if not wanted:
+        return _all_positions(names)
+    matched = matched_names(tuple(map(name_of, names)), wanted)
+    # The first column is always read: it tells rows with content from empty ones, and holds the word for a total.
+    return [place for place, name in enumerate(matched) if name in wanted or place == 0]
 
+
+def _all_positions(names: Sequence[str]) -> list[int]:
+    return list(range(len(names)))
+
+
+def _read(path: Path, file: Path, kind: str, choose: ColumnChoice, options: ReadOptions) -> Columns:
+    """Read the table in `file`, of the format `kind`. Messages name `path`, which may be the zip file that held it."""
     if kind == "text":
-        layout = read_layout(file, options)
-        cells = read_cells(file, layout, choose(layout.names), options)
-        numbers = row_numbers(len(cells.table), [*cells.ragged, *cells.others])
-        layout = cells.layout
-        return Columns(
-            layout.names, cells.ragged, numbers, layout.notes, layout.decimal, cells.table, left_out=cells.others
-        )
+        return _read_delimited(file, choose, options)
     if kind == "workbook":
         sheet = read_sheet(file, options)
         columns = replace(columns_of(sheet.names, sheet.table, sheet.notes), shown_in_percent=sheet.shown_in_percent)
     elif kind == "query":
         columns = columns_of(*read_query(file, MAX_BYTES, options.encoding))
-    elif kind in READERS:
+    elif kind in READERS:  # the files of statistics programs
         content = read_statistics(file, kind, options.encoding)
         if content.is_garbled:
             problem = f"{path}: cannot be read as {kind}: it has text that is not {content.encoding}"
@@ -347,6 +352,21 @@ def _read(path: Path, file: Path, kind: str, wanted: Collection[str] | None, opt
     return replace(columns, decimal=_decimal_of(columns.table))
 
 
+def _read_delimited(file: Path, choose: ColumnChoice, options: ReadOptions) -> Columns:
+    """Read a text file such as CSV."""
+    layout = read_layout(file, options)
+    cells = read_cells(file, layout, choose(layout.names), options)
+    return Columns(
+        names=cells.layout.names,
+        ragged=cells.ragged,
+        numbers_of_rows=row_numbers(len(cells.table), [*cells.ragged, *cells.others]),
+        notes=cells.layout.notes,
+        decimal=cells.layout.decimal,
+        table=cells.table,
+        left_out=cells.others,
+    )
+
+
 def _decimal_of(table: Any) -> str | None:
     """Return the decimal mark of numbers that are stored as text, if the first rows leave no doubt."""
     texts = (text for cells in table.columns if is_text(cells) for text in cells.slice(0, PROBE).to_pylist())
@@ -354,8 +374,11 @@ def _decimal_of(table: Any) -> str | None:
 
 
 def _lines_to_leave_out(columns: Columns, every_row: bool) -> dict[int, str]:
-    """Return what each line has that is no row of the table, by its number."""
-    places = empty_rows_and_headers(columns.table, columns.names)
+    """Return the rows that hold no data, such as empty ones and totals: the reason for each, by its number."""
+    positions_by_reason = empty_rows_and_headers(columns.table, columns.names)
     if not every_row:
-        places |= units_and_totals(columns.table, columns.names)
-    return {row: what for what, each in places.items() for row in columns.numbers_of_rows[each].tolist()}
+        positions_by_reason |= units_and_totals(columns.table, columns.names)
+    reasons: dict[int, str] = {}
+    for reason, positions in positions_by_reason.items():
+        reasons |= dict.fromkeys(columns.numbers_of_rows[positions].tolist(), reason)
+    return reasons

@@ -1,7 +1,11 @@
-"""A peer put together from a member's folder: charter, keys, data, trainer, protocol and transport, all checked.
+"""Builds a `Peer` from a member's folder: it loads and checks the charter, keys, data, trainer and transport.
 
-`p2pfl.node.jobs.training.run.run_peer` runs it. The charter's topology and masks decide which protocol it gets; see
-`Peer.machine`. A *plan* is what that protocol needs to know of the charter.
+`p2pfl.node.jobs.training.run.run_peer` then runs it. The *charter* is the settings of the training, which all members
+have signed. Its topology and masks decide which protocol, or *machine*, the peer gets; see `Peer.machine`. A *plan* is
+what that protocol needs to know of the charter.
+
+Peers average one flat vector. It begins with the model's values. Some algorithms and encodings append *extra values*,
+such as a tracked gradient; a trainer's `fixed` is their number.
 """
 
 import os
@@ -51,10 +55,11 @@ from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
 GATHER_SECONDS = 10.0
-"""How long those who are there wait for the rest at the start, under a charter that continues an earlier one. A guess:
-those who run have just agreed on the model to begin with, and whoever comes later catches up."""
+"""How long the peers wait for absent members before round 0, if the charter continues an earlier training. A guess: the
+running peers have just agreed on the starting model, and a member that comes later catches up."""
 RING_BITS = 32
 """Size of the integers that masked sums are computed with."""
+_VALUE_BYTES = 4  # float32
 
 
 class TrainingMachine(Machine, Protocol):
@@ -100,9 +105,9 @@ class Peer:
         plan: what the protocol needs to know of the charter.
         weight: the weight of this member's updates, in units of 1 / WEIGHT_ONE.
         data: this member's examples.
-        seed: of this training; see `seed_for`.
-        count: under `privacy.examples.rate`, the noisy number of its training examples; else None.
-        notes: how this member's files were read, where that is not plain, one line each.
+        seed: this member's random seed for the training.
+        count: the number of its training examples plus noise, if the charter hides the true number; else None.
+        notes: for the user, one line on each unusual thing in how this member's files were read.
         is_served: whether it runs in a process of `p2pfl serve`, which does all that is not training.
     """
 
@@ -127,30 +132,37 @@ class Peer:
     ) -> "Peer":
         """Check a member's folder, and load everything that its peer needs.
 
-        A process of `p2pfl serve` is given its `transport` and its `signer`. A peer that `trains` with a script
-        waits here until that has connected.
+        Args:
+            home: the member's folder.
+            transport: given by `p2pfl serve`, which owns the network. By default the peer makes its own.
+            signer: given by `p2pfl serve`, which owns the keys. By default they are read from the folder.
+            trains: whether the peer is going to train. If a user's script makes its steps, it then waits here until
+                that script has connected.
 
         Raises:
             InvalidConfig: something in the folder is missing or wrong.
         """
         federation = open_federation(home.charter_path)
         charter = federation.charter
-        home = replace(home, run=home.run_path)  # the same folder until the end, whatever happens to the charter's file
+        # Pin the run's folder, so that it stays the same even if the charter's file is replaced.
+        home = replace(home, run=home.run_path)
         signer = signer or home.signer(charter.security.suite)
         identity = signer.identity
         member = own_membership(home, charter, identity)
+
         member_task = federation.of_member(home.data).task.task
         task = with_script(member_task, charter, home.run_path, trains=trains)
         federation = federation.with_task(task)
+        # If the table has changed since this run began, its rows stay in their former training or held-out part.
         data = for_training(data_of(home, charter, task), home.run_path, charter, home.data)
+
         seed = seed_for(home.run_path, home.config.seed)
         count = _noisy_count(home, charter, data)
         trainer = trainer_of(home, charter, task, data, seed, count)
         weight = member_weight(charter, len(data.train) if count is None else count)
-        start = home.run_path / START_FILE  # exists only if the charter continues an earlier one
-        load_model(start if start.exists() else federation.model_path, trainer.model)
-        initial = InitialVector(trainer.begin(flatten(trainer.model)))
+        initial = _initial_vector(home, federation, trainer)
         plan = _complete_plan(charter, identity.peer_id, task, trainer, initial.size)
+
         started = PeerStarted(
             member=member.name,
             peer=identity.peer_id,
@@ -160,7 +172,7 @@ class Peer:
             examples=len(data.train),
         )
         is_served = transport is not None
-        transport = transport or _own_transport(home, charter, signer, model_bytes=4 * initial.size)
+        transport = transport or _own_transport(home, charter, signer, model_bytes=_VALUE_BYTES * initial.size)
         return cls(
             home=home,
             federation=federation,
@@ -181,17 +193,18 @@ class Peer:
     def machine(self, initial: Vector, resume: Resume | None) -> TrainingMachine:
         """Return the peer's protocol, at round 0 or where `resume` says.
 
-        It averages in groups; or on a fixed graph, with masks in *stars* of a member and its neighbors, else plainly.
+        There are three: `GroupMachine` averages in changing groups, `StarMachine` with masks among the neighbors in a
+        fixed graph, and `PeerMachine` among such neighbors without masks.
         """
-        if isinstance(self.plan, GroupPlan):
-            keyring = Keyring(self.signer, self.federation.charter)
-            if self.plan.graph is None:
-                return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
-            # Masks on a fixed graph. The rounds after the training follow the plan for plain gossip.
-            settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
-            settling = replace(settling, parameters=len(initial))
-            return StarMachine(self.plan, settling, keyring, initial, resume, self.masks(), self.weight)
-        return PeerMachine(self.plan, initial, resume, self.weight)
+        if not isinstance(self.plan, GroupPlan):
+            return PeerMachine(self.plan, initial, resume, self.weight)
+        keyring = Keyring(self.signer, self.federation.charter)
+        if self.plan.graph is None:
+            return GroupMachine(self.plan, keyring, initial, resume, self.masks(), self.weight)
+        # After the training, the peers bring their models together by plain gossip, which needs a plan of its own.
+        settling = Plan.for_peer(self.federation.charter, PeerId(self.started.peer))
+        settling = replace(settling, parameters=len(initial))
+        return StarMachine(self.plan, settling, keyring, initial, resume, self.masks(), self.weight)
 
     def masks(self) -> MaskTerms | None:
         """Return how the charter masks updates; None if it does not."""
@@ -199,11 +212,11 @@ class Peer:
         averaging = charter.averaging
         if averaging.masks == "off":
             return None
-        chosen = suite(charter.security.suite, clock=time.perf_counter)
+        cipher_suite = suite(charter.security.suite, clock=time.perf_counter)
         audit = averaging.audit == "full"
         ranges = self.trainer.ranges if isinstance(self.trainer, MaskedTrainer) else 0
         return MaskTerms(
-            chosen, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter), ranges
+            cipher_suite, RING_BITS, averaging.clip, os.urandom, averaging.max_change, audit, noise_of(charter), ranges
         )
 
     def chartered_addresses(self) -> dict[PeerId, tuple[str, ...]]:
@@ -213,6 +226,13 @@ class Peer:
             for member in self.federation.charter.members
             if member.peer_id != self.started.peer
         }
+
+
+def _initial_vector(home: Home, federation: Federation, trainer: Trainer | MaskedTrainer) -> InitialVector:
+    """Load the starting model into the trainer, and return it as the vector that peers average."""
+    continued_model = home.run_path / START_FILE  # exists only if the charter continues an earlier training
+    load_model(continued_model if continued_model.exists() else federation.model_path, trainer.model)
+    return InitialVector(trainer.begin(flatten(trainer.model)))
 
 
 def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: int) -> PeerTransport:
@@ -233,6 +253,7 @@ def data_of(home: Home, charter: Charter, task: Task) -> Data:
     """
     if not charter.task.is_tabular_3:
         return read_data(task, home.data)
+    # Version 3 of the task `tabular` guesses a file's format only once. The guesses, or *answers*, are then stored.
     data = read_data(task, with_kept_answers(home.path, home.data))
     return replace(data, notes=(*notes_on_answers(home.path, home.data), *data.notes))
 
@@ -250,7 +271,10 @@ def member_weight(charter: Charter, count: int) -> int:
 
 
 def _noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
-    """Return the count with which this training began, or a new one, which the run stores before it sends anything."""
+    """Return the number of training examples plus noise; None if the charter does not hide that number.
+
+    The noise is drawn only once, and the run stores the result. A second draw after a restart would reveal more.
+    """
     noise = ExampleNoise.of(charter, os.urandom)
     if noise is None or not charter.hides_examples:
         return None
@@ -288,7 +312,7 @@ def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step
         charter: the charter.
         me: this peer's id.
         parameters: the length of the averaged vector.
-        fixed: how many values at its end are not parameters of the model.
+        fixed: the number of extra values at its end.
         max_step: the largest L2 norm by which a round's local steps move it; 0 for no limit.
 
     Raises:
@@ -308,12 +332,15 @@ def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step
 
 def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTrainer, size: int) -> NormBound | None:
     """Return the bound on how far an average may move the model, for an averaged vector of `size` values."""
-    # Some algorithms average further vectors beside the model. False ones would enter all later updates.
+    # If the algorithm averages further vectors beside the model, the bound covers them too, because false ones would
+    # enter all later updates. Otherwise it covers only the model's values.
     has_further_vectors = vectors_of(charter.training, charter.averaging) > 1
     bounded_values = size if has_further_vectors else min(trainer.size, size - trainer.fixed)
+    # The bound follows from the charter if that limits a step, and otherwise from the steps that this peer measures.
     bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
     bound = bound or NormBound.by_own_steps(charter, bounded_values)
     if bound is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
+        # Measured values, such as the moments of batch norm, get a bound of their own. `places` says where they are.
         return replace(bound, statistics=Statistics(*trainer.places))
     return bound
 

@@ -1,7 +1,11 @@
-"""`p2pfl.join` for a trainer that owns the loop, and only calls back after each step of its optimizer.
+"""Lets a framework's trainer, such as Hugging Face's, take part in a federated training from inside its callbacks.
 
-The steps that the trainer has planned are divided evenly among the charter's rounds. So its schedule of learning rates
-ends with the last round, and none of its settings has to change.
+A script with a loop of its own writes `with p2pfl.join(...) as federation: for round in federation: ...`. A trainer
+owns the loop, and only calls back after each step of its optimizer. So `TrainerRounds` does the same piece by piece:
+its constructor enters the `with`, `next_round` advances the `for`, and `close` leaves the `with`.
+
+The steps that the trainer has planned are divided evenly among the rounds. So its schedule of learning rates ends with
+the last round, and none of its settings has to change.
 """
 
 import atexit
@@ -18,11 +22,12 @@ from p2pfl.node.script.joined import join
 from p2pfl.node.script.unchanged import UnchangedModel
 
 _open: dict[Path, "TrainerRounds"] = {}
-"""The trainings of this process by the member's folder. Hugging Face's trainer tells no callback that it has failed."""
+"""The unfinished trainings of this process, by the member's folder. Hugging Face's trainer calls no callback when it
+fails, so a failed training is closed by the next one for that folder, or at the program's exit."""
 
 
 class Progress:
-    """The number of steps in all rounds so far. It is kept across a restart, like the optimizer."""
+    """The number of steps in all rounds so far. With `state_dict`, `p2pfl.join` saves it across a restart."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -44,7 +49,7 @@ class TrainerRounds:
     Args:
         folder: the member's folder.
         model: the trainer's model.
-        keep: its optimizers, schedules and the like.
+        keep: its optimizers, schedules and other objects whose states must survive a restart.
         planned_steps: the trainer's steps in all. None if it has no end; a round then has the charter's `local_steps`.
         options: the user's further arguments of `p2pfl.join`.
 
@@ -63,15 +68,14 @@ class TrainerRounds:
         self._folder = folder.absolute()
         if self._folder in _open:  # An earlier call has failed, as in a notebook. Its peer still waits for it.
             _open[self._folder].close(None)
-        users_keep = options.get("keep", ())
-        users_keep = users_keep if isinstance(users_keep, list | tuple) else [users_keep]
-        self._joining = join(folder, model, **{**options, "keep": [self.progress, *keep, *users_keep]})
+        all_to_keep = [self.progress, *keep, *_as_sequence(options.get("keep", ()))]
+        self._joining = join(folder, model, **{**options, "keep": all_to_keep})
         self._federation = self._joining.__enter__()
         self._rounds = iter(self._federation)
         _open[self._folder] = self
         with self._leaving_on_error():
             self._verify_plan()
-        self.next_round(None)
+        self.next_round(loss=None)
 
     @property
     def is_finished(self) -> bool:
@@ -93,17 +97,19 @@ class TrainerRounds:
             return
         steps = self._steps_in(self._round)
         self._last_step_of_round = self.progress.steps + steps
-        if steps == 0:  # The last round has come again after a restart.
+        if steps == 0:  # All planned steps are done, but the last round is repeated after a restart.
             self._follow_without_training()
 
     def finish(self, *, has_loaded_checkpoint: bool = False) -> None:
         """Give the model the last average, and leave. If the trainer has stopped early, wait for the others.
 
         Args:
-            has_loaded_checkpoint: whether the trainer has put an earlier model back. That is not this round's update.
+            has_loaded_checkpoint: whether the trainer has loaded an earlier model, such as its best one. That model
+                must not be sent as this round's update.
         """
         if self.is_finished or has_loaded_checkpoint:
-            self._rounds = iter(self._federation)  # A new loop loads the latest average again.
+            # The trainer may have replaced the model. Starting a new loop overwrites it with the latest average.
+            self._rounds = iter(self._federation)
         if not self.is_finished:
             warnings.warn(
                 f"p2pfl: the trainer has stopped in round {self._round} of {self._federation.rounds}, so this member "
@@ -114,8 +120,12 @@ class TrainerRounds:
         self.close(None)
 
     def close(self, error: BaseException | None) -> None:
-        """Leave the federation, and tell the other ranks the trainer's error if it has one. Later calls do nothing."""
-        with suppress(RoundFailed):  # Another rank's reason, which is printed already. The trainer has to clean up.
+        """Leave the federation. Later calls do nothing.
+
+        If the member trains with several processes, they are told the trainer's `error`.
+        """
+        # `RoundFailed` would report the failure of another process, which has printed it. Let the trainer clean up.
+        with suppress(RoundFailed):
             self._leave(error)
 
     @contextmanager
@@ -145,22 +155,29 @@ class TrainerRounds:
             )
 
     def _steps_in(self, round: int) -> int:
+        """Return how many steps the trainer makes in a round."""
         if self._planned_steps is None:
             return self._federation.local_steps
         steps_left = max(self._planned_steps - self.progress.steps, 0)
         rounds_left = max(self._federation.rounds - round, 1)
-        # Missed rounds are not made up for: a longer round could miss its deadline.
-        return min(math.ceil(steps_left / rounds_left), math.ceil(self._planned_steps / self._federation.rounds))
+        # The steps of missed rounds are not made up for, because a longer round could miss its deadline.
+        usual_steps = math.ceil(self._planned_steps / self._federation.rounds)
+        return min(math.ceil(steps_left / rounds_left), usual_steps)
 
     def _follow_without_training(self) -> None:
+        """Pass through the remaining rounds with an unchanged model, to get the last average."""
         with self._leaving_on_error(), warnings.catch_warnings(action="ignore", category=UnchangedModel):
             for _ in self._rounds:
                 pass
         self._round = None
 
 
+def _as_sequence(one_or_several: Any) -> Sequence[Any]:
+    return one_or_several if isinstance(one_or_several, list | tuple) else [one_or_several]
+
+
 @atexit.register
 def _close_all() -> None:
-    """Leave where a trainer has failed. Python keeps the exception that ends a program in `sys.last_value`."""
+    """Close the trainings of failed trainers. Python keeps the exception that ends a program in `sys.last_value`."""
     for rounds in list(_open.values()):
         rounds.close(getattr(sys, "last_value", None))

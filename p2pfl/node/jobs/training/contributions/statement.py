@@ -1,7 +1,11 @@
-"""What each member has given to a training, and what it gets or pays.
+"""The statement of account of a training: what each member has contributed, and what it receives or pays.
 
-When a member ends a job, it signs an `End` into the ledger, with its *value* (see `estimate`) and its rounds. The
-statement follows from these and the terms: all pay a fee, rounds earn a price, and the rest is divided by value.
+A member's *value* measures its data: it is how far a model that the member has trained alone beats guessing (see
+`estimate.py`). When a member has finished a job, it signs an `End` entry into the *ledger*, the log that all members
+share. That entry reports its value, and the number of rounds in which its update was summed.
+
+The statement follows from these entries and the agreed terms. Each member pays a fee into a pool. The pool pays a price
+for each round, and the rest is divided in proportion to value times rounds.
 """
 
 from collections.abc import Mapping
@@ -26,14 +30,16 @@ LIMITS = (
 
 @dataclass(frozen=True)
 class Part:
-    """One member's line.
+    """One member's line in the statement.
 
     Attributes:
         value: from 0 to 1; None if it has reported none.
-        rounds: those in which it was in a sum.
-        share: of all members' value, from 0 to 1.
-        cost, fee, payment: in the members' currency. It receives a positive payment.
-        sent_bytes, processor_seconds: of the training's last process there. They are not paid for.
+        rounds: the number of rounds in which its update was summed.
+        share: its part of what is left in the pool, from 0 to 1.
+        cost: what it earns for its rounds, in the members' currency.
+        fee: what it pays into the pool.
+        payment: the balance. The member receives a positive one, and owes a negative one.
+        sent_bytes, processor_seconds: what the training used since the member last started it. They are not paid for.
     """
 
     value: float | None
@@ -51,11 +57,11 @@ class Statement:
     """The contributions of a training, as one member sees them.
 
     Attributes:
-        members: the same at all members, once all have ended. Empty if nobody has a value.
+        members: the lines by name, which are the same everywhere once all have ended. Empty if nobody has a value.
         waits_for: the members that have not ended. Until they have, all shares and payments are provisional.
         metric: `auc`, `accuracy` or `r2`.
         together, alone: that metric of the common model and of this member's own, on its held-out rows.
-        benefit: their difference. These three stay with this member.
+        benefit: their difference. These three figures are not shared with the other members.
         warnings: what is unusual in this job.
         limits: what the figures mean, and where they should not be used.
     """
@@ -71,7 +77,12 @@ class Statement:
 
 
 def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> Statement:
-    """Return the statement of a training that is done here. `run` is its run folder.
+    """Return the statement of a training that this member has finished.
+
+    Args:
+        job: the training.
+        run: the folder of its run.
+        ends: the ledger's `End` entries for this job, by member.
 
     Raises:
         InvalidConfig: the job has no contributions.
@@ -81,7 +92,7 @@ def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> St
         raise InvalidConfig(
             f"job {job.id[:8]} has no contributions; propose a training on a table with --contributions"
         )
-    record = read_record(job.folder)
+    record = read_record(job.folder)  # what this member has measured and seen itself
     classes = len(job.charter.task.table.target.classes or ())
     members = _parts(job.charter, terms, classes, ends)
     waits_for = tuple(name for name in job.charter.names() if name not in ends)
@@ -92,7 +103,7 @@ def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> St
         warnings.append(f"Provisional until {', '.join(waits_for)} has ended.")
     warnings += _doubts(job, record, members, ends)
 
-    metric = {0: "r2", 2: "auc"}.get(classes, "accuracy")  # a target without classes is a number
+    metric = _metric_for(classes)
     progress = read_progress(run / STATUS_FILE)
     together = progress.metrics.get(metric) if progress is not None and progress.outcome == "done" else None
     alone = record.alone.get(metric)
@@ -100,13 +111,19 @@ def statement_of(job: OwnJob[Charter], run: Path, ends: Mapping[str, End]) -> St
     return Statement(members, waits_for, metric, together, alone, benefit, tuple(warnings))
 
 
+def _metric_for(classes: int) -> str:
+    if classes == 0:  # The target is a number.
+        return "r2"
+    return "auc" if classes == 2 else "accuracy"
+
+
 def _parts(charter: Charter, terms: ContributionTerms, classes: int, ends: Mapping[str, End]) -> dict[str, Part]:
     """Return each member's line; none if nobody has reported a value."""
     names = charter.names()
     figures = {name: ends[name].figures if name in ends else {} for name in names}
     # Each figure is a member's claim, so none may exceed what an honest member can have.
-    best = 0.5 if classes == 2 else 1.0  # with two classes the value is the AUC above 0.5
-    values = {name: _clamped(each["value"], best) for name, each in figures.items() if "value" in each}
+    highest_value = 0.5 if classes == 2 else 1.0  # With two classes the value is the AUC less 0.5.
+    values = {name: _clamped(each["value"], highest_value) for name, each in figures.items() if "value" in each}
     rounds = {name: int(_clamped(each.get("summed", 0), charter.rounds)) for name, each in figures.items()}
     accounts = settle({name: values.get(name, 0.0) for name in names}, rounds, terms.fees_of(names), terms.price)
     if not values:
@@ -141,8 +158,14 @@ def _doubts(job: OwnJob[Charter], record: Record, members: Mapping[str, Part], e
             continue
         if name not in values:
             warnings.append(f"{name} has reported no value, and so has no share.")
-        elif job.member in values and ends[name].digests.get("basis") != ends[job.member].digests.get("basis"):
+        elif job.member in values and _basis_of(ends[name]) != _basis_of(ends[job.member]):
             warnings.append(f"{name} has signed other pooled sums than this member; ask for an audit.")
-        if part.rounds + record.absent.get(name, 0) > job.charter.rounds:
+        rounds_seen_absent = record.absent.get(name, 0)
+        if part.rounds + rounds_seen_absent > job.charter.rounds:
             warnings.append(f"{name} claims {part.rounds} rounds, but was absent in {record.absent[name]}.")
     return warnings
+
+
+def _basis_of(end: End) -> str | None:
+    """Return the hash of the pooled sums from which a member computed its value. All members should have the same."""
+    return end.digests.get("basis")
