@@ -1,8 +1,10 @@
-"""Traces of simulated runs: JSON lines that are equal for equal seeds. `in_words.py` makes them readable.
+"""Runs a simulated network and writes its *trace*: JSON lines that are equal for equal seeds.
 
-The first line of a trace is its case. Each further line is one of these:
+A `Case` describes one simulated run, with its seed, its network and its faults. A *mix* names a way to draw random
+faults. `in_words.py` makes a trace readable. The trace's first line is its case, and each further line is one of these,
+where "t" is the simulated time:
 
-    {"t", "peer", "in", "out"}      an input of a machine, and its effects
+    {"t", "peer", "in", "out"}      an input of a peer's protocol, and the effects with which it answers
     {"t", "fault", "begins"}        a fault begins or ends
     {"t", "lost", "from", "to"}     a message is lost
 
@@ -11,6 +13,7 @@ Vectors are replaced by their length and hash, and byte strings by their first b
 
 import hashlib
 import json
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -41,10 +44,11 @@ def run_traced(case: Case, *, strict: bool | None = None) -> tuple[list[str], st
     network = standard_network(case, strict=strict, log=True)
     reason = ""
     try:
-        network.run(PATIENCE)
+        network.run(PATIENCE)  # The peers must finish within this time after the last fault.
     except InvariantViolated as violated:
         reason = violated.reason
-    return [json.dumps(json.loads(encode_case(case))), *trace_lines(network)], reason
+    case_on_one_line = json.dumps(json.loads(encode_case(case)))
+    return [case_on_one_line, *trace_lines(network)], reason
 
 
 def run_mix(seed: int, mix: str, **network: Any) -> tuple[list[str], str]:
@@ -65,38 +69,39 @@ def run_mix(seed: int, mix: str, **network: Any) -> tuple[list[str], str]:
 
 def trace_lines(network: Network) -> Iterator[str]:
     """Yield what happened in a network with `log=True`, as lines of JSON without line ends."""
-    names = {str(peer.peer): peer.name for peer in network.peers}
-    plain = _Plain(names)
-    places = [peer.name for peer in network.peers]
+    as_json = _JsonConverter({str(peer.peer): peer.name for peer in network.peers}).convert
+    names = [peer.name for peer in network.peers]  # The log refers to a peer by its position.
     for entry in network.log or ():
         values: dict[str, Any] = {"t": round(entry.at, 6)}
         match entry:
             case LostEntry(sender=sender, receiver=receiver, message=message):
-                values |= {"lost": plain.of(message), "from": places[sender], "to": places[receiver]}
+                values |= {"lost": as_json(message), "from": names[sender], "to": names[receiver]}
             case StepEntry(place=place, input=input, effects=effects):
-                values |= {"peer": places[place], "in": plain.of(input), "out": [plain.of(each) for each in effects]}
+                values |= {"peer": names[place], "in": as_json(input), "out": [as_json(each) for each in effects]}
             case FaultEntry(fault=fault, begins=begins):
                 (encoded,) = encode_schedule(Schedule((fault,)))
                 values |= {"fault": encoded, "begins": begins}
         yield json.dumps(values, separators=(",", ":"))
 
 
-class _Plain:
+class _JsonConverter:
     """Turns inputs, effects and messages into values for JSON, and peer ids into names."""
 
-    def __init__(self, names: Mapping[str, str]) -> None:
-        self._names = names
+    def __init__(self, names_by_id: Mapping[str, str]) -> None:
+        self._names_by_id = names_by_id
 
-    def of(self, value: Any) -> Any:
+    def convert(self, value: Any) -> Any:
         match value:
             case Enum():
                 return value.value if isinstance(value.value, str) else value.name
             case str():
-                return self._names.get(value, value)
+                return self._names_by_id.get(value, value)
             case WorkKey():
                 return str(value)
+            case float() if math.isinf(value):  # JSON has no infinity.
+                return repr(value)
             case bool() | int() | float() | None:
-                return repr(value) if isinstance(value, float) and value in (float("inf"), -float("inf")) else value
+                return value
             case np.ndarray() | bytearray():
                 return self._vector(value)
             case bytes():
@@ -104,15 +109,15 @@ class _Plain:
             case P2pflError():
                 return f"{type(value).__name__}: {value}"
             case Statement():
-                return {"is": "Statement", "signer": value.signer, "content": self.of(value.content)}
+                return {"is": "Statement", "signer": value.signer, "content": self.convert(value.content)}
             case tuple() | list():
-                return [self.of(each) for each in value]
+                return [self.convert(each) for each in value]
             case dict():
-                return {str(self.of(key)): self.of(each) for key, each in value.items()}
+                return {str(self.convert(key)): self.convert(each) for key, each in value.items()}
         if not is_dataclass(value):
             return type(value).__name__
         shown = [field.name for field in fields(value) if field.name not in _LEFT_OUT]
-        return {"is": type(value).__name__} | {name: self.of(getattr(value, name)) for name in shown}
+        return {"is": type(value).__name__} | {name: self.convert(getattr(value, name)) for name in shown}
 
     @staticmethod
     def _vector(value: Any) -> str:
@@ -121,7 +126,9 @@ class _Plain:
 
 
 def load(path: Path) -> tuple[list[str], str]:
-    """Return the lines of a trace, and what went wrong or an empty string. A file with a case is run for this.
+    """Return the lines of a trace, and what went wrong or an empty string.
+
+    The file may hold a trace, which is returned as it is, or a case, which is run to get its trace.
 
     Raises:
         InvalidConfig: the file is neither a trace nor a case.
@@ -129,8 +136,9 @@ def load(path: Path) -> tuple[list[str], str]:
     text = path.read_text(encoding="utf-8")
     try:
         first = json.loads(text.split("\n", 1)[0])
-    except ValueError:  # A case is JSON of several lines, so its first line alone is none.
+    except ValueError:  # The file of a case is JSON of several lines, so its first line alone cannot be parsed.
         return run_traced(decode_case(text))
+    # A simulated trace begins with its case, and the trace of a real peer with an event.
     if not isinstance(first, dict) or not ("case" in first or "event" in first):
         raise InvalidConfig(f"{path}: neither a trace nor a case of the simulated network")
     return text.splitlines(), ""

@@ -1,10 +1,12 @@
-"""Compressors that send only some of the values. Receivers set the others to 0.
+"""Compressors that send only some of a vector's values. Receivers set the others to 0.
 
-Their parts (see `codec.py`) are the values that are sent and their positions, both [n, count].
+A `Codec` compresses the vectors of n peers at once, as `rows` [n, values]; `values` is always the length of a vector.
+`_parts` selects what is sent, and `_expand` rebuilds the rows from that. `_pack` and `_unpack` convert the parts of a
+single row to bytes and back. Here the parts are two arrays [n, count]: the `kept` values, and their
+positions, `places`.
 """
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,10 +34,16 @@ class _Sparse(Codec):
         """Return the fraction that is sent."""
         return self.count(values) / values
 
+    def _expand(self, parts: Parts, values: int) -> Floats:
+        kept, places = parts
+        rows = np.zeros((len(kept), values), np.float32)
+        np.put_along_axis(rows, places, kept, axis=1)
+        return rows
+
 
 @dataclass(frozen=True)
 class RandK(_Sparse):
-    """Sends the values at random positions, which all peers draw alike from a common seed, so they are not sent."""
+    """Sends the values at random positions. All peers draw the same positions from a seed, so these are not sent."""
 
     name = "rand-k"
     source = "Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599; with common positions Tang et al. 2020, arXiv 2002.09692"
@@ -53,15 +61,14 @@ class RandK(_Sparse):
         places = self.places(rows.shape[1], random)
         return rows[:, places], np.broadcast_to(places, (len(rows), len(places)))
 
-    def _expand(self, parts: Parts, values: int) -> Floats:
-        return _placed(parts[0], parts[1], values)
-
     def _pack(self, parts: Parts, values: int) -> bytes:
         del values
-        return parts[0].astype(FLOAT).tobytes()
+        kept, _places = parts
+        return kept.astype(FLOAT).tobytes()
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
-        return np.frombuffer(payload, FLOAT)[None], self.places(values, random)[None]
+        kept = np.frombuffer(payload, FLOAT)
+        return kept[np.newaxis], self.places(values, random)[np.newaxis]
 
 
 @dataclass(frozen=True)
@@ -77,7 +84,9 @@ class TopK(_Sparse):
     def size(self, values: int) -> int:
         """Return the bytes of the values and their positions."""
         count = self.count(values)
-        return FLOAT.itemsize * count + bytes_for(min(count * bits_for(values), values))
+        bits_as_numbers = count * bits_for(values)
+        bits_as_mask = values
+        return FLOAT.itemsize * count + bytes_for(min(bits_as_numbers, bits_as_mask))
 
     def _parts(self, rows: Floats, random: np.random.Generator) -> Parts:
         del random
@@ -87,34 +96,25 @@ class TopK(_Sparse):
         places = np.sort(smallest_first[:, left_out:], axis=1)
         return np.take_along_axis(rows, places, axis=1), places
 
-    def _expand(self, parts: Parts, values: int) -> Floats:
-        return _placed(parts[0], parts[1], values)
-
     def _pack(self, parts: Parts, values: int) -> bytes:
         kept, (places,) = parts  # of a single row
-        width = bits_for(values)
-        if len(places) * width < values:
-            return kept.astype(FLOAT).tobytes() + pack(places, width)
-        chosen = np.zeros(values, np.int64)
-        chosen[places] = 1
-        return kept.astype(FLOAT).tobytes() + pack(chosen, 1)
+        bits_per_place = bits_for(values)
+        if len(places) * bits_per_place < values:
+            return kept.astype(FLOAT).tobytes() + pack(places, bits_per_place)
+        mask = np.zeros(values, np.int64)
+        mask[places] = 1
+        return kept.astype(FLOAT).tobytes() + pack(mask, 1)
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del random
         count = self.count(values)
-        width = bits_for(values)
-        split = FLOAT.itemsize * count
-        kept = np.frombuffer(payload[:split], FLOAT)
-        if count * width < values:
-            places = unpack(payload[split:], count, width)
+        bits_per_place = bits_for(values)
+        kept_bytes = FLOAT.itemsize * count
+        kept = np.frombuffer(payload[:kept_bytes], FLOAT)
+        if count * bits_per_place < values:
+            places = unpack(payload[kept_bytes:], count, bits_per_place)
         else:
-            places = np.flatnonzero(unpack(payload[split:], values, 1))
+            places = np.flatnonzero(unpack(payload[kept_bytes:], values, 1))
         if len(places) != count or (np.diff(places) <= 0).any() or places[-1] >= values:
             raise Malformed(f"{self.name}: the positions are not {count} ascending numbers below {values}")
-        return kept[None], places[None]
-
-
-def _placed(kept: NDArray[Any], places: NDArray[Any], values: int) -> Floats:
-    made = np.zeros((len(kept), values), np.float32)
-    np.put_along_axis(made, places, kept, axis=1)
-    return made
+        return kept[np.newaxis], places[np.newaxis]
