@@ -3,8 +3,16 @@
 In a round, some members of a group *enroll* in a session, which sums their vectors. They move it forward by signed
 *statements*. `session.py` lists the stages, makes one `Context` for a round, and gives it to each of them.
 
-Members are named by their place in the roster. A *stage* is also the unit of time in which deadlines are given; see
-`deadlines.py`. A group is a *star* if one member, its center, sums alone and passes on what the others say.
+These words recur:
+
+    place        a member's index in the list of all members, the roster; `who` is always a place
+    advert       the statement with which a member comes to a round
+    base         the last average that a member adopted. A session sums whole models, or changes from a common base.
+    chunk        a part of the vector. One member sums it for all, and signs the *result*.
+    survivors    the members whose vectors are in the sum. The votes that fix them are a *certificate*.
+    star         a group in which one member, the *center*, sums alone and passes on what the others say
+    stage        a step of the protocol, and also the unit of time in which deadlines are given; see `deadlines.py`
+    guards       `terms.guards`, the protections that the charter switches on. Older charters have fewer.
 """
 
 import math
@@ -44,25 +52,25 @@ _Content = TypeVar("_Content", bound=Content)
 
 
 class Step(StrEnum):
-    """The computations and records of a round, as `WorkKey` names them."""
+    """The kinds of background work in a round. The answer to each comes back to `Session` under its `WorkKey`."""
 
-    BASE = "base"
-    MASK = "hide"
-    UPLOADING = "uploading"
-    CUT = "cut"
-    AGAIN = "again"
-    UPLOAD = "upload"
-    FORWARD = "forward"
-    VOTED = "voted"
-    REDUCE = "reduce"
-    RESULT = "result"
-    DECODE = "decode"
-    MULTIPLY = "multiply/0"
-    MULTIPLY_AGAIN = "multiply/1"
-    RECOUNT = "recount"
-    SUMMANDS = "summands"
-    SHOWN = "shown"
-    PROJECT = "project"
+    BASE = "base"  # hash the base
+    MASK = "hide"  # prepare the masking of the own vector
+    UPLOADING = "uploading"  # write to disk that the own vector is about to leave this peer
+    CUT = "cut"  # make one chunk of the own vector, to upload it
+    AGAIN = "again"  # mask such a chunk once more, for a member that asks for it
+    UPLOAD = "upload"  # hash a chunk that another member has uploaded
+    FORWARD = "forward"  # hash a chunk that a third member passes on
+    VOTED = "voted"  # write the own vote to disk
+    REDUCE = "reduce"  # sum the uploads of one chunk
+    RESULT = "result"  # hash a result that has arrived
+    DECODE = "decode"  # turn a result into a part of the average
+    MULTIPLY = "multiply/0"  # compute checksums, in the first run of the check
+    MULTIPLY_AGAIN = "multiply/1"  # the same, in the second run
+    RECOUNT = "recount"  # compare a result with the sum of its uploads
+    SUMMANDS = "summands"  # hash the unmasked uploads that a member shows to justify its result
+    SHOWN = "shown"  # hash an upload that the center of a star shows
+    PROJECT = "project"  # compute the random projections that prove the length of an update
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +78,13 @@ class Suspended:
     """Whom a session leaves out or waits for, because of what happened in earlier rounds.
 
     Attributes:
-        for_mismatch: members that this round goes on without, to find out who lies; see `Elimination`.
-        for_standstill: who is suspended after a standstill; see `p2pfl.gossip.group.standstill.Standstill`.
-        unready: who has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready.Unready`.
+        for_mismatch: members that are left out to find out who lies about the length of its update; see `Elimination`.
+        for_standstill: the member whose turn it is to pause, after several rounds without a sum; see
+            `p2pfl.gossip.group.standstill`.
+        unready: the member that has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
         follows_failure: whether the last round of this peer gave it no whole average.
-        for_losses: members whose uploads this peer does not acknowledge; see `p2pfl.gossip.round.losses`.
+        for_losses: members that may have caused the loss of chunks. This peer does not acknowledge their uploads; see
+            `p2pfl.gossip.round.losses`.
     """
 
     for_mismatch: frozenset[int] = frozenset()
@@ -90,17 +100,16 @@ class Context:
     Attributes:
         terms: what the charter fixes for this peer's group in this round.
         masks: how vectors are masked; None if they are summed in the clear.
-        base: float32 [parameters], what this peer would sum the change from; None if whole models are summed anyway.
-        last_average: float32 [parameters], the last average that this peer adopted, if its adverts name that by its
-            digest; else None. They do if changes are summed, after training, if members prove the length of their
-            updates, and if they may stop training.
-        base_digest: the commitment to `last_average`, empty without one; None until it is computed.
+        base: this peer's base, float32 [parameters], if the charter sums changes; None if it sums whole models.
+        last_average: the same vector, if members compare their bases by the digests in their adverts; else None. They
+            do so to sum changes, to end after training, to prove the length of updates, and if they may stop training.
+        base_digest: the hash of `last_average`; empty if that is None, and None until it is computed.
         statements: all signed statements of the round.
         traffic: payloads under way.
         deadlines: all waits, with the current time and the measured patience.
         suspects: members that broke the protocol; no session that this peer proposes or joins has them.
-        grounds: the statements that made them suspects, until they are passed on.
-        convictions: those of them that are proven to have lied, in this round or before.
+        grounds: the statements that made members suspects, until this peer has sent them to the others.
+        convictions: the suspects that are proven to have lied, in this round or before.
         suspended: whom this round leaves out or waits for.
         linked: the members of the group that have a link to this peer, and this peer.
         heard_at: when a member last gave a sign of life in this round; minus infinity if it is in a later round.
@@ -179,7 +188,11 @@ class Context:
         return self._sessions[enrollment]
 
     def anonymity_sets(self, enrolled: Enrolled) -> AnonymitySets:
-        """Return whose updates hide each other in a session that this peer has joined."""
+        """Return whose updates hide each other in a session that this peer has joined.
+
+        Usually all do (`ANY_BASES`). But where members may stop training, one that has stopped uploads its base, which
+        others know, and so hides nobody. Then only members with the same base count as hiding each other.
+        """
         if not self.terms.may_stop or not self.terms.guards.ends_together:
             return ANY_BASES
         adverts = self.statements.of(Advert, enrolled.attempt)
@@ -192,7 +205,10 @@ class Context:
     # Who leads, who is there
 
     def rank(self, about: bytes | int, place: int) -> bytes:
-        """Return a member's place in the order of leaders; see `Terms.leader_rank`."""
+        """Return the key by which a member sorts in the order of leaders; see `Terms.leader_rank`.
+
+        `about` is what is being led: the number of an attempt to enroll, or the id of a session.
+        """
         if (about, place) not in self._ranks:
             self._ranks[about, place] = self.terms.leader_rank(about, place)
         return self._ranks[about, place]
@@ -203,7 +219,7 @@ class Context:
         return sorted(contents.items(), key=lambda item: self.rank(about, item[0]))
 
     def is_here(self, who: int) -> bool:
-        """Return whether a member gave a sign of life just now: each asks at regular intervals for what it lacks."""
+        """Return whether a member was heard lately. A live member is, as it regularly asks for what it lacks."""
         lately = REPEATS * self.deadlines.patience.unmeasured
         return who == self.terms.me or (who in self.linked and self.deadlines.now <= self.heard_at(who) + lately)
 
@@ -212,7 +228,10 @@ class Context:
         return self.heard_at(who) == -math.inf
 
     def are_gone(self, members: Collection[int], wait: Wait, run: int = 0) -> bool:
-        """Return whether none of these members gave a sign of life for a whole stage; False if there are none."""
+        """Return whether none of these members gave a sign of life for a whole stage; False if there are none.
+
+        The caller asks again and again. `wait` and `run` name the timer that measures the silence across these calls.
+        """
         are_gone = bool(members) and not any(self.is_here(self._sender_for(who)) for who in members)
         return self.deadlines.lasts(wait, are_gone, self.deadlines.stage, run)
 
@@ -250,7 +269,7 @@ class Context:
     def self_convicted(self) -> set[int]:
         """The members that their own signatures convict. Only these may be taken out of a certified sum.
 
-        That shows their vectors, so the word of witnesses is not enough for it.
+        Taking a member out reveals its vector. So it is not enough that other members testify against it.
         """
         return {who for who, each in self.convictions.items() if not each.needs_witnesses}
 
@@ -259,7 +278,7 @@ class Context:
         session = certificate.enrolled.id
         remaining = tuple(who for who in certificate.survivors if who not in self.self_convicted)
         is_anybody_convicted = len(remaining) < len(certificate.survivors)
-        # Shrinking the sum: liars get themselves convicted, until too few are left to hide each other.
+        # Without the minimum, liars could get themselves convicted until too few are left to hide each other.
         if not is_anybody_convicted or len(remaining) < certificate.enrolled.min_survivors:
             return []
         are_all_hidden = self.anonymity_sets(certificate.enrolled).hidden(remaining) == remaining
@@ -280,7 +299,7 @@ class Context:
         return next(each for each in proposed if self.enrolled(content_as(Enrollment, each)).id == enrolled.id)
 
     def revealed(self, certificate: Certificate) -> tuple[Mapping[int, Reveal], Mapping[int, ReturnedShares]]:
-        """Return what members revealed for the certified survivors, and the shares that they returned."""
+        """Return, by signer, the two kinds of statements that take the masks off the sum of these survivors."""
         statements = self.statements
         session = certificate.enrolled.id
         returned_first = statements.of(ReturnedShares, session)
@@ -305,9 +324,10 @@ class Context:
             vectors: how many whole vectors may come in, at the lowest rate, before the deadline ends in any case.
             run: which run of the check it is, from 0.
         """
-        working = len(enrolled.members) * self.terms.parameters / MIN_WORK
-        transfer = vectors * (8 * self.terms.parameters / MIN_RATE)
-        self.deadlines.set_for_transfer(wait, seconds + working, transfer, run)
+        work_seconds = len(enrolled.members) * self.terms.parameters / MIN_WORK
+        vector_bytes = 8 * self.terms.parameters  # an upper bound
+        transfer_seconds = vectors * (vector_bytes / MIN_RATE)
+        self.deadlines.set_for_transfer(wait, seconds + work_seconds, transfer_seconds, run)
 
     def await_results(self, enrolled: Enrolled) -> None:
         """Set the deadline for results, after which those that are missing count as lost."""
@@ -345,8 +365,8 @@ class Context:
         return self.pass_on(held, members) if members else []
 
     def send_chunk(self, who: int, session: bytes, part: Part, chunk: int, payload: Payload) -> list[Effect]:
-        """Send a chunk or a result to a member; nothing if that is this peer, as its own deputy in a group of one."""
-        if who == self.terms.me:
+        """Send a chunk or a result to a member."""
+        if who == self.terms.me:  # This happens in a group of one, where the peer has every role.
             return []
         self.traffic.sent.add((who, part, chunk))
         message = Chunk(self.terms.charter, self.terms.round, session, part, chunk, payload.nbytes)

@@ -19,6 +19,11 @@ which things arrive does not matter, and repetition does no harm.
 
 The *survivors* are the members whose vectors are in the sum, and a *result* is the signed sum of one chunk. A member's
 *base* is the last average that it adopted. After training, members with a common base need no sum (`common_base.py`).
+A peer that is not enrolled can still *follow* a session, which means that it only fetches the average. An update is
+*spent* once it may have left the peer. Members are named by their index in the roster. `context.py` has more terms.
+
+Nothing here does I/O. Methods return *effects*, such as messages to send or computations to run, and the caller carries
+them out and reports back through `computed` and `persisted`.
 
 `Session` routes inputs to the stages, runs them in order (those from `unmask` on through `summation.py`), and says how
 the round ended. Its second half only answers questions about the round. Training, models and other rounds are the
@@ -28,6 +33,7 @@ business of `p2pfl.gossip.group`.
 import math
 from collections.abc import Callable, Mapping
 from enum import StrEnum
+from typing import Any
 
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.machine import Block, Bytes, Effect, Payload, Vector, WorkKey
@@ -76,6 +82,8 @@ from p2pfl.gossip.round.traffic import MIN_RATE, Transfer
 
 NO_SESSION = bytes(SESSION_BYTES)
 """Stands for a session's id where there is no session."""
+_NO_DEALS = bytes(32)
+"""What a `Ready` has in place of the hash of the dealt key shares, in a round without masks."""
 
 
 class Outcome(StrEnum):
@@ -145,7 +153,10 @@ class Session:
         self.may_skip = False
         self.is_deserted = False
         self._last_view: tuple[object, ...] | None = None
-        """What `advance` last saw of the world outside; None if something came in since."""
+        """The arguments and attributes with which `advance` last ran the stages; None if something has come in since.
+
+        While these stay the same and no deadline is due, the stages have nothing to do, and `advance` skips them.
+        """
 
     def _note_news(self) -> None:
         """Let the next `advance` run the stages, even if no deadline is due."""
@@ -178,20 +189,21 @@ class Session:
         signer = statement.signer
         context = self._context
         verify_belongs(context, statement)
-        if isinstance(content, Ready) and context.masks is None and content.deals != bytes(32):
-            return False  # There are no deals. Kept, it would take the place of the one with which others have begun.
+        if isinstance(content, Ready) and context.masks is None and content.deals != _NO_DEALS:
+            # Without masks, nobody deals keys. If this statement were kept, it would displace the signer's valid
+            # `Ready`, with which other members may have begun.
+            return False
         self.compare(statement)
         if isinstance(content, Result) and self._take_rival(statement, content):
             return False
-        if context.statements.contradicts(statement):
+        if context.statements.contradicts(statement):  # The signer has signed something else on the same matter.
             if suspect_equivocator(context, statement):
                 self._note_news()
             return False
         # Checking a signature is expensive, so statements that would not be kept are dropped first.
-        is_wanted = not isinstance(content, Result) or (
-            self._holdings is not None and self._holdings.takes_result_of(content, signer)
-        )
-        if not is_wanted or not context.statements.takes(statement):
+        if isinstance(content, Result) and not self._wants_result(content, signer):
+            return False
+        if not context.statements.takes(statement):
             return False
         context.verify(statement)
         self._enroll.verify_keys(statement)
@@ -201,6 +213,9 @@ class Session:
         if isinstance(content, Ready) and content.session == self.id:
             self._enroll.measure(now)
         return True
+
+    def _wants_result(self, result: Result, signer: int) -> bool:
+        return self._holdings is not None and self._holdings.takes_result_of(result, signer)
 
     def _take_rival(self, statement: Statement, result: Result) -> bool:
         """Give a result to the check if it contradicts another one of its chunk; return whether it does."""
@@ -271,38 +286,46 @@ class Session:
         """Forget what was under way from and to a member."""
         self._context.traffic.drop_link(who)
 
-    def computed(self, key: WorkKey, result: object) -> list[Effect]:  # noqa: PLR0912 - a case for each step
-        """Take the answer to a `Compute`."""
+    def computed(self, key: WorkKey, result: object) -> list[Effect]:
+        """Hand the result of a background computation to the stage that asked for it. `Step` lists the kinds.
+
+        The stage may be gone by now, because this peer has changed sessions. The result is then dropped.
+        """
         self._note_news()
-        # Steps that concern a chunk or a member have it in their key; `or 0` is for the others, which ignore it.
-        chunk = key.chunk or 0
-        holdings = self._holdings
+        chunk = key.chunk or 0  # Steps that concern no chunk have None, and ignore this.
         summation = self._summation
-        has_begun = self._enroll.began is not None
-        if key.step == Step.BASE and isinstance(result, bytes):
-            self._context.base_digest = result
-        elif key.step == Step.MASK and isinstance(result, MaskedVector) and has_begun:
-            return self._upload.hide(result, self.id)
-        elif key.step == Step.DECODE and self._reduce is not None:
-            self._reduce.decoded(chunk, result)
-        elif key.step == Step.RECOUNT and summation is not None and summation.recount is not None:
-            # Here the key has the run of the check in place of a member.
-            summation.recount.compared(chunk, key.peer or 0, is_right=result is True)
-        if holdings is None or not isinstance(result, tuple):
-            return []
         match key.step:
-            case Step.CUT if has_begun:
+            case Step.BASE if isinstance(result, bytes):
+                self._context.base_digest = result
+            case Step.MASK if isinstance(result, MaskedVector) and self._enroll.began is not None:
+                return self._upload.hide(result, self.id)
+            case Step.DECODE if self._reduce is not None:
+                self._reduce.decoded(chunk, result)
+            case Step.RECOUNT if summation is not None and summation.recount is not None:
+                run = key.peer or 0  # This step stores the run of the check in the key's field for a member.
+                summation.recount.compared(chunk, run, is_right=result is True)
+            case _ if self._holdings is not None and isinstance(result, tuple):
+                return self._computed_from_payload(self._holdings, key, result)
+        return []
+
+    def _computed_from_payload(self, holdings: Holdings, key: WorkKey, result: tuple[Any, ...]) -> list[Effect]:
+        """Do `computed` for the steps that work on chunks. Most of their results are a payload and its hash."""
+        chunk = key.chunk or 0
+        member = key.peer or 0
+        summation = self._summation
+        match key.step:
+            case Step.CUT if self._enroll.began is not None:
                 return self._upload.send(holdings, chunk, *result)
             case Step.AGAIN:
                 return self._upload.masked_again(holdings, chunk, *result)
             case Step.UPLOAD:
-                holdings.take_upload(chunk, key.peer or 0, *result)
+                holdings.take_upload(chunk, member, *result)
             case Step.FORWARD if self._forward is not None:
-                return self._forward.hashed(key.peer or 0, chunk, *result)
+                return self._forward.hashed(member, chunk, *result)
             case Step.SUMMANDS:
                 holdings.take_summands(chunk, result)
             case Step.SHOWN:
-                holdings.shown[key.peer or 0] = Hashed(*result)
+                holdings.shown[member] = Hashed(*result)
             case Step.RESULT:
                 holdings.take_result(chunk, *result)
             case Step.REDUCE if self._reduce is not None:
@@ -333,7 +356,7 @@ class Session:
         if want.uploader is not None:  # It wants this peer to fetch a third member's upload.
             return self._fetch_for(sender, want, want.uploader, now) if is_in_group and self.terms.forwards else []
         summation = self._summation
-        # Snooping: members of other groups get no chunks of this sum.
+        # Members of other groups get no chunks of this sum, which they could only use to snoop.
         if summation is None or want.session != self.id or not is_in_group:
             return []
         resend = Resend(summation.holdings, self._upload, summation.check, self._pull)
@@ -348,7 +371,7 @@ class Session:
         return []
 
     def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
-        """Take the request to forward an upload. A peer without a vote in that session lets nobody wait for it."""
+        """Take the request to forward an upload. If this peer is not active in that session, it declines at once."""
         if want.session != self.id or not self.is_member or self.outcome is not None:
             is_in_group = uploader in self.terms.group
             return say_withheld(self._context, asker, want.session, uploader, now) if is_in_group else []
@@ -377,7 +400,7 @@ class Session:
         is_deadline_due = next_deadline is not None and now >= next_deadline
         if self.outcome is not None or (view == self._last_view and not is_deadline_due):
             return []  # No stage could do anything.
-        before = (enroll.attempt, self._followed)
+        session_before = (enroll.attempt, self._followed)
         effects = enroll.advertise() + enroll.show_suspects()
         has_adopted_sum = self._adoption is not None and self._adoption.is_signed
         if self._base_search is not None and not has_adopted_sum:
@@ -390,7 +413,8 @@ class Session:
         if self.outcome is None and self._is_left_alone():
             self.outcome = Outcome.SKIP
         self._last_view = view
-        if (enroll.attempt, self._followed) != before:  # what is held may be enough for the next steps
+        if (enroll.attempt, self._followed) != session_before:
+            # This peer has moved on to another attempt or session. It may hold statements for that already.
             self._note_news()
             effects += self.advance(now, expected, lagging)
         return effects
@@ -436,14 +460,15 @@ class Session:
                     return
 
     def _certificate_of(self, enrolled: Enrolled) -> Certificate | None:
-        """Return the latest certificate of a session; a member takes a second one only if it knows why."""
+        """Return the votes that fix a session's survivors. A second vote, which drops liars, replaces the first."""
         votes = self._context.statements.of
         first = Certificate.find(enrolled, votes(Vote, enrolled.id))
         second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.guards.proves_lies else None
         if second is None or first is None or not self.is_member:
             return second or first
-        # False dropout: a second vote would show the update of an honest member that it leaves out.
-        return second if set(first.survivors).difference(second.survivors) <= self._context.self_convicted else first
+        # Going on without a member reveals its update. So the second vote counts only if it drops proven liars alone.
+        dropped = set(first.survivors).difference(second.survivors)
+        return second if dropped <= self._context.self_convicted else first
 
     def _run_stages(self) -> list[Effect]:
         """Run the stages after enrolling, as far as the session has come."""
@@ -498,20 +523,26 @@ class Session:
 
     def _conclusion(self) -> Outcome | None:
         """Return how the round has ended; None while a stage may still bring more of the average."""
-        deadlines = self._context.deadlines
         summation = self._summation
-        unaveraged = Outcome.VOID if self.spent else Outcome.SKIP
-        if summation is None or summation.reduce is None:  # No survivors are certified yet.
-            if deadlines.is_due(Wait.CERTIFY) or (self._agree is not None and self._agree.are_votes_missing()):
-                return unaveraged
-            # A member that has only just come here has yet to say that it takes part.
-            may_skip = deadlines.lasts(Wait.SKIP, self.may_skip, self.terms.patience)
-            return Outcome.SKIP if deadlines.is_due(Wait.FAILED) or (self.is_short and may_skip) else None
+        if summation is None or summation.reduce is None:
+            return self._conclusion_without_survivors()
         if summation.reduce.is_released:
             return self._with_average(summation.reduce)
         if summation.may_bring_more():
             return None
-        return Outcome.PARTIAL if summation.holdings.results else unaveraged
+        return Outcome.PARTIAL if summation.holdings.results else self._without_average()
+
+    def _conclusion_without_survivors(self) -> Outcome | None:
+        """Return how a round has ended in which no survivors are certified; None while they still may be."""
+        deadlines = self._context.deadlines
+        if deadlines.is_due(Wait.CERTIFY) or (self._agree is not None and self._agree.are_votes_missing()):
+            return self._without_average()
+        # `may_skip` has to hold for a while, so that a member that has only just arrived has time to advert.
+        may_skip = deadlines.lasts(Wait.SKIP, self.may_skip, self.terms.patience)
+        return Outcome.SKIP if deadlines.is_due(Wait.FAILED) or (self.is_short and may_skip) else None
+
+    def _without_average(self) -> Outcome:
+        return Outcome.VOID if self.spent else Outcome.SKIP
 
     def _with_average(self, reduce: Reduce) -> Outcome:
         is_in_sum = self.terms.me in reduce.certificate.survivors and self._upload.is_sent
@@ -523,7 +554,7 @@ class Session:
             if self._reduce is not None and self._common_base is None and self._reduce.is_released:
                 self.outcome = self._with_average(self._reduce)
             else:
-                self.outcome = Outcome.VOID if self.spent else Outcome.SKIP
+                self.outcome = self._without_average()
 
     def pull(self) -> None:
         """Ask for what the others hold at the next `advance`, even if this peer has no part in the round yet."""
@@ -538,6 +569,7 @@ class Session:
         for stage in (self._holdings, self._summation):
             if stage is not None:
                 stage.retire()
+        # The base stays only if the average cannot be given without it: as a sum of changes, or as the base itself.
         if self._holdings is None or not self._holdings.enrolled.base:
             self._context.base = None
         if self._common_base is None:
@@ -636,7 +668,7 @@ class Session:
         return was_refuted or self._context.statements.holds(statement)
 
     def took_part(self, who: int) -> bool:
-        """Return whether a member adverted in an attempt that there was, or is in the session."""
+        """Return whether a member adverted in any attempt so far, or is in the session."""
         return self._enroll.took_part(who)
 
     def is_base_of_enough(self, base: bytes) -> bool:
@@ -684,15 +716,17 @@ class Session:
     @property
     def has_wrong_checksums(self) -> bool:
         """Whether a survivor has signed checksums that failed a right sum, and nobody knows which one."""
-        if not self.terms.checks_all or not self.convictions.keys().isdisjoint(self.survivors or ()):
+        is_liar_known = not self.convictions.keys().isdisjoint(self.survivors or ())
+        if not self.terms.checks_all or is_liar_known:
             return False
-        if self.terms.center == self.terms.me and not self.is_released:  # It knows that its sum is right.
+        if self.terms.center == self.terms.me and not self.is_released:
+            # This peer made the sum itself, and knows that it is right. So a refutation comes from wrong checksums.
             return bool(self.refutations) and not self.causes_of_loss()
         # Checksums alone refuted a result, which then turned out to be right.
         found_right = Verdict.AGREED, Verdict.SETTLED
         return any(
-            verdict in found_right and not each.is_unchecked and each.rival is None
-            for _, each, verdict in self.refutations
+            verdict in found_right and not refuted.is_unchecked and refuted.rival is None
+            for _, refuted, verdict in self.refutations
         )
 
     # The own update

@@ -1,5 +1,8 @@
 """Who has come to a round, who is still awaited, and who is left out of its session.
 
+This is the bookkeeping of the first stage of a round, `Enroll`, at one peer. Much of it guards against one attack: a
+liar delays honest members, so that a session begins with only a few, whose updates their sum then hardly hides.
+
 A member comes by signing an *advert*. Then a leader proposes the members of a session, in an *enrollment*. Usually it
 proposes all who came. If that session does not begin, all advert again in the next *attempt*.
 
@@ -41,8 +44,8 @@ class Attendance:
 
     Attributes:
         attempt: the number of this attempt, from 0.
-        expected: the members of the group that are linked and keep step.
-        late: who came late into this round with its group. Their adverts are waited for longer.
+        expected: the members of the group that have a link to this peer, and have not fallen behind.
+        late: the members whose group was still in an earlier round. This peer waits longer for their adverts.
         advert_times: by member, when its advert of this attempt came.
         enrollment_times: by leader, when its enrollment of this attempt came.
         gathered: None while this peer waits for adverts of this attempt.
@@ -64,7 +67,7 @@ class Attendance:
 
     @property
     def most_liars(self) -> int:
-        """How many members may all be liars; of more than these, one is honest."""
+        """The largest number of liars to reckon with. Any larger set of members has an honest one."""
         return max(1, self.context.terms.colluders)
 
     @property
@@ -105,7 +108,7 @@ class Attendance:
 
     @property
     def unheard(self) -> set[int]:
-        """The members of the group whose advert is not here, and would count."""
+        """The members of the group whose advert has not arrived, except for suspects."""
         adverts = self.context.statements.signed(Advert, self.attempt)
         return set(self.context.terms.group).difference(adverts, self.context.suspects)
 
@@ -118,20 +121,22 @@ class Attendance:
     def is_closed(self) -> bool:
         """Whether no more adverts are waited for."""
         deadlines = self.context.deadlines
-        late = self.late.difference(self.context.statements.signed(Advert, 0))
-        return deadlines.is_due(Wait.CLOSE) and (not late or deadlines.is_due(Wait.CLOSE_FOR_LATE))
+        late_and_unheard = self.late.difference(self.context.statements.signed(Advert, 0))
+        return deadlines.is_due(Wait.CLOSE) and (not late_and_unheard or deadlines.is_due(Wait.CLOSE_FOR_LATE))
 
     @property
     def awaits_more(self) -> bool:
-        """Whether the first attempt waits beyond the group's patience, for members that a liar may hold back."""
+        """Whether the first attempt waits beyond its usual deadline, because a liar may be delaying members."""
         came = self.context.statements.signed(Advert, 0).keys() - self.context.suspects
-        return self._awaits_held_back or (self.attempt == 0 and self.leaves_many_behind(came))
+        return self._awaits_replacement or (self.attempt == 0 and self.leaves_many_behind(came))
 
     @property
-    def _awaits_held_back(self) -> bool:
-        """Whether the member that pauses for a standstill can be spared only once more linked members have adverted.
+    def _awaits_replacement(self) -> bool:
+        """Whether this peer waits for more adverts, so that a session can do without the member that has to pause.
 
-        That member could be a liar that holds one of them in the round before, so that it never has to pause.
+        It waits if the adverts so far are too few without that member, but would be enough with those of all linked
+        members. Otherwise a liar would never have to pause: it could keep another member busy in the previous round,
+        and so make itself indispensable.
         """
         context = self.context
         may_begin = context.terms.may_begin
@@ -141,13 +146,15 @@ class Attendance:
         came = set(context.statements.signed(Advert, 0))
         may_come = came | context.linked
         left_out = context.suspects | self.unfit(context.suspended.for_mismatch) | {pausing}
-        return not may_begin(came - left_out) and may_begin(may_come - left_out)
+        are_enough_now = may_begin(came - left_out)
+        return not are_enough_now and may_begin(may_come - left_out)
 
     def leaves_many_behind(self, members: Collection[int]) -> bool:
-        """Return whether a session of these members lacks too many that may still be in a failed attempt or round.
+        """Return whether a session of these members would begin without too many who are still on their way.
 
-        Members give those up at different times. A liar could hold most of them there, and go on with the few whose
-        updates it wants to learn. Too many are more than may collude, if the session also has fewer than T of all.
+        After an attempt or a round has failed, members give it up at different times. A liar could keep most of them
+        busy in it, and begin a session with the few whose updates it wants to learn. So a session must wait if both of
+        these hold: more members are missing than can be liars, and it has fewer than three quarters of all.
         """
         context = self.context
         if not self.is_strict or context.masks is None:
@@ -156,10 +163,10 @@ class Attendance:
         if not awaited:
             return False
         barred = self.barred()
-        taken = set(members) - barred
+        in_session = set(members) - barred
         rightly_left_out = barred.union(context.suspects, self.outvoted, self.silent)
-        behind = awaited - taken - rightly_left_out
-        return len(behind) > self.most_liars and len(taken) < threshold(len(taken | behind))
+        behind = awaited - in_session - rightly_left_out
+        return len(behind) > self.most_liars and len(in_session) < threshold(len(in_session | behind))
 
     def _awaited_after_failure(self) -> set[int]:
         """Return who should come from an attempt or a round that has just failed; nobody if none has."""
@@ -180,20 +187,21 @@ class Attendance:
         pausing = context.suspended.for_standstill
         if pausing is None:
             return unfit
-        # Members that are about to advert count, or a liar could propose a session with itself before they do.
+        # The member pauses only if enough others remain. Those that are still expected count as remaining. Otherwise
+        # a liar could escape its pause by proposing a session before their adverts arrive.
         candidates = set(context.statements.signed(Advert, self.attempt))
         if not self.is_closed:
             candidates |= self.expected
         remaining = candidates - context.suspects - unfit - {pausing}
-        can_spare_it = self._awaits_held_back or context.terms.may_begin(remaining)
+        can_spare_it = self._awaits_replacement or context.terms.may_begin(remaining)
         return unfit | {pausing} if can_spare_it else unfit
 
     def unfit(self, for_mismatch: frozenset[int]) -> frozenset[int]:
         """Return who has come and is left out for another base or for a mismatch, as far as they can be spared.
 
-        Members prove the length of their updates from a base that all of them have. One with another base only adopts
-        the average, and then has the common base again. A leader that lies could propose a session with unfit members,
-        so no honest member joins one.
+        If the charter bounds the length of updates (`max_update`), members prove how far their models are from a common
+        base. A member with another base cannot do so. It sits the round out, and has the common base again once it
+        adopts the average. Honest members join no session with unfit members, even if a leader proposes one.
 
         Args:
             for_mismatch: who is suspended, to find out who lies about the length of its update; see `elimination.py`.
@@ -216,6 +224,8 @@ class Attendance:
         context = self.context
         barred = self.barred()
         members = {who for who in came if not self.is_out_for_silence(who)} - context.suspects - barred - self.outvoted
+        # The member that kept earlier sessions from beginning is left out of the first attempt, if the others suffice
+        # for a session and are three quarters of all who could take part.
         without_unready = members - {context.suspended.unready}
         eligible = self.expected.union(members) - barred
         can_spare_it = context.terms.may_begin(without_unready) and len(without_unready) >= threshold(len(eligible))
@@ -228,7 +238,7 @@ class Attendance:
     # The members of an enrollment
 
     def joined(self, enrollment: Enrollment) -> set[int]:
-        """Return which of the proposed members have joined."""
+        """Return which of the proposed members have joined: they have dealt key shares, or said they are ready."""
         statements = self.context.statements
         session = self.context.enrolled(enrollment).id
         signers = {*statements.signed(Deal, session), *statements.signed(Ready, session)}
@@ -244,7 +254,7 @@ class Attendance:
 
 
 def _with_another_base(bases: Mapping[int, bytes]) -> frozenset[int]:
-    """Return the members that do not have the base that most have; of several such bases, the one that comes first."""
+    """Return the members that do not have the base that most have; a tie goes to the lowest digest."""
     count = Counter(bases.values())
     usual = min(count, key=lambda base: (-count[base], base), default=b"")
     return frozenset(who for who, base in bases.items() if base != usual)
