@@ -1,11 +1,18 @@
 """Tags of ids from oblivious transfers: the batched OPRF of Kolesnikov, Kumaresan, Rosulek and Trieu (2016).
 
-They serve as the tags of `matching.py` do, and need no curve for each id. docs/design/matching.md is the specification.
+Members use them to find the ids that they all have, without showing the others. One member asks, the *label holder*;
+the rest are its *partners*. A *tag* is a keyed hash of an id: a partner can compute it for any id, and the label holder
+only for its own. `matching.py` makes such tags with elliptic curves, which is slower. docs/design/matching.md is the
+specification.
 
-An id is known by its *digest*, a salted hash. Its *code* C has 512 bits. The label holder has put each of its ids into
-a *bin* (`cuckoo.py`). For each bit of a code there was one transfer: the label holder has two keys, and the partner the
-one that a bit of its secret s names. The keystreams are the columns of matrices with a row for each bin: T and T' at
-the label holder, and G at the partner. For the bin with the id x,
+An id is represented by its *digest*, a salted hash, and has a pseudorandom *code* C of 512 bits. The label holder puts
+each of its ids into a *bin* of a cuckoo hash table (`cuckoo.py`). The table has three equal parts, its *thirds*, and an
+id has one possible bin in each.
+
+Beforehand, the two members make one oblivious transfer for each bit of a code. The label holder then has two keys for
+each bit, and the partner has the one that this bit of its secret s selects. The keystreams of the keys are the columns
+of three matrices with a row for each bin (`Matrix`): two at the label holder, and one at the partner. Let t, t' and g
+be their rows for the bin with the id x. Then
 
     the label holder sends  u = t ⊕ t' ⊕ C(x),   and its tag is the hash of  t;
     the partner computes    q = g ⊕ (u ∧ s),      and its tag of an id y is the hash of  q ⊕ (C(y) ∧ s).
@@ -31,7 +38,7 @@ WORD_BITS = 64
 ROW_WORDS = CODE_BITS // WORD_BITS
 DIGEST_WORDS = 2
 TAG_WORDS = 3
-"""The first two choose cells of a table (`tag_table.py`)."""
+"""A partner sends a table with a value for each of its ids (`tag_table.py`). A tag's first two words locate it."""
 PAD_WORD = slice(2, 3)
 """The last word of a tag hides its value in the table."""
 
@@ -44,8 +51,9 @@ class Coding:
 
     Args:
         suite: gives the hash and the block cipher.
-        salt: of the attempt. It must be drawn after the ids were read, so that no id can be chosen to fit it.
-        third_size: see `cuckoo.third_size`.
+        salt: common to all members, and new each time. It must be drawn after the ids were read, so that no id can
+            be chosen to fit it.
+        third_size: the number of bins in each third.
     """
 
     def __init__(self, suite: Suite, salt: bytes, third_size: int) -> None:
@@ -60,17 +68,21 @@ class Coding:
         return _hashes(self.suite, [prefix + each for each in ids])[:, :DIGEST_WORDS]
 
     def bins(self, digests: Array, third: int) -> Array:
-        """Return each id's bin in one third, uint32 [n]. The bins of all thirds are numbered through."""
+        """Return each id's bin in the third 0, 1 or 2, as an index into the whole table, uint32 [n]."""
         words = _encrypted(self.suite, self._key(self._salt, b"bin", third), digests)[:, 0]
         return (words % self.third_size + third * self.third_size).astype(np.uint32)
 
     def codes(self, digests: Array) -> Array:
         """Return the codes of ids."""
+        # A code is the digest, encrypted under four keys. Viewing each cipher block as one item speeds up the copying.
         blocks = [_encrypted(self.suite, key, digests).view(f"V{BLOCK_BYTES}") for key in self._code_keys]
         return np.hstack(blocks).view(WORD)
 
     def shares(self, digests: Array, third: int, pair_keys: Sequence[bytes]) -> Array:
-        """Return a partner's share of zero for each id in one third, uint64 [n, 1]; see `tag_table.shares_of_zero`.
+        """Return a partner's share of zero for each id in one third, uint64 [n, 1].
+
+        Each pair of partners has a key, and `pair_keys` are this partner's. Each key thus enters two shares of an id,
+        so the XOR of all partners' shares is 0. That is how the label holder recognizes an id that all of them have.
 
         With one share for all thirds, a label holder that puts an id into two bins would read the same word twice
         from each partner that has the id.
@@ -81,7 +93,9 @@ class Coding:
         return shares
 
     def tags(self, bins: Array, digests: Array, rows: Array) -> Array:
-        """Return the tags uint64 [n, 3] of ids in these bins, from the label holder's t or the partner's equal of it.
+        """Return the tags uint64 [n, 3] of ids in these bins: the hashes of bin, digest and row.
+
+        `rows` is t at the label holder, and q ⊕ (C(y) ∧ s) at the partner.
 
         The paper hashes only the bin and the row. But then a partner whose s is 0 would know the label holder's tags
         without its ids. It could make all of them seem common, and be sent their digests.
@@ -90,7 +104,7 @@ class Coding:
         inputs[:, 0] = bins
         inputs[:, 1 : 1 + DIGEST_WORDS] = digests
         inputs[:, 1 + DIGEST_WORDS :] = rows
-        as_bytes = inputs.view(f"V{inputs.shape[1] * WORD.itemsize}").ravel().tolist()
+        as_bytes = inputs.view(f"V{inputs.shape[1] * WORD.itemsize}").ravel().tolist()  # one `bytes` for each id
         return _hashes(self.suite, as_bytes)[:, :TAG_WORDS]
 
     def _key(self, secret: bytes, use: bytes, number: int) -> bytes:
@@ -119,6 +133,8 @@ def _transposed(columns: Array) -> Array:
     """
     length = columns.shape[1]
     for half in (32, 16, 8, 4, 2, 1):
+        # Pair each column with the one `half` further on. Swap the high `half` bits of each field of 2 `half` bits in
+        # the first with the low bits in the second, by XOR with their difference.
         low_bits = np.uint64(sum(1 << bit for bit in range(WORD_BITS) if not bit & half))
         pairs = columns.reshape(-1, 2, half * length)
         first, second = pairs[:, 0], pairs[:, 1]

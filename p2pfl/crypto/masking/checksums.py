@@ -1,5 +1,10 @@
 """Random linear checks of a sum: they detect a wrong sum of vectors without revealing the vectors.
 
+Members sum masked vectors of b-bit integers, the *words*. A vector is cut into *chunks*, and each chunk begins with a
+*header* of four 32-bit words, such as the member's weight. One member sums a chunk for all, and could lie about the
+result. So each member computes the `checksums` of its chunk and hides them under `pads`, which cancel in the sum. All
+then compare the total (`add_up`) with the checksums of the claimed result.
+
 **Method.** The words x of a chunk, modulo 2^b, are padded with zeros and arranged as a matrix X with rows of W words.
 They are multiplied by two random matrices, modulo 2^b:
 
@@ -17,10 +22,10 @@ words, which a single row misses half of the time. An odd error in words of 32 b
 about 2^-128.
 
 **Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
-matrices, x is read once and A is small. `p2pfl.crypto.loops` computes Y. Without these loops the linear algebra library
-under numpy does, exactly, in float64: A has entries of 8 bits, |x| <= 2^31, and the sum over 2^13 rows is below 2^53.
+matrices, x is read once and A is small. The compiled loops of `p2pfl.crypto.loops` compute Y. If they are missing,
+numpy does so, exactly, in float64: A has entries of 8 bits, |x| <= 2^31, and the sum over 2^13 rows is below 2^53.
 
-The header's four words are sent as they are.
+The header is not multiplied. Its four words are sent as they are, in front of P.
 """
 
 import math
@@ -49,14 +54,15 @@ _MIN_WIDTH, _USUAL_WIDTH = 16, 512
 """The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
 _PIECE_WORDS = 3 << 16
-"""The words that are read at a time: few enough for sums that are exact in float64, and for the C library to keep
-their memory (see `p2pfl.node.memory.LARGE`)."""
+"""X is read in *pieces* of so many words. That is few enough for sums that are exact in float64, and for malloc to
+reuse the buffer instead of mapping it anew (see `p2pfl.node.memory.LARGE`)."""
 _BLOCK_ROWS, _BLOCK_WORDS = 1 << 8, 1 << 14
 """What numpy multiplies at a time. For larger blocks OpenBLAS starts more threads, which mostly wait and take six times
 the CPU time."""
 
 Source = Callable[[int, memoryview], None]
-"""A function that writes a chunk's bytes from an offset on, a multiple of 16, into a buffer."""
+"""`source(offset, out)` fills `out` with a chunk's bytes from `offset` on, a multiple of 16. So a chunk can be computed
+piece by piece, and need not be in memory as a whole. `words_of` and `unmasked` make sources."""
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -73,7 +79,7 @@ def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, source
     """Return the headers and checksums of several versions of one chunk, with the same random matrices.
 
     Args:
-        suite: the charter's suite.
+        suite: the cipher suite.
         layout: how the vector is cut.
         index: the number of the chunk.
         challenge: the cipher key from which the matrices are expanded, `suite.key_bytes` long; for this chunk only.
@@ -108,21 +114,27 @@ def _matrices(suite: Suite, challenge: bytes, count: int) -> tuple[Bytes, NDArra
 def _first_product(source: Source, a_transposed: Bytes, count: int, word_bytes: int) -> NDArray[Any]:
     """Return Y = A X, [CHECKSUMS, W], where X has the `count` words of `source`."""
     loops = compiled()
-    width = _width(count)
     if loops is None:
-        y = _zeros(width, 4)[:, :width]
-        for factors, piece in _pieces(source, a_transposed, count, word_bytes):
-            _multiply(y, factors, piece.view(f"<i{word_bytes}"))
-        return y
-    loop_bytes = max(2, word_bytes)  # The loops have no words of one byte.
+        return _first_product_by_numpy(source, a_transposed, count, word_bytes)
+    width = _width(count)
+    loop_bytes = max(2, word_bytes)  # The loops take at least 16 bits, so words of one byte are widened.
     y = _zeros(width, loop_bytes)
-    if isinstance(source, _Stored) and loop_bytes == word_bytes:  # It lies in memory just as the loops take it.
+    if isinstance(source, _Stored) and loop_bytes == word_bytes:  # The loops can read the chunk in place.
         loops.multiply(loop_bytes, y, a_transposed, source.chunk[HEADER_BYTES:], width)
     else:
         for factors, piece in _pieces(source, a_transposed, count, word_bytes):
             words = piece if loop_bytes == word_bytes else piece.astype(np.uint16)
             loops.multiply(loop_bytes, y, factors, words, width)
     return y[:, :width]
+
+
+def _first_product_by_numpy(source: Source, a_transposed: Bytes, count: int, word_bytes: int) -> NDArray[Any]:
+    """Return `_first_product` without the compiled loops."""
+    width = _width(count)
+    y = _zeros(width, word_bytes=4)[:, :width]
+    for factors, piece in _pieces(source, a_transposed, count, word_bytes):
+        _multiply(y, factors, piece.view(f"<i{word_bytes}"))
+    return y
 
 
 def _zeros(width: int, word_bytes: int) -> NDArray[Any]:
@@ -140,7 +152,8 @@ def _pieces(source: Source, a_transposed: Bytes, count: int, word_bytes: int) ->
     buffer: Bytes = aligned(1, rows_at_once * row_bytes, np.dtype(np.uint8))[0]
     for first_row in range(0, len(a_transposed), rows_at_once):
         offset = first_row * row_bytes
-        piece = buffer[: count * word_bytes - offset]
+        remaining_bytes = count * word_bytes - offset
+        piece = buffer[:remaining_bytes]  # the whole buffer, except for the last piece
         source(HEADER_BYTES + offset, piece.data)
         yield a_transposed[first_row : first_row + rows_at_once], piece
 
@@ -157,13 +170,13 @@ def _multiply(y: NDArray[np.uint32], a_transposed: Bytes, words: NDArray[Any]) -
         block = words[first * width : (first + _BLOCK_ROWS) * width]
         flat_x = x.reshape(-1)
         flat_x[: block.size] = block
-        flat_x[block.size :] = 0
+        flat_x[block.size :] = 0  # pads the last row of X
         columns_at_once = _BLOCK_WORDS // len(x)
         for first_column in range(0, width, columns_at_once):
             columns = slice(first_column, first_column + columns_at_once)
             np.matmul(a, x[:, columns], out=product[:, columns])
         exact += product
-    y += exact.astype(np.int64).astype(np.uint32)  # `np.mod` is slow, because it divides
+    y += exact.astype(np.int64).astype(np.uint32)  # The cast reduces modulo 2^32, faster than `np.mod`.
 
 
 def _header(source: Source) -> bytes:
@@ -174,7 +187,9 @@ def _header(source: Source) -> bytes:
 
 def _width(count: int) -> int:
     """Return the words in a row for a chunk of `count` words: a multiple of 4, so B's rows begin at cipher blocks."""
-    return max(_MIN_WIDTH, min(_USUAL_WIDTH, count // 64 // 4 * 4))
+    for_64_rows = count // 64
+    multiple_of_4 = for_64_rows - for_64_rows % 4
+    return max(_MIN_WIDTH, min(_USUAL_WIDTH, multiple_of_4))
 
 
 def words_of(chunk: Bytes) -> Source:
@@ -183,23 +198,25 @@ def words_of(chunk: Bytes) -> Source:
 
 
 def unmasked(suite: Suite, layout: Layout, index: int, chunk: Bytes, masks: Sequence[Mask]) -> Source:
-    """Return a source for the bytes of a chunk, uint8 [size], to which `masks` are added.
+    """Return a source for the bytes of a chunk, uint8 [size], with `masks` added to them.
+
+    Each mask has a sign. So a caller takes a mask off a chunk by passing it with the opposite sign.
 
     Raises:
         LocalError: the chunk has the wrong length.
     """
-    place = layout.chunk(index)
-    if len(chunk) != place.size:
-        raise LocalError(f"chunk {index} must have {place.size} bytes, got {len(chunk)}")
+    span = layout.chunk(index)
+    if len(chunk) != span.size:
+        raise LocalError(f"chunk {index} must have {span.size} bytes, got {len(chunk)}")
     masker = Masker(suite, masks)
     word = np.dtype(f"<u{layout.bits // 8}")
 
     def write(offset: int, out: memoryview) -> None:
         out[:] = chunk[offset : offset + len(out)].data
-        if offset:  # The header is read by itself, at offset 0, and has words of its own size.
-            masker.add(np.frombuffer(out, word), place.position + offset)
+        if offset == 0:  # The header is always read by itself, and has words of its own size.
+            masker.add_to_header(np.frombuffer(out, HEADER_WORD), span.position)
         else:
-            masker.add_to_header(np.frombuffer(out, HEADER_WORD), place.position)
+            masker.add(np.frombuffer(out, word), span.position + offset)
 
     return write
 
@@ -208,7 +225,7 @@ def pads(suite: Suite, challenge: bytes, masks: Sequence[Mask]) -> bytes:
     """Return what a member adds to its checksums to hide them: a short mask for each pair of members.
 
     Args:
-        suite: the charter's suite.
+        suite: the cipher suite.
         challenge: the key that `checksums` used; it must never be used again.
         masks: the member's pair masks, with its signs.
 
@@ -219,7 +236,10 @@ def pads(suite: Suite, challenge: bytes, masks: Sequence[Mask]) -> bytes:
     info = canonical(["p2pfl/audit-pad/1", suite.name])
     for mask in masks:
         pad = np.frombuffer(suite.hkdf(mask.key, challenge, info, CHECKSUM_BYTES), "<u4")
-        (np.add if mask.sign > 0 else np.subtract)(total, pad, out=total)
+        if mask.sign > 0:
+            total += pad
+        else:
+            total -= pad
     return total.tobytes()
 
 
@@ -228,7 +248,7 @@ def add_up(bits: int, parts: Sequence[bytes]) -> bytes:
     total: NDArray[Any] = np.zeros(CHECKSUM_BYTES // 4, "<u4")
     for each in parts:
         total += np.frombuffer(each, "<u4")
-    total[HEADER_BYTES // 4 :] &= _low_bits(bits)
+    total[HEADER_BYTES // 4 :] &= _low_bits(bits)  # The header's words keep all their 32 bits.
     return total.tobytes()
 
 

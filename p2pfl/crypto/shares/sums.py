@@ -1,7 +1,17 @@
-"""The gates that add: `Pool`, `Ask` and `Open`. Each takes one exchange.
+"""The three operations of a computation on secret shares that only add. `engine.py` calls them.
 
-All hide their messages with masks that cancel (Bonawitz et al., CCS 2017). Each pair of members draws
-the same mask. The one with the lower place adds it, and the other subtracts it.
+The members are numbered by their *place*, from 0. The first few are the *holders*: each has a share of every secret
+value, and the shares add up to the value. An operation that needs messages is a *gate* (`gates.py`). These are:
+
+    Pool   each member gives private integers, and the holders get shares of their sum
+    Ask    each member gives private numbers, and all members learn their sum
+    Open   the holders send their shares of a value to its *readers*, who add them up
+
+Each method is a generator that fills one `Post` with the messages to send and to expect, and yields it. When the
+method resumes, the arrays that `post.expect` returned have been filled with what has arrived.
+
+All three hide their messages with masks that cancel (Bonawitz et al., CCS 2017). Each pair of members draws the same
+mask from a common keystream. The one with the lower place adds it, and the other subtracts it.
 
 The `chain` that `pool` and `ask` take is a hash of all that the members must have in common so far, such as the
 charter, the public keys and the values that all have read. `engine.py` keeps it. It is equal at all members, unless
@@ -25,10 +35,10 @@ class MaskedSums:
     """One member's side of the gates that add.
 
     Args:
-        roles: the member's.
-        suite: the charter's.
-        pairs: with all other members, by their places.
-        secret: see `Engine`.
+        roles: this member's place, and the numbers of members and holders. `roles.holds` is true at a holder.
+        suite: the cipher suite.
+        pairs: by the place of each other member, the source of the keystreams that this member shares with it.
+        secret: a key that only this member knows, and that stays the same if the job is tried again.
     """
 
     def __init__(self, roles: Roles, suite: Suite, pairs: Mapping[int, Pair], secret: bytes) -> None:
@@ -46,8 +56,11 @@ class MaskedSums:
     def pool(self, gate: Pool, chain: bytes) -> Exchanges[Array]:
         """Return this member's share of the sum of all members' words.
 
-        It is a masked sum that is left unfinished. The masks are those of all pairs, not only of pairs with a holder.
-        So even all holders together learn only the sum of the other members.
+        Every member masks its words. One that is no holder sends them to the holder `place % holders`, and has zeros
+        for its share. A holder's share is the sum of its own masked words and those that it receives.
+
+        The masks are those of all pairs, not only of pairs with a holder. So even all holders together learn only the
+        sum of the other members.
         """
         roles = self._roles
         masked = self._with_masks(gate.words, self._new_streams(chain))
@@ -56,7 +69,8 @@ class MaskedSums:
             post.send(roles.place % roles.holders, masked)
             yield post
             return np.zeros_like(masked)
-        senders = range(roles.place + roles.holders, roles.members, roles.holders)
+        non_holders = range(roles.holders, roles.members)
+        senders = [peer for peer in non_holders if peer % roles.holders == roles.place]
         parts = [post.expect(sender, masked.shape, masked.dtype) for sender in senders]
         yield post
         for part in parts:
@@ -64,7 +78,7 @@ class MaskedSums:
         return masked
 
     def ask(self, gate: Ask, chain: bytes) -> Exchanges[Array]:
-        """Return the total of all members' values, which travel as the words of `exact_sums.py`."""
+        """Return the total of all members' values. They are summed as long integers; see `exact_sums.py`."""
         if not gate.values.size:
             return gate.values
         place = self._roles.place
@@ -88,7 +102,8 @@ class MaskedSums:
         post = Post()
         shares = []
         if roles.holds:
-            # The dealer knows a, b and c. From a share as the last gate left it, it could work out that gate's factors.
+            # The holders mask their shares anew, because a reader may be the member that dealt the random triples for
+            # multiplications. With those and the unmasked share of a product, it could work out the factors.
             own_share = self._with_masks(gate.shares, self._opening_streams, are_bits=gate.are_bits)
             shares.append(own_share)
             for reader in readers:
@@ -132,7 +147,7 @@ class MaskedSums:
         return Stream(suite, key).draw((size,)).tobytes()
 
     def _with_masks(self, values: Array, streams: Mapping[int, Stream], *, are_bits: bool = False) -> Array:
-        """Return a copy of `values` with a mask from each stream, by the member that has the same stream."""
+        """Return a copy of `values` with a mask from each stream. `streams` is keyed by the other member's place."""
         masked = np.array(values)
         for peer, stream in streams.items():
             mask = stream.draw(masked.shape, masked.dtype)

@@ -1,8 +1,15 @@
-"""Runs the engine's exchanges (`crypto/shares/post.py`) as a script (`gossip/vertical/script.py`).
+"""Connects a computation on secret shares to the network, at one member.
 
-All computing happens inside `Work`, so that the member's links stay served. Each message begins with a *tag*, the start
-of the sender's hash chain. So members that have gone different ways stop, instead of reading one gate's bytes as
-another's and reaching a wrong answer.
+The computation is a *circuit*, which an `Engine` evaluates without I/O. Whenever the engine has to talk, it yields a
+`Post`: the messages to send, and the sizes of those that it expects (`crypto/shares/post.py`).
+
+`run_circuit` translates the posts into a *script*, a generator whose steps the caller carries out
+(`gossip/vertical/script.py`). `Write` sends bytes to a member, and `Read` waits for bytes. `computed` runs a function
+in the background, so that the member's connections stay served while the engine computes.
+
+The engine keeps a running hash of all that the members must have in common, its *chain*. Each message begins with a
+*tag*, the first bytes of the sender's chain. So members whose computations have diverged stop with an error. Otherwise
+they would misread each other's bytes, and reach a wrong answer.
 """
 
 from collections import defaultdict
@@ -18,15 +25,15 @@ from p2pfl.gossip.vertical.script import Read, Script, Write, computed
 
 TAG_BYTES = 16
 BATCH_BYTES = 1 << 18
-"""A member that waits for nobody, such as the dealer, computes on until it has so much to send. That saves messages."""
+"""A member that expects no message keeps computing until it has this much to send, so that it sends fewer messages."""
 
 
 @dataclass
 class _Batch:
-    """What one `Work` has computed.
+    """The output of the engine between two pauses.
 
     Attributes:
-        messages: by receiver's place, the tags and messages to send, in order.
+        messages: by the receiver's index, the tags and messages to send, in order.
         waiting: the post whose messages must come before the engine goes on; None if it need not wait.
         has_ended: whether the circuit has returned its `result`.
     """
@@ -38,7 +45,7 @@ class _Batch:
 
 
 def run_circuit(engine: Engine, circuit: Circuit[Result], names: Sequence[str]) -> Script[Result]:
-    """Return the result of a circuit at this member. `names` has all members, by their places.
+    """Return the result of a circuit at this member. `names` lists all members in the order of their indices.
 
     Raises:
         RoundFailed: another member has a different chain, or has sent a key that is not valid.
@@ -83,7 +90,9 @@ def _next_batch(engine: Engine, exchanges: Exchanges[Any]) -> _Batch:
             batch.has_ended = True
             batch.result = end.value
             break
-        except RemoteError as error:  # The script machine would blame whoever was read last, of perhaps several.
+        except RemoteError as error:
+            # The caller would blame this error on the member that was read last. But a post may have had several
+            # senders, so the new error names none.
             raise RoundFailed(f"another member broke the protocol: {error.reason}") from error
         for receiver, message in post.messages().items():
             batch.messages[receiver] += [tag_of(engine), message]
