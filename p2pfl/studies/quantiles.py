@@ -1,10 +1,16 @@
-"""Finds the values at given ranks among all members' rows, without showing extreme rows.
+"""Finds quantiles of all members' rows together, without revealing the most extreme rows.
 
-A sample is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples
-at once, because a sum costs a network delay whatever its length.
+Every member runs these functions on its own rows. They are generators: `total = yield SumRequest(label, counts)` adds
+this member's counts to those of all others, and every member learns the total. A *sample* is this member's values of
+one variable, float64 [rows], without missing values. Each function takes many samples at once, because a sum costs a
+network delay whatever its length.
 
-`order_statistics` is the plain search. `values_at` runs it on *clipped* samples, in which the outermost rows have the
-value of one further in, and then checks whether that has changed a result.
+`order_statistics` is a bisection on counts of rows. Its totals would reveal the smallest and the largest rows, but no
+total may describe fewer than `min_rows` rows. So `values_at` lets each member *clip* its sample first, at one of two
+kinds of limits, and checks afterwards whether the clipping may have changed a result:
+
+- Its *own limits* are its `min_rows`-th smallest and largest values. They need no sums.
+- The *common limits* are farther out, where rows are extreme among all members. They need a search of their own.
 """
 
 from collections.abc import Sequence
@@ -19,7 +25,8 @@ from p2pfl.studies.disclosure import filled_cells_of, in_order, without_extremes
 from p2pfl.studies.sums import add_up, joined, split_like
 
 MAX_WIDE_TESTS = 4096
-"""Up to so many samples times members times `min_rows`, a search for limits finds four bits at once: 2 MB in a sum."""
+"""The search for common limits finds four bits with each test, and not one, if samples * members * `min_rows` is at
+most this. A sum then has up to 2 MB."""
 
 
 def order_statistics(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -> Sums[list[Array]]:
@@ -35,9 +42,11 @@ def order_statistics(samples: Sequence[Array], ranks: Sequence[Array], bits: int
     """
     own_keys = [_sortable_keys(in_order(sample), bits) for sample in samples]
     wanted_ranks = joined(ranks)
+    # The ranks of all samples are in one flat array, and each sample has a span of it.
     ends = np.cumsum([each.size for each in ranks]).tolist()
     spans = [slice(begin, end) for begin, end in zip([0, *ends], ends, strict=False)]
-    # From the highest bit down, a bit stays set if no more rows than the rank lie below the value with it.
+    # The key of each result is built from its highest bit down. A bit is tried, and kept if at most `rank` rows of all
+    # members lie below the key that has it.
     keys = np.zeros(len(wanted_ranks), f"u{bits // 8}")
     for bit in reversed(range(bits)):
         tried = keys | (1 << bit)
@@ -48,7 +57,10 @@ def order_statistics(samples: Sequence[Array], ranks: Sequence[Array], bits: int
 
 
 def _sortable_keys(values: Array, bits: int) -> Array:
-    """Return unsigned integers in the order of the floats: a negative float has all bits flipped, another its sign."""
+    """Return a *key* for each float: an unsigned integer, such that keys sort like their floats.
+
+    All bits of a negative float are flipped. Of any other float, only the sign bit is flipped.
+    """
     floats = values.astype(f"f{bits // 8}") + 0  # Adding 0 turns -0.0 into 0.0.
     words = floats.view(f"u{bits // 8}")
     sign = 1 << (bits - 1)
@@ -62,9 +74,12 @@ def _floats_of(keys: Array, bits: int) -> Array:
 
 
 class Searched(NamedTuple):
-    """The values at some ranks of a sample, and for each whether it is certain to be exact. Both have the ranks' shape.
+    """The result of the search in one sample. Both arrays have the shape of the ranks.
 
-    One that is not is less than 2 `min_rows` ranks off, unless some member's others have next to no rows.
+    Attributes:
+        values: the value at each rank.
+        is_exact: whether clipping has certainly not changed it. Otherwise it is less than 2 `min_rows` ranks off,
+            unless one member has nearly all rows.
     """
 
     values: Array
@@ -72,10 +87,10 @@ class Searched(NamedTuple):
 
 
 def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
-    """Return `order_statistics` from a search in which no total shows an extreme row.
+    """Return the values at these ranks like `order_statistics`, but so that no total reveals an extreme row.
 
-    Each member clips its own extremes. Small members then lose much of their spread, and the smallest cannot tell an
-    extreme row. So if a member is that small, or if clipping may have changed a value, the sample is `_widened`.
+    A sample is first searched within the members' own limits. It is searched within the common limits if that result
+    may be inexact, or at once if a member has too few rows for limits of its own.
     """
     member.tell("finds quantiles", 0, 0)
     ordered = [in_order(sample) for sample in samples]
@@ -83,34 +98,41 @@ def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Arr
         return (yield from _searched(member, ordered, ordered, ranks))
     sizes = np.array([len(sample) for sample in samples], np.int64)
     rows_for_both_ends = 2 * member.min_rows - 1
-    # Among fewer rows, the limit at one end would be an extreme of the other.
-    has_limits = yield from large_cells(member, sizes, rows_for_both_ends)
-    has_small_member = yield from has_rows(member, np.where(has_limits & (sizes < rows_for_both_ends), sizes, 0))
+    # Among fewer rows, the limit at one end would be an extreme of the other. Both tests give all members the same
+    # answer for each sample, bool [samples], and reveal no count.
+    has_common_limits = yield from large_cells(member, sizes, rows_for_both_ends)
+    is_small_here = has_common_limits & (sizes < rows_for_both_ends)
+    has_small_member = yield from has_rows(member, np.where(is_small_here, sizes, 0))
 
-    # Samples without a small member are searched within own limits. The rest, and doubtful ones, need wider limits.
-    with_own_limits = np.flatnonzero(~has_small_member).tolist()
-    clipped = [without_extremes(member, ordered[at]) for at in with_own_limits]
-    searched = yield from _searched(
-        member, [ordered[at] for at in with_own_limits], clipped, [ranks[at] for at in with_own_limits]
-    )
-    results = dict(zip(with_own_limits, searched, strict=True))
+    first_indices = np.flatnonzero(~has_small_member).tolist()
+    first = yield from _within_own_limits(member, _pick(ordered, first_indices), _pick(ranks, first_indices))
+    results = dict(zip(first_indices, first, strict=True))
 
-    with_common_limits = [
-        at for at in np.flatnonzero(has_limits).tolist() if at not in results or not results[at].is_exact.all()
-    ]
-    if with_common_limits:
-        clipped = yield from _widened(member, [ordered[at] for at in with_common_limits])
-        searched = yield from _searched(
-            member, [ordered[at] for at in with_common_limits], clipped, [ranks[at] for at in with_common_limits]
-        )
-        results.update(zip(with_common_limits, searched, strict=True))
-    return [results[at] for at in range(len(samples))]
+    exact_indices = {index for index, result in results.items() if result.is_exact.all()}
+    second_indices = [index for index in np.flatnonzero(has_common_limits).tolist() if index not in exact_indices]
+    if second_indices:
+        second = yield from _within_common_limits(member, _pick(ordered, second_indices), _pick(ranks, second_indices))
+        results.update(zip(second_indices, second, strict=True))
+    return [results[index] for index in range(len(samples))]
 
 
-def _widened(member: StudyMember, samples: Sequence[Array]) -> Sums[list[Array]]:
-    """Return sorted samples, clipped only where a row is extreme both for this member and among all members."""
+def _pick(arrays: Sequence[Array], indices: Sequence[int]) -> list[Array]:
+    return [arrays[index] for index in indices]
+
+
+def _within_own_limits(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
+    """Search sorted samples, of which each member clips its own extremes."""
+    clipped = [without_extremes(member, sample) for sample in samples]
+    return (yield from _searched(member, samples, clipped, ranks))
+
+
+def _within_common_limits(
+    member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]
+) -> Sums[list[Searched]]:
+    """Search sorted samples, clipped only where a row is extreme both for its member and among all members."""
     limits = yield from _common_limits(member, samples)
-    return [_clipped(member, sample, low, high) for sample, (low, high) in zip(samples, limits, strict=True)]
+    clipped = [_clipped(member, sample, low, high) for sample, (low, high) in zip(samples, limits, strict=True)]
+    return (yield from _searched(member, samples, clipped, ranks))
 
 
 def _searched(
@@ -125,11 +147,14 @@ def _searched(
     for at, (below, up_to) in enumerate(pooled_positions):
         clipped_below, clipped_up_to = own_positions[at]
         truly_below, truly_up_to = _positions(samples[at], values[at])
-        # Rows that clipping has moved across a value change nothing if the rank lies deep within that value's ties.
-        may_be_high = (truly_below > clipped_below) & (below + most_moved > ranks[at])
-        may_be_low = (truly_up_to < clipped_up_to) & (up_to - most_moved <= ranks[at])
+        has_raised_rows = truly_below > clipped_below  # Clipping lifted own rows from below the value.
+        has_lowered_rows = truly_up_to < clipped_up_to  # It brought own rows down from above the value.
+        # The rows that equal the value have the ranks from `below` to `up_to` - 1. Undoing the clipping moves each end
+        # of that range by at most `most_moved`, so the value is still right if its rank is farther from the end.
+        may_be_high = has_raised_rows & (below + most_moved > ranks[at])
+        may_be_low = has_lowered_rows & (up_to - most_moved <= ranks[at])
         own_doubts.append(may_be_high | may_be_low)
-    doubts = yield from filled_cells_of(member, own_doubts)
+    doubts = yield from filled_cells_of(member, own_doubts)  # whether any member has a doubt
     return [Searched(its_values, ~is_doubted) for its_values, is_doubted in zip(values, doubts, strict=True)]
 
 
@@ -139,20 +164,21 @@ def _positions(ordered: Array, values: Array) -> Array:
 
 
 def _common_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[Array]:
-    """Return the outermost values at or beyond which each member's others have `min_rows` rows; [samples, 2].
+    """Return the lower and the upper common limit of each sorted sample, [samples, 2].
 
-    The samples are sorted. No count is summed, and an empty tail looks like a small one.
+    The upper limit is the largest value that has `min_rows` rows at or above it, even without the rows of any one
+    member. The bisection sums no counts: `large_cells` reveals only whether there are that many rows.
     """
     # The lower limit is the upper limit of the negated values.
     own_keys = [_sortable_keys(values, 64) for sample in samples for values in (-sample[::-1], sample)]
     is_wide = len(samples) * member.members * member.min_rows <= MAX_WIDE_TESTS
     digit_bits = 4 if is_wide else 1
     digits = np.arange(1, 1 << digit_bits, dtype=np.uint64)
-    # Each step tries all values of the next digit. Those with enough rows beyond them come first, so their number is
-    # the greatest digit that has.
+    # A key is built digit by digit, and each step tries all digits from 1 up. The higher the digit, the fewer rows lie
+    # beyond the key. So the number of digits that pass the test is also the highest one that passes.
     keys = np.zeros(len(own_keys), np.uint64)
     for bit in reversed(range(0, 64, digit_bits)):
-        tried = keys[:, None] | (digits << bit)
+        tried = keys[:, None] | (digits << bit)  # [limits, digits]
         own_beyond = [len(own) - own.searchsorted(its_keys) for own, its_keys in zip(own_keys, tried, strict=True)]
         is_large = yield from large_cells(member, np.array(own_beyond))
         keys |= is_large.sum(1).astype(np.uint64) << bit

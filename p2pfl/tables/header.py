@@ -1,4 +1,11 @@
-"""Finds the header of a table below a title, and the names in it."""
+"""Finds the header row of a table in a CSV file or a spreadsheet, and cleans the names in it.
+
+Files that people export often have other rows above the header. `header_of` skips three kinds:
+
+    # exported 2024-05-01     a comment, which begins with # and does not have the table's number of cells
+    Sales report,,,           a title, which fills at most half of the cells
+    id,Spring,,Summer         names for groups of columns, with gaps between them
+"""
 
 import re
 from collections import Counter
@@ -9,34 +16,38 @@ from p2pfl.tables.numerals import is_number
 
 MAX_TITLES = 30
 """Rows above the header. A guess: reports have a few lines with a title, a date and an author."""
+_INDEX_COLUMN = frozenset({0})
+"""The first column needs no name in a header, because pandas and R write the row numbers there."""
 _YEAR = re.compile(r"(?:19|20)\d\d")
 
 
 def header_of(rows: list[list[str]]) -> int:
-    """Return the position of the header among a file's first rows: 0, unless comments, titles or groups come first.
-
-    Empty columns need no name, and neither does the first, in which pandas and R number the rows.
-    """
-    width = Counter(map(len, rows)).most_common(1)[0][0]
+    """Return the index of the header among a file's first rows; 0 if nothing is recognized above it."""
+    row_lengths = Counter(map(len, rows))
+    [(width, _)] = row_lengths.most_common(1)
     first_row = rows[0]
     is_comment = len(rows) > 1 and first_row[0].startswith("#") and len(first_row) != width
     if is_comment:
         return 1 + header_of(rows[1:])
-    if width < 2:
+    if width < 2:  # In a single column, a title looks like a header.
         return 0
     used_columns: set[int] = set()
     for row in rows:
         if len(row) == width:
             used_columns |= _filled_columns(row)
-    need_name = used_columns - {0}
 
     may_be_title = len(_filled_columns(first_row)) <= width / 2
-    if not may_be_title:
-        return 1 if _begins_with_groups(rows, width, used_columns) else 0
-    for place, row in enumerate(rows[: MAX_TITLES + 1]):
+    if may_be_title:
+        return _header_below_titles(rows, width, used_columns)
+    return 1 if _begins_with_groups(rows, width, used_columns) else 0
+
+
+def _header_below_titles(rows: list[list[str]], width: int, used_columns: set[int]) -> int:
+    """Return the index of the first row that looks like a header; 0 if none does."""
+    for index, row in enumerate(rows[: MAX_TITLES + 1]):
         is_mostly_filled = len(_filled_columns(row)) > len(used_columns) / 2
-        if len(row) == width and is_mostly_filled and _has_names(row, need_name):
-            return place
+        if len(row) == width and is_mostly_filled and _has_names(row, used_columns - _INDEX_COLUMN):
+            return index
     return 0
 
 
@@ -51,14 +62,16 @@ def _begins_with_groups(rows: list[list[str]], width: int, used_columns: set[int
     groups, names, values = rows[:3]
     if len(groups) != width or len(names) != width:
         return False
-    has_gaps = not _has_names(groups, used_columns - {0})
+    has_gaps = not _has_names(groups, used_columns - _INDEX_COLUMN)
     return has_gaps and _has_names(names, used_columns) and any(map(is_number, values))
 
 
-def _has_names(row: list[str], places: set[int]) -> bool:
-    """Return whether a row has a name in all these places. Of all numbers, only years are names."""
+def _has_names(row: list[str], columns: set[int]) -> bool:
+    """Return whether a row could be a header: it fills all these columns, and has no numbers except years."""
     cells = [cell.strip() for cell in row]
-    return all(cells[place] for place in places) and all(map(_YEAR.fullmatch, filter(is_number, cells)))
+    if not all(cells[column] for column in columns):
+        return False
+    return all(_YEAR.fullmatch(cell) for cell in cells if is_number(cell))
 
 
 def looks_like_data(name: str, below: Sequence[str]) -> bool:
@@ -70,12 +83,12 @@ def looks_like_data(name: str, below: Sequence[str]) -> bool:
 
 def is_remark(cell: str) -> bool:
     """Return whether a cell that stands alone below a table is a footnote, and not a row that was cut off."""
-    has_label = re.search(r"[^\W\d](?:: |\uff1a)", cell) is not None  # "Source: ..."
+    has_label = re.search(r"[^\W\d](?:: |\uff1a)", cell) is not None  # a letter and a colon, as in "Source: ..."
     is_sentence = len(cell.split()) > 3
     return cell.startswith("*") or has_label or is_sentence
 
 
 def name_of(cell: str) -> str:
-    """Return a column's name on one line: in spreadsheets, long names have line breaks and fixed spaces."""
-    name = cell.strip().strip("\ufeff\u200b")
+    """Return a column's name on one line: in spreadsheets, long names have line breaks and no-break spaces."""
+    name = cell.strip().strip("\ufeff\u200b")  # the byte order mark and the zero-width space
     return name if name.isprintable() else " ".join(name.split())
