@@ -1,5 +1,7 @@
 """The invariant that nobody adopts an average that nobody computed.
 
+The simulator shows each step of each peer to this check, which raises `InvariantViolated` at a wrong average.
+
 A peer's *base* is the last average that it adopted, and a checkpoint writes it to disk. A *session* is one attempt of a
 group to sum its members' vectors, which are cut into chunks. `results.py` checks the *result* of each chunk against the
 uploads. This file checks each new base against those results.
@@ -21,18 +23,19 @@ from p2pfl.simulation.results import Results, SessionFacts
 class AveragesComputed(Check):
     """Nobody adopts an average that nobody computed.
 
-    Each result that an honest peer sends is the average of the uploads of some survivors that somebody voted for. There
-    is one result for each chunk of a session. Each chunk of a new base is a result of one session, or is taken from the
-    previous base or from an average that was released before.
+    `Results` checks that each chunk of a session has one result, and that it is the average of the uploads of members
+    that somebody voted for. This class checks that each chunk of a new base is such a result, all from one session, or
+    is kept from an earlier average.
 
     Args:
         initial: the common initial model, float32 [parameters].
         bounds: (parameters, members, chunk) -> the first index of the chunk, and the index after its last one.
-        words: the words of masked sums of whole models. These sums must be exact.
-        rounds: the number of rounds whose averages are checked. On an overlay, gossip follows, whose averages are not
-            results of sessions.
-        changes: the words of masked sums of changes.
-        radius: how far from the initial model an average of a round may be. One that is farther is moved back to there.
+        words: how whole models are rounded to integers for a masked sum. These sums must be exact.
+        rounds: the number of rounds whose averages are checked. Later rounds may average with neighbors in a graph,
+            which needs no sessions.
+        changes: like `words`, for sums of the changes since the last average.
+        radius: for each round, the bound on an average's distance from the initial model. Peers move an average that
+            is farther away back to that distance.
         medians_from: the first round whose results are the medians of the uploads.
     """
 
@@ -54,9 +57,9 @@ class AveragesComputed(Check):
         self._initial = initial
         self._results = Results(len(initial), bounds, words, changes, medians_from)
         self._bases: dict[int, Vector] = {}
-        """By place, the base in a peer's last checkpoint."""
+        """By a peer's index, the base in its last checkpoint."""
         self._released = {initial.tobytes()}
-        """The bases that any peer may adopt, because they were found to be right."""
+        """The bytes of the bases that have passed this check, and that any peer may therefore adopt."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -71,10 +74,12 @@ class AveragesComputed(Check):
         self._bases.pop(peer.place, None)
 
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
-        """Check the base that a peer writes to disk. One of these must hold, and they are tried in this order.
+        """Check the base that a peer writes to disk. It is right in four cases, which are tried in this order.
 
-        It is unchanged, or accepted already; it was moved back by the norm bound; it is made of one session's results,
-        which is the ordinary case; or of these and, for lost chunks, an earlier base.
+        1. It is unchanged, or has passed this check before.
+        2. It is an average that was moved back to within `radius`.
+        3. It consists of the results of one session. This is the ordinary case.
+        4. It consists of such results and, for the chunks that were lost, of an earlier base.
         """
         if checkpoint.round > self._rounds:
             return
@@ -88,8 +93,8 @@ class AveragesComputed(Check):
         if is_moved or any(self._is_made_of(base, facts, filler=None) for facts in sessions):
             self._released.add(base.tobytes())
             return
-        # Where results were lost, the base keeps the values of the last one. That is the one in the last checkpoint, or
-        # an average with which the peer has caught up since.
+        # Where results were lost, the base keeps the values of the previous base. That is the one in the last
+        # checkpoint, or a complete average that the peer has fetched from others since.
         fillers = [before, *(np.frombuffer(average, np.float32) for average in sorted(self._complete_averages()))]
         if not any(self._is_made_of(base, facts, filler=filler) for filler in fillers for facts in sessions):
             raise InvariantViolated(f"{peer.name} adopts a base in round {checkpoint.round - 1} that nobody computed")
@@ -97,14 +102,15 @@ class AveragesComputed(Check):
     def _is_moved_back(self, base: Vector, before: Vector, round: Round) -> bool:
         """Return whether a base can be an average that was moved towards the last base and the initial model.
 
-        `p2pfl.simulation.distance` checks how far. The peer may have caught up with such an average before, and chunks
-        may be lost. So each value must lie between those of the averages, the last base and the initial model.
+        This is a loose test, because the peer may have moved several averages, and lost chunks of them. It asks that
+        each value lies within the range of all averages, the last base (`before`) and the initial model, and that some
+        average is farther from the last base than `base` is. `p2pfl.simulation.distance` checks the distance itself.
         """
         if math.isinf(self._radius(round)):
             return False
         low = np.minimum(before, self._initial)
         high = np.maximum(before, self._initial)
-        is_far = False  # Whether some average is farther from the last base than this base is.
+        is_an_average_farther = False
         for facts in self._results.sessions.values():
             average = before.copy()
             for chunk, result in facts.results.items():
@@ -112,11 +118,12 @@ class AveragesComputed(Check):
                 average[first:end] = result.values
             low = np.minimum(low, average)
             high = np.maximum(high, average)
-            is_far = is_far or bool(np.linalg.norm(average - before) > np.linalg.norm(base - before))
-        return is_far and bool(np.allclose(base, np.clip(base, low, high), rtol=1e-4))
+            if not is_an_average_farther:
+                is_an_average_farther = bool(np.linalg.norm(average - before) > np.linalg.norm(base - before))
+        return is_an_average_farther and bool(np.allclose(base, np.clip(base, low, high), rtol=1e-4))
 
     def _complete_sessions(self, round: int) -> list[SessionFacts]:
-        """Return the sessions of a round of which every result is known."""
+        """Return the sessions of a round of which every result is known; for the subclass in `medians.py`."""
         return [facts for facts in self._results.sessions.values() if facts.round == round and facts.is_complete]
 
     def _complete_averages(self) -> set[bytes]:

@@ -1,4 +1,11 @@
-"""The state of a simulated network: each peer's machine, disk, clock and timers, and the messages on its links."""
+"""The state of a simulated network: its peers (`Host`) and the links between them (`Link`, `Direction`).
+
+These classes mostly hold data. `simnet.py` changes the hosts as events happen, and `links.py` the links.
+
+A peer's protocol is a *machine*: an object without I/O that takes inputs and returns effects. A crash destroys the
+machine, and a restart builds a new one from the peer's `Disk`. Each direction of a link has two *lanes*: the control
+lane for small messages, and the bulk lane for messages with a payload, such as a model.
+"""
 
 import hashlib
 import hmac
@@ -7,7 +14,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.errors import BadSignature, P2pflError
 from p2pfl.core.ids import PeerId, Round
@@ -25,15 +32,15 @@ LONGEST_PAUSE = 30.0
 PENALTY = 60.0
 """Seconds for which a peer refuses one that has misbehaved."""
 GRACE = 1.0
-"""Seconds until it closes that link."""
+"""Seconds from the misbehavior until the peer closes the link to the offender."""
 MAX_BULK = 4
 """How many payloads may wait on a link."""
 FLUSH_TIMEOUT = 5.0
 """Seconds for which a peer that has finished lets its last messages travel."""
 
 Trainer = Callable[[PeerId, Round, Vector, float, bool], tuple[Vector, float, int]]
-"""Local training: (peer, round, vector, seconds, mixed) -> (new vector, loss, steps that fit into these seconds). See
-`p2pfl.core.machine.Train`."""
+"""Local training: (peer, round, vector, seconds, mixed) -> (new vector, loss, steps that fit into these seconds).
+`mixed` says whether the vector is an average with other peers; see `p2pfl.core.machine.Train`."""
 ModelOf = Callable[[Vector, bool], Vector]
 """A peer's model, given the vector that it adopted: (vector, mixed) -> model. See `p2pfl.core.machine.Adopt`."""
 
@@ -65,7 +72,7 @@ class Disk:
     Attributes:
         checkpoint: the latest checkpoint; None before the first.
         records: the other records that are still needed, in the order in which they were written.
-        answers: those of a study.
+        answers: the records of what the peer has contributed to the sums of a study.
         entries: the lines of a consortium's ledger.
     """
 
@@ -147,12 +154,30 @@ def stream(seed: int, name: str) -> random.Random:
     return random.Random(int.from_bytes(digest, "big"))  # noqa: S311 - chance, not secrets
 
 
+class Timer(NamedTuple):
+    """A timer of a peer: when it is due on the peer's clock, and the number of the event that will fire it."""
+
+    due: float
+    event_number: int
+
+
+class _ClockOrigin(NamedTuple):
+    """A moment from which a peer's clock runs evenly: the virtual time, and what the clock showed then."""
+
+    virtual: float
+    shown: float
+
+
 class Host:
     """A peer in the network. It outlives the crashes of its process.
 
-    It is down until its start, and after a crash: then it has no `machine`, and is `gone` if it will not restart. With
-    a machine it is `running`, perhaps `frozen`, until that has `finished`. There are two kinds of time: the network's
-    *virtual* time, and what this peer's own clock shows.
+    A host is in one of these states:
+
+        down       `machine` is None: before the start, and after a crash. `gone` says that it will not restart.
+        running    it has a machine. While it is `frozen`, as by SIGSTOP, its inputs wait in `backlog`.
+        finished   its machine has ended, with an `error` or without.
+
+    There are two kinds of time: the network's *virtual* time, and what this peer's own clock shows.
 
     Attributes:
         place: its index in the network.
@@ -164,15 +189,15 @@ class Host:
         disk: what survives a crash.
         incarnation: how often it has crashed. Events that belong to an earlier incarnation are ignored.
         machine: its protocol; None while it is down.
-        timers: by key, when the timer is due on this peer's clock, and the number of the event that fires it.
+        timers: the timers that its machine has set, by their keys.
         writing: records that are being written, the oldest first.
-        round: the round of the latest payload that it sent, which its Hellos name.
+        round: the round of the latest payload that it sent, which it announces on each new connection.
         finished: whether its machine has finished.
         error: why its machine failed; None if it did not.
         gone: whether it has crashed for good.
         lying: whether it lies at any time of the run.
         frozen: whether its process is stopped.
-        backlog: calls to make up for when it is no longer frozen.
+        backlog: the calls that run when it is no longer frozen, each as a function and its arguments.
         fails: whether its next local training fails.
         slowness: how many times as long its computations take.
         disk_free_at: the virtual time at which its disk has written everything.
@@ -193,7 +218,7 @@ class Host:
         self.disk = Disk()
         self.incarnation = 0
         self.machine: Machine | None = None
-        self.timers: dict[str, tuple[float, int]] = {}
+        self.timers: dict[str, Timer] = {}
         self.writing: deque[Record] = deque()
         self.round = Round(0)
         self.finished = False
@@ -208,8 +233,7 @@ class Host:
         self.worker_free_at = 0.0
         self.adopted: list[tuple[Round, Vector]] = []
         self.events: list[tuple[float, Event]] = []
-        self._origin = (0.0, 0.0)
-        """A virtual time, and what its clock showed then."""
+        self._origin = _ClockOrigin(0.0, 0.0)
         self._rate = 1.0
         """How many seconds its clock advances in a virtual second."""
         self._latest = -math.inf
@@ -226,7 +250,8 @@ class Host:
         _, model = self.adopted[-1]
         return model
 
-    # What checks look at; see `p2pfl.simulation.invariants.PeerView`.
+    # What the checks of invariants read; see `p2pfl.simulation.invariants.PeerView`. There are several kinds of
+    # machine, and not all have these attributes.
 
     def timer_count(self) -> int:
         """Return how many timers are set."""
@@ -242,7 +267,7 @@ class Host:
         return getattr(self.machine, "contribution", None)
 
     def changed_from(self) -> Vector | None:
-        """Return the base if its contribution is a change of that base; None if it is a whole model."""
+        """Return the model to which its contribution is the difference; None if it contributes a whole model."""
         return getattr(self.machine, "changed_from", None)
 
     def weight(self) -> int:
@@ -254,7 +279,7 @@ class Host:
         return max([direction.undelivered for direction in self.outgoing.values()], default=0)
 
     def suspects(self) -> Collection[tuple[Round, int]]:
-        """Return its round with the place of each member that it leaves out, because that broke the protocol."""
+        """Return (round, place) for each member that this peer leaves out of its round for breaking the protocol."""
         session: Session | None = getattr(self.machine, "session", None)
         return [] if session is None else [(session.terms.round, who) for who in session.suspects]
 
@@ -264,7 +289,7 @@ class Host:
         """Run a new machine from the virtual time `now` on. Its monotonic clock starts at a random value."""
         self.machine = machine
         self._latest = -math.inf
-        self._origin = (now, self.draw.uniform(0.0, 1e6))
+        self._origin = _ClockOrigin(now, self.draw.uniform(0.0, 1e6))
         self.disk_free_at = now
         self.worker_free_at = now
 
@@ -283,18 +308,17 @@ class Host:
 
     def clock(self, now: float, earliest: float = -math.inf) -> float:
         """Return what its clock shows at the virtual time `now`: at least `earliest`, and never less than before."""
-        began, shown = self._origin
-        self._latest = max(self._latest, earliest, shown + self._rate * (now - began))
+        shown = self._origin.shown + self._rate * (now - self._origin.virtual)
+        self._latest = max(self._latest, earliest, shown)
         return self._latest
 
     def virtual(self, local: float) -> float:
         """Return the virtual time at which its clock shows `local`."""
-        began, shown = self._origin
-        return began + (local - shown) / self._rate
+        return self._origin.virtual + (local - self._origin.shown) / self._rate
 
     def skew(self, now: float, rate: float, jump: float) -> None:
         """Let its clock jump ahead by `jump` seconds, and from then on run `rate` seconds a second."""
-        self._origin = (now, self.clock(now) + jump)
+        self._origin = _ClockOrigin(now, self.clock(now) + jump)
         self._rate = rate
 
 

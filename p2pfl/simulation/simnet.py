@@ -64,7 +64,7 @@ from p2pfl.simulation.faults import (
     Slow,
     Stop,
 )
-from p2pfl.simulation.hosts import Conditions, Disk, Host, PeerSpec, SimulatedKeyring, Trainer, stream
+from p2pfl.simulation.hosts import Conditions, Disk, Host, PeerSpec, SimulatedKeyring, Timer, Trainer, stream
 from p2pfl.simulation.invariants import Check, InvariantViolated, Step
 from p2pfl.simulation.liars import LyingMachine
 from p2pfl.simulation.links import Links
@@ -308,7 +308,7 @@ class Network:
 
     def _set_timer(self, peer: Host, key: str, due: float) -> None:
         number = self._events.next_number
-        peer.timers[key] = (due, number)
+        peer.timers[key] = Timer(due, number)
         self._events.add(peer.virtual(due), self._fire, peer, key, number)
 
     def _fire(self, peer: Host, key: str, number: int) -> None:

@@ -1,7 +1,13 @@
-"""The files that a scenario names: where they are, and what is in them.
+"""Finds and hashes the files that the settings of a scenario refer to.
 
-Every setting that can name a file is listed here, so that each is found relative to the scenario, and each is part of a
-run's hash with its content.
+A *scenario* is the TOML file that describes an experiment. Its settings are nested tables, which `get` and `put`
+address by dotted keys such as `data.settings.path`. A setting can refer to a file in two ways:
+
+- The keys in `FILES` hold the path of a file or folder with data.
+- The keys in `CLASSES` hold the name of a built-in class, or `FILE.py:CLASS` for a user's class (`is_own` tells which).
+
+`located` makes these paths absolute when a scenario is read. `identified` replaces them by hashes of the contents, so
+that the hash of a run changes with its files, and not with the folder in which they lie.
 """
 
 import hashlib
@@ -13,6 +19,75 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.settings.dotted import get, put
 from p2pfl.learning.loading.class_files import ClassFile, is_own
+
+CLASSES: Mapping[str, str] = {
+    "data.task": "data.settings",
+    "data.partition": "data.options",
+    "training.algorithm": "training.options",
+    "training.schedule": "training.schedule_options",
+    "averaging.topology": "averaging.options",
+    "compression.name": "compression.options",
+    "attackers.attack": "attackers.options",
+    "defense.rule": "defense.options",
+}
+"""Keys that can name a class in a user's file as FILE.py:CLASS, each with the key of the class's options."""
+
+FILES = (
+    "data.settings.path",
+    "data.settings.test_path",
+    # Tasks have the two keys above. Every other kind of class has the option `file`.
+    *(f"{options}.file" for options in CLASSES.values() if options != "data.settings"),
+)
+"""Keys that name a file or a folder of data."""
+
+
+def located(values: Mapping[str, Any], base: Path) -> dict[str, Any]:
+    """Return the tables of a scenario with absolute paths, so that they mean the same from everywhere.
+
+    Args:
+        values: the tables. The table `sweep`, which lists several values to try for a key, is searched too.
+        base: the folder that their paths are relative to.
+    """
+    changed = dict(values)
+    if isinstance(sweep := changed.get("sweep"), Mapping):
+        changed["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
+    for key in FILES:
+        if isinstance(file := get(changed, key), str) and file:
+            changed = put(changed, key, str((base / file).resolve()))
+    for key in CLASSES:
+        if isinstance(source := get(changed, key), str) and is_own(source):
+            file, _, name = source.rpartition(":")
+            changed = put(changed, key, f"{(base / file).resolve()}:{name}")
+    return changed
+
+
+def _located_values(key: str, values: Any, base: Path) -> Any:
+    """Return the values that a sweep tries for a key, with absolute paths."""
+    if not isinstance(values, list | tuple) or not isinstance(key, str):
+        return values  # The sweep is invalid, which its validation reports later.
+    absolute = []
+    for value in values:
+        single_setting = put({}, key, value)
+        absolute.append(get(located(single_setting, base), key))
+    return tuple(absolute)
+
+
+def identified(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of a scenario with the hashes of files in place of their paths.
+
+    Raises:
+        InvalidConfig: a file does not exist, or cannot be read.
+    """
+    changed = dict(values)
+    for key in FILES:
+        if isinstance(file := get(changed, key), str) and file:
+            table, _, _ = key.rpartition(".")
+            changed = put(changed, key, contents(Path(file), table))
+    for key in CLASSES:
+        if isinstance(source := get(changed, key), str) and is_own(source):
+            class_file = ClassFile.read(source, Path(), key)
+            changed = put(changed, key, f"{class_file.sha256}:{class_file.name}")
+    return changed
 
 
 def contents(path: Path, table: str) -> str:
@@ -45,66 +120,3 @@ def _cached_hash(path: Path, changed: int, size: int) -> str:
     del changed, size  # They are only part of the cache's key, so that a changed file is read again.
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-CLASSES: Mapping[str, str] = {
-    "data.task": "data.settings",
-    "data.partition": "data.options",
-    "training.algorithm": "training.options",
-    "training.schedule": "training.schedule_options",
-    "averaging.topology": "averaging.options",
-    "compression.name": "compression.options",
-    "attackers.attack": "attackers.options",
-    "defense.rule": "defense.options",
-}
-"""Keys that can name a class in a user's file as FILE.py:CLASS, each with the key of the class's options."""
-
-FILES = (
-    *("data.settings.path", "data.settings.test_path"),
-    *(f"{options}.file" for options in CLASSES.values() if options != "data.settings"),
-)
-"""Keys that name a file or a folder of data."""
-
-
-def located(values: Mapping[str, Any], base: Path) -> dict[str, Any]:
-    """Return the tables of a scenario with absolute paths, so that they mean the same from everywhere.
-
-    Args:
-        values: the tables. Swept values may name files, too.
-        base: the folder that their paths are relative to.
-    """
-    changed = dict(values)
-    if isinstance(sweep := changed.get("sweep"), Mapping):
-        changed["sweep"] = {key: _located_values(key, each, base) for key, each in sweep.items()}
-    for key in FILES:
-        if isinstance(file := get(changed, key), str) and file:
-            changed = put(changed, key, str((base / file).resolve()))
-    for key in CLASSES:
-        if isinstance(source := get(changed, key), str) and is_own(source):
-            file, _, name = source.rpartition(":")
-            changed = put(changed, key, f"{(base / file).resolve()}:{name}")
-    return changed
-
-
-def _located_values(key: str, values: Any, base: Path) -> Any:
-    """Return the values of a swept key with absolute paths; as they are if they are no list, which is refused later."""
-    if not isinstance(values, list | tuple) or not isinstance(key, str):
-        return values
-    return tuple(get(located(put({}, key, each), base), key) for each in values)
-
-
-def identified(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a scenario with the hashes of files in place of their paths.
-
-    Raises:
-        InvalidConfig: a file does not exist, or cannot be read.
-    """
-    changed = dict(values)
-    for key in FILES:
-        if isinstance(file := get(changed, key), str) and file:
-            changed = put(changed, key, contents(Path(file), key.rpartition(".")[0]))
-    for key in CLASSES:
-        if isinstance(source := get(changed, key), str) and is_own(source):
-            own = ClassFile.read(source, Path(), key)
-            changed = put(changed, key, f"{own.sha256}:{own.name}")
-    return changed

@@ -6,9 +6,17 @@
     groups         groups that are drawn in each round form one masked sum each
 
 Colluders *isolate* a member if they can compute its update. The *survivors* are the members whose updates are in a
-sum. The formulas are in `p2pfl.gossip.theory.leakage`, and the arguments are those of `report.analyze`.
+sum, and the members vote on who they are. The formulas are in `p2pfl.gossip.theory.leakage`.
+
+`report.analyze` calls one function for each way, with these arguments:
+
+    graph      the links between the peers, which are numbered from 0
+    names      the name of each peer
+    colluders  how many members may collude
+    alpha_min  the smallest weight of an update in a sum, relative to the largest
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -41,7 +49,8 @@ class Mode:
         colluders: names of such colluders as an example; empty for groups, where it can be any members, and where
             models are public.
         victim: the name of the member whose update they learn; None for groups.
-        lying: as `isolating`, if the colluders lie so that two sets of survivors are certified; None without votes.
+        lying: as `isolating`, if the colluders vote for two different sets of survivors, so that the difference of the
+            two sums shows an update; None without votes.
         after_dropouts: as `isolating`, in a round with the fewest survivors that a sum allows.
         cosine: between an update and the best estimate of it by the declared number of colluders, if all take part.
         cosine_exact: whether no other colluders have a better estimate.
@@ -71,7 +80,7 @@ class Mode:
 def neighbors_mode(graph: nx.Graph, names: Sequence[str]) -> Mode:
     """Describe unmasked averaging with neighbors. The example is node 0, which reads its first neighbor's update."""
     degrees = [degree for _, degree in graph.degree]
-    isolation = Isolation(frozenset([0]), min(graph[0]), at_least=1)
+    isolation = Isolation(colluders=frozenset([0]), victim=min(graph[0]), at_least=1)
     return Mode(
         name="neighbors",
         offered=True,
@@ -105,9 +114,10 @@ def neighborhoods_mode(graph: nx.Graph, names: Sequence[str], colluders: int) ->
 
 def stars_mode(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min: float) -> Mode:
     """Describe masked sums in stars, by the smallest star that is private against so many colluders."""
-    survivors = min_masked(colluders)
+    min_survivors = min_masked(colluders)
+    # A star is a center with its neighbors. Only a peer whose star is large enough may be a center.
     sizes = {node: 1 + int(degree) for node, degree in graph.degree}
-    centers = [node for node, size in sizes.items() if size >= survivors and max_colluders(size) >= colluders]
+    centers = [node for node, size in sizes.items() if size >= min_survivors and max_colluders(size) >= colluders]
     if not centers:
         tolerated = max(max_colluders(size) for size in sizes.values())
         text = f"no star is private against {colluders} colluders; the largest, with {max(sizes.values())} members, is "
@@ -121,11 +131,12 @@ def stars_mode(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min:
     return Mode(
         name="stars",
         offered=True,
-        meaning=_one_sum("the smallest allowed star", members, survivors),
+        meaning=_one_sum("the smallest allowed star", members, min_survivors),
         lying=lying_colluders(members),
-        after_dropouts=survivors - 1,
+        after_dropouts=min_survivors - 1,
         cosine=worst_cosine(members, colluders, alpha_min),
-        cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
+        cosine_after_dropouts=worst_cosine(min_survivors, colluders, alpha_min),
+        # Each neighbor sends its update to the center, which sends the sum back to each of them.
         sent_mean=2 * (members - 1) / members,
         sent_most=max(sizes[node] for node in centers) - 1,
         **_isolation_fields(isolation, names),
@@ -134,30 +145,32 @@ def stars_mode(graph: nx.Graph, names: Sequence[str], colluders: int, alpha_min:
 
 def groups_mode(peers: int, size: int, colluders: int, alpha_min: float) -> Mode:
     """Describe masked sums in groups of about `size`, by the smallest of them."""
-    survivors = min_masked(colluders)
-    count = max(1, peers // size)
-    members = peers // count
+    min_survivors = min_masked(colluders)
+    groups = max(1, peers // size)
+    members = peers // groups  # of the smallest group
     tolerated = max_colluders(members) if members >= MIN_MASKED else 0
-    if members < survivors or tolerated < colluders:
+    if members < min_survivors or tolerated < colluders:
         text = f"groups of {members} are private against {counted(tolerated, 'colluder')}, not {colluders}"
         return Mode(name="groups", offered=True, meaning=text, refused=text)
-    largest = -(-peers // count)
+    largest = math.ceil(peers / groups)
     return Mode(
         name="groups",
         offered=True,
-        meaning=_one_sum("a group", members, survivors),
+        meaning=_one_sum("a group", members, min_survivors),
         isolating=members - 1,
         at_least=members - 1,
         lying=lying_colluders(members),
-        after_dropouts=survivors - 1,
+        after_dropouts=min_survivors - 1,
         cosine=worst_cosine(members, colluders, alpha_min),
-        cosine_after_dropouts=worst_cosine(survivors, colluders, alpha_min),
+        cosine_after_dropouts=worst_cosine(min_survivors, colluders, alpha_min),
+        # A member uploads its update in chunks, sums one chunk, and sends that sum to each of the others.
         sent_mean=(2 * members - 1) / members,
         sent_most=(2 * largest - 1) / largest,
     )
 
 
 def _one_sum(what: str, members: int, survivors: int) -> str:
+    """Return `Mode.meaning` for stars and groups."""
     return (
         f"each update enters one sum only; in {what}, with {members} members, all others must collude to learn it; "
         f"{lying_colluders(members)} suffice if they lie and split the votes, {survivors - 1} in a round with only "
@@ -166,6 +179,7 @@ def _one_sum(what: str, members: int, survivors: int) -> str:
 
 
 def _isolation_fields(isolation: Isolation | None, names: Sequence[str]) -> dict[str, Any]:
+    """Return the fields of `Mode` that describe an isolation; none if no colluders can isolate anybody."""
     if isolation is None:
         return {}
     return {

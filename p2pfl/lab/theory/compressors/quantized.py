@@ -1,7 +1,14 @@
-"""Compressors that send every value in a few bits. `codec.py` describes their methods.
+"""Two compressors for simulated training, which send every value of a vector in a few bits.
 
-The parts of `Quantize` are the steps [n, buckets] and the multiples [n, P]. Those of `SignNorm` are the mean magnitudes
-[n, 1] and which values are positive, [n, P].
+Both implement `Codec`, and work on `rows` [n, P]: the vectors of n peers, each with P values (the argument `values`).
+
+    _parts    turns the rows into the arrays that are sent, the *parts*
+    _expand   turns parts into the rows that a receiver decodes
+    _pack     writes the parts of a single vector (n = 1) as bytes
+    _unpack   reads these bytes, and returns parts with n = 1
+
+`keeps` returns the quality of a compressor C in the worst case: the largest *delta* such that
+E|x - C(x)|^2 <= (1 - delta) |x|^2 for all x. It is 1 if nothing is lost, and below 0 if the error may exceed x.
 """
 
 import math
@@ -19,12 +26,13 @@ from p2pfl.lab.theory.compressors.packing import bytes_for, pack, unpack
 class Quantize(Codec):
     """Sends integer multiples of a step. Rounding up or down is random, so that the expected value is exact.
 
-    The values are divided into buckets. The step of a bucket is its largest magnitude / (2^(bits - 1) - 1).
+    The values are divided into buckets. The step of a bucket is its largest magnitude / (2^(bits - 1) - 1). The
+    parts are the steps [n, buckets] and the multiples [n, P].
 
     Attributes:
         bits: the bits per value, from 2 to 8.
         bucket: the number of values that share a step. The default is a guess: with 8 bits the steps add 1/64 to the
-            size, and up to 391 values `keeps` is above 0 with 4 bits.
+            size, and with 4 bits delta is above 0 only for buckets of up to 391 values.
     """
 
     bits: int = 8
@@ -50,16 +58,16 @@ class Quantize(Codec):
         return FLOAT.itemsize * self._buckets(values) + bytes_for(self.bits * values)
 
     def keeps(self, values: int) -> float:
-        """Return delta in the worst case, where random rounding costs all but the largest value of a bucket most.
+        """Return delta. In the worst bucket, all values but the largest are the same fraction f of a step.
 
         With L levels and step u, a value f u has the expected squared error f (1 - f) u^2 and adds f^2 u^2 to the
-        squared norm. The largest value adds L^2 u^2. The quotient, maximized over f, is (sqrt(1 + B / L^2) - 1) / 2 in
-        a bucket of B values.
+        squared norm. The largest value adds L^2 u^2. In a bucket of B values, the error divided by the squared norm is
+        at most (sqrt(1 + B / L^2) - 1) / 2, whatever f is.
         """
         return 1.0 - (math.sqrt(1.0 + min(self.bucket, values) / self.levels**2) - 1.0) / 2.0
 
     def _buckets(self, values: int) -> int:
-        return -(-values // self.bucket)
+        return -(-values // self.bucket)  # rounded up
 
     def _parts(self, rows: Floats, random: np.random.Generator) -> Parts:
         n, values = rows.shape
@@ -71,18 +79,20 @@ class Quantize(Codec):
         # In float64, so that rounding cannot lift the largest value above the largest multiple.
         scaled = bucketed / np.where(steps > 0, steps, 1.0).astype(np.float64)[:, :, None]
         drawn = random.random((n, values), np.float32)
-        multiples = np.floor(scaled.reshape(n, -1)[:, :values] + drawn)
+        unpadded = scaled.reshape(n, -1)[:, :values]
+        multiples = np.floor(unpadded + drawn)  # This rounds up with a probability equal to the fraction.
         return steps, np.clip(multiples, -self.levels, self.levels).astype(np.int64)
 
     def _expand(self, parts: Parts, values: int) -> Floats:
         steps, multiples = parts
-        each = np.repeat(steps, self.bucket, axis=1)[:, :values]
-        return cast(Floats, multiples.astype(np.float32) * each)
+        step_of_value = np.repeat(steps, self.bucket, axis=1)[:, :values]
+        return cast(Floats, multiples.astype(np.float32) * step_of_value)
 
     def _pack(self, parts: Parts, values: int) -> bytes:
         del values
         steps, multiples = parts
-        return steps.astype(FLOAT).tobytes() + pack(multiples[0] + self.levels, self.bits)
+        unsigned = multiples[0] + self.levels  # of the only row
+        return steps.astype(FLOAT).tobytes() + pack(unsigned, self.bits)
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del random
@@ -96,7 +106,10 @@ class Quantize(Codec):
 
 @dataclass(frozen=True)
 class SignNorm(Codec):
-    """Sends the sign of each value, and the mean magnitude of all."""
+    """Sends the sign of each value, and the mean magnitude of all.
+
+    The parts are the mean magnitudes [n, 1], and which values are positive, bool [n, P].
+    """
 
     name = "sign"
     source = "Karimireddy et al. 2019, arXiv 1901.09847; Bernstein et al. 2018, arXiv 1802.04434 (signs alone)"
@@ -111,7 +124,8 @@ class SignNorm(Codec):
 
     def _parts(self, rows: Floats, random: np.random.Generator) -> Parts:
         del random
-        return np.abs(rows).mean(1, dtype=np.float64, keepdims=True).astype(np.float32), rows >= 0
+        magnitudes = np.abs(rows).mean(1, dtype=np.float64, keepdims=True)
+        return magnitudes.astype(np.float32), rows >= 0
 
     def _expand(self, parts: Parts, values: int) -> Floats:
         del values
@@ -125,7 +139,8 @@ class SignNorm(Codec):
 
     def _unpack(self, payload: bytes, values: int, random: np.random.Generator) -> Parts:
         del random
-        norm = np.frombuffer(payload[: FLOAT.itemsize], FLOAT)
-        if not norm[0] >= 0:
+        magnitude = np.frombuffer(payload[: FLOAT.itemsize], FLOAT)
+        if not magnitude[0] >= 0:
             raise Malformed(f"{self.name}: a mean magnitude below 0")
-        return norm[None], unpack(payload[FLOAT.itemsize :], values, 1)[None] == 1
+        is_positive = unpack(payload[FLOAT.itemsize :], values, 1) == 1
+        return magnitude[None], is_positive[None]
