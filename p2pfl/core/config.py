@@ -1,4 +1,11 @@
-"""The settings in `peer.toml`, which concern only one peer. Paths are relative to the file's folder."""
+"""The settings in `peer.toml`, which concern only one peer. Paths are relative to the file's folder.
+
+What all members must agree on is in the *charter* instead. A peer either runs the charter's one training, or stays up
+(`p2pfl serve`) and takes *jobs* that members propose: trainings, and *studies*, which compute statistics of all
+members' rows. The *ledger* records the proposals and approvals. Epsilon is that of differential privacy.
+
+The docstrings of these classes are also the text of docs/reference/settings.md.
+"""
 
 import ipaddress
 import re
@@ -18,7 +25,7 @@ DEFAULT_DATASET = "default"
 """The name of the data set that the table `[data]` describes."""
 
 MAX_COLLUDERS = 30
-"""The most members that a study takes to cheat together."""
+"""The largest number of colluding members that a study can be asked to withstand."""
 _LABEL = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 HostName = Annotated[str, Field(pattern=rf"^{_LABEL}(\.{_LABEL})*$", max_length=253)]
 """A host name as in RFC 1123, section 2.1."""
@@ -113,9 +120,9 @@ class DatasetLimits(Settings):
         epsilon: the privacy budget of all jobs together. With it, jobs without noise are refused. None for no budget.
         min_rows: the fewest rows that a cell of a study may show.
         person: the column that says whose row it is, or false if nobody has two rows. A study with noise needs it, and
-            takes one row of each person. It counts only beside `epsilon`.
-        colluders: the fewest members against which, together, the noise of a study must hold. It counts only beside
-            `epsilon`.
+            takes one row of each person. It applies only if `epsilon` is set.
+        colluders: the noise of a study must protect against at least so many colluding members. It applies only if
+            `epsilon` is set.
     """
 
     epsilon: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
@@ -133,13 +140,15 @@ class DatasetLimits(Settings):
 class Policy(Settings):
     """Jobs that the peer approves without asking a person: a table `[[approve]]`.
 
-    A policy looks only at the terms, the ledger and the names of columns. It leaves every job that is WEAKER, or can
-    show single people, to a person; `without_noise` and `rare_combinations` make exceptions.
+    A policy looks only at a job's terms, the ledger and the names of columns. A person must still decide on a job that
+    can show single people, or whose terms switch off a protection and are therefore marked WEAKER. `without_noise` and
+    `rare_combinations` make exceptions.
 
     Attributes:
         kinds: the kinds of job.
         proposers: the members whose proposals it applies to.
-        members: all who may take part beside this member. A proposer picks among the approvals, so all count.
+        members: all who may take part beside this member. Everybody who could join a job must be listed, because its
+            proposer chooses among those who approve.
         dataset: the data set that such jobs use.
         columns: the columns that a job may read; None for all.
         min_members: the fewest members with which a job may run.
@@ -148,12 +157,12 @@ class Policy(Settings):
         tasks: the SHA-256 of each task file that may run, also without noise. Built-in tasks need none. If
             the initial model carries files for `Task.pretrained`, their hash must be listed too; `p2pfl jobs` names it.
         expressions: the filters, groupings, cuts and offsets that a study may use, word for word.
-        training_epsilon: the total of all trainings that policies approve on the data set, at delta 1e-5. Five default
-            trainings fit into 8. If its policies differ, the lowest counts.
-        epsilon: the highest of one study with noise; None to approve no such study. The data set's budget limits
-            their total.
-        without_noise: also approves built-in trainings without noise, or with a WEAKER kind of it, and has no total.
-            Other members can then rebuild rows.
+        training_epsilon: the most epsilon that all trainings which policies approve on the data set may spend together,
+            at delta 1e-5. Five default trainings fit into 8. If the data set has several policies, the lowest applies.
+        epsilon: the most epsilon that one study with noise may spend; None to approve no such study. The data set's
+            budget limits their total.
+        without_noise: also approves built-in trainings without noise, or with a WEAKER kind of it.
+            `training_epsilon` then does not apply. Other members can then rebuild rows.
         rare_combinations: also approves models that can show a person with a rare combination of values in their
             columns, or with a rare count: most regressions, Cox models and scorecards.
         max_rounds: the most rounds of a training.
@@ -220,7 +229,7 @@ class PeerConfig(Settings):
             guess: the default of `deadlines.round`, and some time to leave.
         logging: the log for the operator.
         metrics: the endpoint for monitoring.
-        notices: where the standing peer tells its operator what needs a person.
+        notices: where `p2pfl serve` tells its operator what needs a person.
         retention: how long it keeps the results of jobs.
         page: the page of `p2pfl serve --page`.
         contact: whom the other members can ask, such as a name with a mail address. `p2pfl serve` sends it to them.

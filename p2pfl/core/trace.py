@@ -1,6 +1,10 @@
 """The events of a peer's trace, and their encoding: one JSON object on each line.
 
-The live view, the report and the tests read only the trace. Events refer to members by their names in the charter.
+The *trace* is the file in which a peer records what happens during a training. The live view, the report and the tests
+read only the trace. Events refer to members by their names in the *charter*, the terms that all members have signed.
+
+In each round, a peer trains locally and then averages its model with others. It does so either with its neighbors in a
+graph, or *in groups*, where those who enroll in a *session* compute one sum together.
 """
 
 import json
@@ -75,7 +79,7 @@ class MemberChanged:
     """Another member's standing changed, as this peer sees it.
 
     Attributes:
-        standing: `Standing` of p2pfl.gossip.membership: here, late, unreachable or left.
+        standing: here, late, unreachable or left; see `p2pfl.gossip.membership.Standing`.
     """
 
     name: ClassVar[str] = "member"
@@ -171,12 +175,12 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A round cannot go on: too few members are there for a sum. Or a peer has started, and waits for the others.
+    """The peer waits for other members: at its start, or in a round that has too few of them for a sum.
 
     Attributes:
         round: the round.
         missing: the members who are away.
-        needed: how many members a sum needs; 0 at the start.
+        needed: how many members a sum needs; 0 marks the wait at the start.
         seconds: how long this peer waits for them before it ends, or begins without them; 0 for no limit.
     """
 
@@ -200,7 +204,8 @@ class PeerFinished:
     """The last line of a trace.
 
     Attributes:
-        outcome: `done`; `stopped` by the operator, or without the last average; or `failed`.
+        outcome: `done`, `failed` or `stopped`. A peer is `stopped` if the operator asked for that, or if it did not get
+            the average of the last round.
         round: the last round.
         agreed: whether all members' models are known to agree within the charter's tolerance.
         reason: why the run failed; else a warning about the model, if there is one.
@@ -289,16 +294,20 @@ def decode_entry(line: str) -> Entry:
 def _build(kind: Any, values: Mapping[str, object]) -> Event:
     # A field that a later version adds has a default, so that traces of earlier versions stay readable.
     required = {field.name for field in fields(kind) if field.default is MISSING}
-    if not required <= set(values) <= {field.name for field in fields(kind)}:
+    allowed = {field.name for field in fields(kind)}
+    if not required <= set(values) <= allowed:
         raise Malformed(f"the event {kind.name} has other fields in this version")
-    event: Event = kind(**{key: tuple(value) if isinstance(value, list) else value for key, value in values.items()})
+    # JSON has neither tuples nor enums, so both are restored here.
+    arguments = {key: tuple(value) if isinstance(value, list) else value for key, value in values.items()}
+    event: Event = kind(**arguments)
     return replace(event, state=State(event.state)) if isinstance(event, StateChanged) else event
 
 
 def waiting_text(waiting: Waiting) -> str:
-    """Return a line about a wait for people: who is missing, and what happens next."""
+    """Return the line that tells the operator who is missing, and what happens next."""
     missing = ", ".join(waiting.missing)
-    if not waiting.needed:
+    is_at_start = not waiting.needed
+    if is_at_start:
         return (
             f"waits for {missing}. In {elapsed_text(waiting.seconds)} it begins without those who are missing then, or "
             "ends if nobody is there"

@@ -1,7 +1,11 @@
 """What `p2pfl privacy` prints: the noise that a charter adds, what it protects and costs, and what is spent.
 
 A charter can have two kinds of noise, each with a budget of its own. Noise in sums protects all data of one *member*.
-Noise in the gradients of local steps protects one *example*.
+Noise in the gradients of local steps protects one *example*. Both give differential privacy, so a budget is an epsilon
+at some delta. For noise in sums, the cost of rounds is added up as *rho* (zero-concentrated DP), and then converted.
+
+A member that takes jobs also has a budget for each of its data sets, which `describe_datasets` prints. Each line begins
+with a label, in a column of ten characters.
 """
 
 import math
@@ -18,6 +22,8 @@ from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.node.disk.spending import Spending, Spendings
 
 NO_NOISE = "no [privacy] in the charter: sums have no noise, and other members can rebuild some rows from them"
+_NO_LABEL = " " * 10
+"""The start of a line that continues the one above."""
 
 
 def describe_noise(charter: Charter) -> Iterator[str]:
@@ -43,7 +49,7 @@ def _describe_member_noise(charter: Charter) -> Iterator[str]:
         f"{counted(budget.max_rounds, 'round')} of {agreed_rounds}"
     )
     if not budget.allows(agreed_rounds):
-        yield f"          training stops then; all {agreed_rounds} rounds need {_settings_for(budget, agreed_rounds)}"
+        yield f"{_NO_LABEL}training stops then; all {agreed_rounds} rounds need {_settings_for(budget, agreed_rounds)}"
     yield from _describe_accuracy(charter)
 
 
@@ -69,7 +75,7 @@ def _describe_example_noise(charter: Charter) -> Iterator[str]:
     )
     if not budget.allows(training.rounds * budget.steps):
         epsilon = budget.spent(training.rounds * budget.steps)
-        yield f"          training stops then; all {training.rounds} rounds need epsilon = {epsilon:.4g}"
+        yield f"{_NO_LABEL}training stops then; all {training.rounds} rounds need epsilon = {epsilon:.4g}"
 
 
 def _settings_for(budget: Budget, rounds: int) -> str:
@@ -85,7 +91,7 @@ def _describe_accuracy(charter: Charter) -> Iterator[str]:
     sizes = _sizes(charter)
     if noise is None or sizes is None:
         return
-    for members in dict.fromkeys(sizes):
+    for members in dict.fromkeys(sizes):  # only one line if both sizes are equal
         deviation = noise.deviation / math.sqrt(members)
         norm = deviation * math.sqrt(charter.model.parameters)
         ratio = noise.clip / norm
@@ -96,7 +102,10 @@ def _describe_accuracy(charter: Charter) -> Iterator[str]:
 
 
 def _sizes(charter: Charter) -> tuple[int, int] | None:
-    """Return the sizes of the smallest and the largest group or star; None where there can be none."""
+    """Return the sizes of the smallest and the largest set of members that sum together; None if there is none.
+
+    Such a set is a group. If the members form a graph instead, it is a member with its neighbors.
+    """
     if len(charter.members) < 2:
         return None
     if charter.averaging.topology == "groups":
@@ -115,7 +124,7 @@ def describe_spent(spent: Spendings) -> Iterator[str]:
     if (member := spent.member) is not None:
         rounds = counted(member.steps, "round")
         yield f"spent     epsilon {member.epsilon:.4g} of {member.budget:g} (rho {spent.rho:.4g}) in {rounds}"
-        yield f"          hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
+        yield f"{_NO_LABEL}hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
         yield from _describe_total(member)
         yield f"left      {counted(member.rounds_left, 'round')}"
     if (example := spent.example) is not None:
@@ -136,10 +145,11 @@ def _describe_total(spent: Spending) -> Iterator[str]:
 def privacy_values(charter: BaseCharter, spent: Spendings | None) -> dict[str, Any]:
     """Return the values behind `describe_noise` and `describe_spent`, for JSON.
 
-    `agreed` is the rounds in the charter, `bears` those that one budget allows, and `rounds` those to be trained.
+    Three keys are numbers of rounds: "agreed" is what the charter asks for, "bears" is the most that a budget allows,
+    and "rounds" is what will be trained.
     """
     about = {"federation": charter.name, "version": charter.version, "hash": charter.hash().hex()}
-    if not isinstance(charter, Charter):
+    if not isinstance(charter, Charter):  # The charter has no training of its own.
         return about | {"agreed": 0, "rounds": 0, "members": None, "examples": None, "spent": None}
     noise = noise_of(charter)
     budget, examples = charter.budget, charter.example_budget
@@ -176,19 +186,29 @@ def privacy_values(charter: BaseCharter, spent: Spendings | None) -> dict[str, A
 
 
 def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield lines for `p2pfl.node.consortium.budgets.dataset_budgets`: what jobs have spent, and policies have used."""
-    for each in budgets:
-        yield f"data set  {each['name']}: {_spent_text(each['spent'], each['budget'])}"
-        if each["studies"]["jobs"]:
-            yield from (f"{'':10}{line}" for line in _parts_of_spending(each))
-        if each["budget"] is not None and each["without_noise"]:
-            yield f"{'':10}no epsilon covers {counted(each['without_noise'], 'earlier job')} without noise"
-        if (policies := each["policies"]) is not None:
-            yield f"{'':10}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
+    """Yield lines on what jobs have spent of each data set's budget.
+
+    Args:
+        budgets: from `p2pfl.node.consortium.budgets.dataset_budgets`. Each describes one data set, with these keys:
+
+            budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
+            studies, trainings  what these two kinds of job have spent
+            left                the fraction of the budget that remains; None without a budget
+            without_noise       the number of jobs that ran without noise
+            policies            what the rules that approve trainings automatically have used of their own limit
+    """
+    for dataset in budgets:
+        yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'])}"
+        if dataset["studies"]["jobs"]:
+            yield from (f"{_NO_LABEL}{line}" for line in _parts_of_spending(dataset))
+        if dataset["budget"] is not None and dataset["without_noise"]:
+            yield f"{_NO_LABEL}no epsilon covers {counted(dataset['without_noise'], 'earlier job')} without noise"
+        if (policies := dataset["policies"]) is not None:
+            yield f"{_NO_LABEL}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
             if policies["unbounded"]:
                 trainings = counted(policies["unbounded"], "training")
-                yield f"{'':10}that does not cover {trainings} which they approved without a bound"
-        yield from (f"warning   {line}" for line in each["warnings"])
+                yield f"{_NO_LABEL}that does not cover {trainings} which they approved without a bound"
+        yield from (f"warning   {line}" for line in dataset["warnings"])
 
 
 def _parts_of_spending(budget: Mapping[str, Any]) -> Iterator[str]:

@@ -1,5 +1,9 @@
 """The local work of a `LoopTask`, a task with a training loop of its own: calls that loop, and keeps its state.
 
+A *task* is the user's class that defines the model and the data. For most tasks p2pfl makes the steps itself
+(`TaskSteps`). A `Trainer` uses `LoopSteps` in its place if the task has its own loop. Each call into the user's code
+stands in `blame`, which turns an exception into one line that names the user's file and method.
+
 p2pfl does not know what such a task needs after a restart. So a checkpoint has three parts, under these keys:
 
     loop    what the task's `state_dict` returns
@@ -43,12 +47,15 @@ class LoopSteps:
     """
 
     rate = math.nan
+    """The learning rate, which only the task's own loop knows."""
 
     def __init__(
         self, task: LoopTask, data: LoopData, model: nn.Module, local_steps: int, batch_size: int, seed: int
     ) -> None:
+        # `data` holds one copy of the task that has opened its files, and hands it out once. A second trainer on the
+        # same data has to open another copy.
         loop = data.opened()
-        if not loop:  # Another trainer has taken the copy that `read_data` opened.
+        if not loop:
             loop, _ = open_loop(task, data.settings)
         self._loop = loop
         self._model = model
@@ -62,11 +69,15 @@ class LoopSteps:
         """Each attribute after `setup`, with torch's count of the writes into it, so that changes can be found."""
 
     def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
-        """Call the loop; return its loss, nan if it has none, and the charter's number of steps."""
+        """Run the task's loop for the round `number`; return its loss, nan if it has none, and `local_steps`.
+
+        `TaskSteps` calls `goes_on` and `steer` between steps. They are ignored here, as p2pfl never gets in between.
+        """
         del goes_on, steer
         self._model.train()
         with blame(self._loop, "train", RoundFailed, f"round {number}: "), torch.enable_grad():
-            returned = type(self._loop).train(self._loop, self._model, number)  # an attribute `train` may be a loader
+            # The method is taken from the class, because the user may have stored a data loader as `self.train`.
+            returned = type(self._loop).train(self._loop, self._model, number)
             if isinstance(returned, Tensor):
                 returned = returned.detach()
             loss = None if returned is None else float(returned)
@@ -99,7 +110,8 @@ class LoopSteps:
     def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
         """Continue from a state; return notes on what could not be restored.
 
-        `and_the_rest` restores the trainer's own part, and is called before anything changes here.
+        `and_the_rest` is a callback that restores the trainer's own part of the checkpoint. It runs after the keys of
+        `values` were found, and before the task changes.
         """
         loop = self._loop
         task_state = values["loop"]
@@ -109,11 +121,12 @@ class LoopSteps:
         with blame(loop, "load_state_dict"):
             for name, value in changed.items():
                 old = getattr(loop, name, None)
-                if isinstance(old, Tensor) and isinstance(value, Tensor):  # an optimizer may refer to it
+                if isinstance(old, Tensor) and isinstance(value, Tensor):
+                    # The tensor is filled and not replaced, because an optimizer may refer to it.
                     old.data = value.to(old.device)
                 else:
                     setattr(loop, name, value)
-            # They have to count as changed in the next checkpoint, too.
+            # Without an entry in `_at_start`, the restored values count as changed in the next checkpoint, too.
             self._at_start = {name: at_start for name, at_start in self._at_start.items() if name not in changed}
             objects = dict(self._stateful_objects())
             for name in objects.keys() & saved_states.keys():
@@ -156,6 +169,7 @@ def _items_of(value: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _has_own_state(value: Any, model_tensors: set[int]) -> bool:
+    """Return whether an object has a state to save, apart from the model's tensors, whose `id`s are given."""
     if isinstance(value, nn.Module):  # The model's tensors come from the average, also if another module wraps them.
         return model_tensors.isdisjoint(map(id, tensors_of(value).values()))
     if isinstance(value, torch.Generator):

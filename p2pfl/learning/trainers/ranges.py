@@ -1,13 +1,15 @@
 """`MaskedTrainer` wraps a trainer, so that its vectors fit into masked sums, which hold values up to `averaging.clip`.
 
-`for_sums` puts it around a member's trainer. Before the local steps it turns the average into the trainer's vector, and
-after them the result into what is sent. That has two parts:
+A trainer makes a member's local steps, and takes and returns the model as one flat vector. `for_sums` wraps it. Before
+the local steps, the wrapper turns the last average into the trainer's vector. After them, it turns the result into the
+vector that is *sent* into the sum. That has two parts:
 
     the trainer's vector, converted | ranges
 
-The *conversion* (`range_conversion.py`) brings two kinds of values within the clip. A *statistic*, which is a value in
-one of the model's buffers, is spread over several *places*, each with its own factor. A parameter that begins large is
-sent as the difference from its initial value.
+The *conversion* (`range_conversion.py`) brings two kinds of values within the clip. A *statistic* is a value in one
+of the model's buffers, such as a running variance, and may have any size. It gets several *places* in the vector, each
+with its own factor, and is written into the one that suits its size. A parameter that begins *large*, above the share
+`ROOM` of the clip, is sent as the difference from its initial value.
 
 *Ranges* are appended only if the charter sums changes in words of 8 bits. Each says how large a change may be in one
 stretch of the vector. The protocol reads and writes them (`p2pfl.crypto.masking.scales`); here they are only passed on.
@@ -38,17 +40,18 @@ def is_large(vector: Vector, averaging: AveragingTerms) -> bool:
 
 
 class MaskedTrainer:
-    """A `Trainer` whose vectors fit into masked sums. No sum cuts off a value without a word.
+    """A `Trainer` whose vectors fit into masked sums. It warns or fails if a value is still beyond the clip.
 
     Args:
         trainer: makes the local steps.
         averaging: the charter's terms of averaging.
         converts: whether statistics and large parameters are converted. False under older charters, whose members
             send the trainer's vectors as they are.
-        measures_once: whether the task may write statistics only into the initial model, as under a table's `session`
-            scaling; see `p2pfl.gossip.group.first_statistics`.
-        hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. Noise in
-            sums needs that: it comes after the local steps, so whether these fail follows exactly from the examples.
+        measures_once: whether the task may compute the statistics of its data, such as the means of columns, only while
+            the model is the initial one. Sent twice, they could be isolated; see `p2pfl.gossip.group.first_statistics`.
+        hides_failures: whether a round that fails gives the update 0, and an evaluation that fails no metrics. This is
+            for differential privacy by noise in sums. That noise is added after the local steps, so a visible failure
+            of the steps would reveal something about the examples.
     """
 
     def __init__(
@@ -75,6 +78,7 @@ class MaskedTrainer:
         """Where the statistics are in what is sent; known after `begin`, and None without statistics."""
         self.ranges = 0
         """How many ranges are at the end of what is sent; known after `begin`."""
+        # The wrapper passes these on unchanged.
         self.size = trainer.size
         self.state = trainer.state
         self.begin_state = trainer.begin_state
@@ -97,14 +101,16 @@ class MaskedTrainer:
         if self._averaging.bits != 8:  # Only words of 8 bits need ranges.
             return sent
         self.ranges = ranges_for(len(sent))
-        return np.concatenate((sent, np.full(self.ranges, FIRST, np.float32)))
+        initial_ranges = np.full(self.ranges, FIRST, np.float32)
+        return np.concatenate((sent, initial_ranges))
 
     def _begin_converted(self, initial: Vector) -> Vector:
-        """Set up the conversion, and return the trainer's first vector as it converts that."""
+        """Set up the conversion, and return the trainer's first vector in converted form."""
         statistics = self._positions_of_statistics()
         begun = self._trainer.begin(initial)
         large = np.abs(begun) > ROOM * self._averaging.clip
         large[statistics] = False
+        # The conversion subtracts the center: the initial value of each large parameter, and 0 elsewhere.
         center = np.where(large, begun, np.float32(0)) if large.any() else None
         self._conversion = Conversion(self._averaging, self._trainer.fixed, statistics, center)
         sent = self._conversion.sent(begun)
@@ -121,7 +127,8 @@ class MaskedTrainer:
 
     def _positions_of_statistics(self) -> NDArray[np.int64]:
         """Return where the statistics are in the trainer's vector. The trainer has to `begin` again afterwards."""
-        # The trainer may leave values of the model out or add some. So it gets a model that is 1 only in the buffers.
+        # The trainer's vector may leave out values of the model, or add some. So the trainer is given a probe, a model
+        # that is 1 in the buffers and 0 elsewhere, and the ones in its vector show where the statistics have gone.
         return np.flatnonzero(self._trainer.begin(_ones_in_buffers(self.model)))
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
@@ -141,8 +148,8 @@ class MaskedTrainer:
         """See `Trainer.train`.
 
         Raises:
-            RoundFailed: also if the steps of the first round lead a parameter beyond the clip. Later that can be the
-                work of a dishonest member, whose false average led the model away. Never with `hides_failures`.
+            RoundFailed: also if the steps of the first round lead a parameter beyond the clip. It is never raised
+                with `hides_failures`.
         """
         try:
             return self._train(vector, round, seconds, mixed)
@@ -154,7 +161,7 @@ class MaskedTrainer:
             return Trained(vector.copy(), math.nan, 0.0, clipped=False, steps=0, note=note)
 
     def _train(self, vector: Vector, round: int, seconds: float, mixed: bool) -> Trained:
-        if self._initial is not None:
+        if self._initial is not None:  # `measures_once`
             self._trainer.may_measure = np.array_equal(vector[: len(self._initial)], self._initial)
         trained = self._trainer.train(self._received(vector), round, seconds, mixed)
         sent = trained.vector if self._conversion is None else self._conversion.sent(trained.vector)
@@ -169,7 +176,15 @@ class MaskedTrainer:
         return vector if self._conversion is None else self._conversion.received(vector)
 
     def _cut_off_note(self, start: Vector, sent: Vector, round: int) -> str:
-        """Return a note if a sum will cut off a value, once. An average that others have forged ends nobody's run."""
+        """Return a warning the first time that a value of `sent` is beyond the clip; else an empty text.
+
+        Usually this is only a warning. The cause could be a false average from a dishonest member, who must not be able
+        to end this member's run.
+
+        Raises:
+            RoundFailed: this member's own steps are surely the cause: in the first round, they led a parameter there
+                that was well within the clip in `start`, the vector before the steps.
+        """
         clip = self._averaging.clip
         if self._has_noted_cut_off or max(float(sent.max()), -float(sent.min())) <= clip:
             return ""
@@ -182,14 +197,13 @@ class MaskedTrainer:
             return f"round {round}: {name} reached {sent[position]:.3g}, beyond averaging.clip = {clip:g}"
 
         for name, position in zip(names, beyond, strict=True):
-            # Only here are this member's own steps surely the cause: a parameter that began well within the clip.
             if round == 0 and name not in buffers and abs(float(start[position])) < clip / 2:
                 raise RoundFailed(f"{reached(name, position)}, so masked sums would cut it off; {todo}")
         self._has_noted_cut_off = True
         return f"{reached(names[-1], beyond[-1])}, so masked sums cut it off; {todo}"
 
     def _names_of(self, positions: NDArray[np.int64], length: int) -> list[str]:
-        """Return the names of the tensors at positions of what is sent, if these are the positions of the model."""
+        """Return the tensor's name for each position in a sent vector of this length, or a general term if unknown."""
         order = layout(self.model)
         added_values = 0 if self._conversion is None else self._conversion.added_values
         has_values_beside_model = self._trainer.fixed > 0
@@ -206,10 +220,15 @@ def for_sums(trainer: Trainer, charter: Charter) -> Trainer | MaskedTrainer:
     if charter.averaging.masks == "off":
         return trainer
     measures_once = charter.task.all_member_rounds > 0
-    # With noise in each step, the trainer copes with any example, and what fails after that has seen only noisy sums.
+    # With noise in each local step (`hides_examples`), failures need no hiding. That trainer copes with any example,
+    # and whatever fails after it has seen only noisy gradients.
     hides_failures = charter.hides_failures and not charter.hides_examples
     return MaskedTrainer(
-        trainer, charter.averaging, charter.has_own_ranges, measures_once, hides_failures=hides_failures
+        trainer,
+        charter.averaging,
+        converts=charter.has_own_ranges,
+        measures_once=measures_once,
+        hides_failures=hides_failures,
     )
 
 

@@ -1,4 +1,9 @@
-"""The doctor's checks of this member's addresses: where its peer listens, and what it announces to the others."""
+"""The checks that `p2pfl doctor` makes of this member's own addresses.
+
+`peer.toml`, in the member's folder (`Home`), has two lists of multiaddresses such as `/ip4/0.0.0.0/tcp/4001`. The peer
+binds those in `listen`, and other members dial those in `announce`. Each check gives a `Finding`: a topic, a level,
+what was found, and what to do about it.
+"""
 
 import errno
 import ipaddress
@@ -38,10 +43,12 @@ def _addresses_of_running_peer(home: Home) -> tuple[str, ...]:
     if not has_peer(home):
         return ()
     with suppress(InvalidConfig):
-        progress = read_progress(home.run_path / STATUS_FILE) if is_held(home.run_path) else None
+        is_training = is_held(home.run_path)  # A peer that trains locks the folder of its run.
+        progress = read_progress(home.run_path / STATUS_FILE) if is_training else None
         if progress is not None and progress.listen:
             return progress.listen
-    # Only `p2pfl peer` notes its addresses, and not on a full disk. But no peer starts without binding these.
+    # The status file has no addresses: `p2pfl serve` writes none, or the disk is full. A peer starts only if it can
+    # bind the configured addresses, so it is taken to listen there.
     return home.config.listen
 
 
@@ -59,7 +66,7 @@ def bind_fault(address: str) -> tuple[str, str] | None:
             todo = "choose a port of 1024 or higher, or let root run p2pfl service install"
             return "is not allowed for this user", todo
         if is_family_missing(error, parsed):
-            return None  # the peer leaves it out
+            return None  # This machine has no IPv6, or no IPv4. The peer then skips the address, too.
         return str(error.strerror), "choose an address of this machine; /ip4/0.0.0.0 stands for all of them"
     return None
 
@@ -74,9 +81,10 @@ def announce_finding(home: Home, charter: BaseCharter | None) -> Finding:
     if not announce:
         todo = 'write where the others reach this peer, e.g. announce = ["/dns/peer.example.org/tcp/4001"]'
         return Finding("announce", Level.FAIL, f"{file}: announce is empty", todo)
-    members = {} if charter is None else {each.name: each for each in charter.members}
-    member = members.pop(home.config.name, None)
-    others_are_local = all(_is_loopback(address) for other in members.values() for address in other.addresses)
+    others = {} if charter is None else {each.name: each for each in charter.members}
+    own_entry = others.pop(home.config.name, None)
+    # If all members run on one machine, as in a trial, loopback addresses are fine.
+    others_are_local = all(_is_loopback(address) for other in others.values() for address in other.addresses)
     everywhere = [address for address in announce if is_unspecified(address)]
     if everywhere:
         what = f"{file}: {', '.join(everywhere)}: stands for all addresses of a machine, so nobody can dial it"
@@ -86,8 +94,8 @@ def announce_finding(home: Home, charter: BaseCharter | None) -> Finding:
     if any(map(_is_loopback, announce)) and not others_are_local:
         what = f"{file}: {', '.join(announce)}: other machines cannot reach a loopback address"
         return Finding("announce", Level.FAIL, what, "announce an address that the others can reach")
-    if member is not None and set(announce) != set(member.addresses):
-        what = f"{', '.join(announce)} differs from the charter: {', '.join(member.addresses)}"
+    if own_entry is not None and set(announce) != set(own_entry.addresses):
+        what = f"{', '.join(announce)} differs from the charter: {', '.join(own_entry.addresses)}"
         todo = "the running peer tells the others its new address, if it still reaches one of them at theirs"
         return Finding("announce", Level.WARN, what, todo)
     return Finding("announce", Level.OK, ", ".join(announce))

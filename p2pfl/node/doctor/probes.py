@@ -77,19 +77,16 @@ class Visits:
         self._listens = listens
         self._peer_runs = peer_runs
         self._others = [member for member in charter.members if member.peer_id != identity.peer_id]
-        own_channel = charter.security.channel == "suite"
-        terms = ChannelTerms(charter.security.suite, charter.hash()) if own_channel else None
-        needs = Needs()
-        if isinstance(charter, Charter):
-            values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
-            needs = Needs(4 * values, charter.deadlines.round)
+        # The doctor connects just as the peer will: with the charter's cipher suite, if that is to encrypt the channel.
+        has_suite_channel = charter.security.channel == "suite"
+        terms = ChannelTerms(charter.security.suite, charter.hash()) if has_suite_channel else None
         self._transport = Libp2pTransport(
             identity.seed(),
             charter.roster(),
             terms,
             relay=home.config.relay,
             relays=relay_ids(charter.relays or ()),
-            needs=needs,
+            needs=_relay_needs(charter),
             site=Site.of(home.config, home.path),
         )
         addresses = {PeerId(member.peer_id): member.addresses for member in self._others}
@@ -123,11 +120,12 @@ class Visits:
                 if wait:
                     with trio.move_on_after(wait) as scope:
                         if self._listens:
-                            nursery.start_soon(self._give_way, scope, tell)
+                            nursery.start_soon(self._cancel_when_peer_starts, scope, tell)
                         await self._wait_for_missing(tell)
                 nursery.cancel_scope.cancel()
 
-    async def _give_way(self, scope: trio.CancelScope, tell: Callable[[str], None]) -> None:
+    async def _cancel_when_peer_starts(self, scope: trio.CancelScope, tell: Callable[[str], None]) -> None:
+        """End the wait as soon as this member's peer starts, because the doctor occupies its port."""
         while not has_peer(self._home):
             await trio.sleep(LOOK)
         tell("waiting no longer: this member's peer starts, and needs the port")
@@ -148,7 +146,10 @@ class Visits:
         A running peer asks no questions. A doctor does, and must still find us here.
         """
         answers = self._visits[member.name].answers
-        return answers is not None and (answers.info.serves == "peer" or PeerId(member.peer_id) in self._server.done)
+        if answers is None:
+            return False
+        has_asked_all_questions = PeerId(member.peer_id) in self._server.done
+        return answers.info.serves == "peer" or has_asked_all_questions
 
     async def _visit_all(self, members: list[Member]) -> None:
         async with trio.open_nursery() as nursery:
@@ -157,9 +158,10 @@ class Visits:
 
     async def _visit(self, member: Member) -> None:
         async with self._limit:
-            self._visits[member.name] = await self._visited(member)
+            self._visits[member.name] = await self._dial_and_ask(member)
 
-    async def _visited(self, member: Member) -> Visit:
+    async def _dial_and_ask(self, member: Member) -> Visit:
+        """Try each address of a member, and ask the questions on the first connection that works."""
         peer = PeerId(member.peer_id)
         failures: dict[str, Exception] = {}
         connected = False
@@ -171,7 +173,7 @@ class Visits:
                 connected = True
             except (RemoteError, TransportError) as error:
                 failures[address] = error
-        if not connected and not self._transport.is_connected(peer):
+        if not connected and not self._transport.is_connected(peer):  # The member may have dialed us instead.
             return Visit(failures)
         try:
             stream = await self._transport.open_stream(peer, PROTOCOL)
@@ -183,10 +185,19 @@ class Visits:
             return Visit(failures, fault=error)
 
     def _info(self) -> MemberInfo:
+        """Return what this doctor says about itself when another member's doctor asks."""
         environment = self._environment
         return MemberInfo(
             environment.release, environment.wire, environment.now(), self._charter.hash(), serves="doctor"
         )
+
+
+def _relay_needs(charter: BaseCharter) -> Needs:
+    """Return what a connection through a relay must carry: the float32 values of one round, for as long as it lasts."""
+    if not isinstance(charter, Charter):  # The charter has no training of its own.
+        return Needs()
+    values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
+    return Needs(data=4 * values, seconds=charter.deadlines.round)
 
 
 async def _ignore_lane(kind: LaneKind, lane: IncomingLane) -> None:

@@ -1,4 +1,9 @@
-"""The last line of `p2pfl status` and other commands: what a member has to run next, or what it waits for."""
+"""The last line of `p2pfl status` and other commands: what a member has to run next, or what it waits for.
+
+The advice follows the life of a *charter*, the terms of a federation. It begins as a draft, which members join and
+sign. Once all have signed, it is *in force*, and each member starts its peer: `p2pfl peer` for the charter's own
+training, or `p2pfl serve` to take jobs. Later the members may sign a next charter, which replaces it.
+"""
 
 from datetime import datetime
 from pathlib import Path
@@ -18,20 +23,21 @@ def next_step(status: Status, terms: BaseCharter | None) -> str:
         status: the member's status.
         terms: the content of its charter; None if that cannot be read.
     """
-    charter, following = status.charter, status.following
+    charter = status.charter
+    next_charter = status.following
     folder = quoted(status.folder)
     if charter is None:
         return f"p2pfl charter join CHARTER --config {folder}, with the draft you were sent"
     start = f"p2pfl serve {folder}" if status.takes_jobs else start_step(terms, folder)
     # The next charter comes first once the present one has ended, or while it waits for this member's signature.
-    if following is not None and (status.finished or status.member in following.unsigned):
-        return f"p2pfl sign {folder}" if following.unsigned else start
+    if next_charter is not None and (status.finished or status.member in next_charter.unsigned):
+        return f"p2pfl sign {folder}" if next_charter.unsigned else start
     if status.running:
-        absent = terms.deadlines.absent if isinstance(terms, Charter) else None
-        return _while_running(status.peer, absent)
+        absence_limit = terms.deadlines.absent if isinstance(terms, Charter) else None
+        return _while_running(status.peer, absence_limit)
     if status.finished:
         return start if status.takes_jobs else result_step(terms, folder)
-    if step := _towards_force(charter, status.member, status.folder):
+    if step := _step_to_sign_draft(charter, status.member, status.folder):
         return step
     if status.peer is None:
         return f"p2pfl doctor {folder}, then {start}"
@@ -46,48 +52,60 @@ def start_step(charter: BaseCharter | None, folder: str) -> str:
 
 
 def result_step(charter: BaseCharter | None, folder: str) -> str:
-    """Return the first command for a trained model. Only a script has its model's code, so no command evaluates it."""
+    """Return the first command to run on a trained model.
+
+    If the members' own scripts trained it, p2pfl lacks the model's code. It can then export it, but not evaluate it.
+    """
     if _is_for_scripts(charter):
         return f"p2pfl export {folder} model.safetensors"
     return f"p2pfl evaluate {folder}"
 
 
 def _is_for_scripts(charter: BaseCharter | None) -> bool:
+    """Return whether each member trains in a Python script of its own, which calls `p2pfl.join`."""
     return isinstance(charter, Charter) and charter.task.source == "script"
 
 
-def _while_running(peer: Progress | None, absent: float | None) -> str:
-    """Return what a running peer waits for, and how to end it; or that there is nothing to do."""
+def _while_running(peer: Progress | None, absence_limit: float | None) -> str:
+    """Return what a running peer waits for, and how to end it; or that there is nothing to do.
+
+    Args:
+        peer: the content of the peer's status file.
+        absence_limit: the seconds after which the charter lets a peer stop waiting; None or 0 for no limit.
+    """
     if peer is None or not peer.waiting:
         return RUNNING
-    # Some may have come since then, and others gone.
+    # `waiting` names those who were missing when the wait began. `members` has the latest presence of each member that
+    # has given a sign of life, and so corrects that list.
     presences = dict.fromkeys(peer.waiting, "away") | peer.members
     away = [name for name, presence in presences.items() if presence == "away"]
     missing = ", ".join(sorted(away) or peer.waiting)
     when = "" if peer.waits_until is None else f"{datetime.fromtimestamp(peer.waits_until):%Y-%m-%d at %H:%M:%S}"
-    if peer.state == State.LINKING:
+    if peer.state == State.LINKING:  # The peer has just started.
         return f"the peer waits for {missing}; on {when} it begins without them, or ends if nobody is there"
     until = ""
     if when:
         until = f"; it ends on {when}"
-    elif absent:
-        until = f"; it ends if they stay away for {elapsed_text(absent)} after this round's deadline"
+    elif absence_limit:
+        until = f"; it ends if they stay away for {elapsed_text(absence_limit)} after this round's deadline"
     return (
         f"the peer waits for {missing}, and goes on when enough members are back{until}; to end it now, stop it with "
         "Ctrl-C or SIGTERM"
     )
 
 
-def _towards_force(charter: CharterStatus, member: str, place: str) -> str:
-    """Return what brings a draft into force; empty if it is in force."""
-    path, folder = quoted(charter.path), quoted(place)
-    if member not in (*charter.signed, *charter.unsigned):
+def _step_to_sign_draft(charter: CharterStatus, member: str, member_folder: str) -> str:
+    """Return the member's next step in joining and signing a charter; empty if it has none left."""
+    path = quoted(charter.path)
+    folder = quoted(member_folder)
+    members = (*charter.signed, *charter.unsigned)
+    if member not in members:
         if charter.in_force:
             return f"this member is not in the charter; to take part, {invitation_again(member)}"
         return f"p2pfl charter join {path} --config {folder}"
-    if not charter.in_force and (step := invited_step(Path(charter.path), place)):
+    if not charter.in_force and (step := invited_step(Path(charter.path), member_folder)):
         return step
-    if len(charter.signed) + len(charter.unsigned) == 1:
+    if len(members) == 1:
         return "pass the charter's folder on: the other members run p2pfl charter join"
     if member in charter.unsigned:
         return f"p2pfl charter sign {path} --config {folder}, once you have read p2pfl charter show"
