@@ -68,7 +68,7 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     """
     tell = partial(_with_time, tell)
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
-        file = LedgerFile(take_up_version(config, tell, ()), is_sent=True)
+        file = LedgerFile(take_up_version(config, tell, ()), is_sent=True, saves_memory=True)
         file.create()
         peer = _StandingPeer(file, tell)
         with exclusive(file.folder, RUNNING, SERVE_LOCK):

@@ -76,7 +76,7 @@ class _Readers:
     """Readers of the member's ledger. Each serves one thread at a time, and a new one has to read the whole file."""
 
     def __init__(self, config: Path, signer: Signer) -> None:
-        self._open = partial(Consortium, config, signer=signer)
+        self._open = partial(Consortium, config, signer=signer, saves_memory=True)
         self._idle: list[Consortium] = []
 
     @contextmanager

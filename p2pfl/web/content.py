@@ -15,6 +15,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.core.trace import Evaluated
+from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.rules import State
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, passport_text
@@ -70,9 +71,14 @@ def dataset_names(consortium: Consortium) -> list[str]:
 def datasets(consortium: Consortium) -> Iterator[dict[str, Any]]:
     """Yield each data set with the number of its jobs, its privacy budget, and the total of its policies."""
     file = consortium.file
-    signed = Counter(sign.dataset for job in file.ledger.proposals() if (sign := job.first(Sign, file.me)))
+    signed = file.derived(_signed_jobs, file.me)
     for budget in dataset_budgets(file):
         yield budget | {"jobs": signed[budget["name"]]}
+
+
+def _signed_jobs(ledger: Ledger, me: str) -> Counter[str]:
+    """Return how many jobs a member has signed on each data set."""
+    return Counter(sign.dataset for job in ledger.proposals() if (sign := job.first(Sign, me)))
 
 
 def columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium.audit import ledger_text
-from p2pfl.node.consortium.views import JobView
+from p2pfl.node.consortium.views import JobView, first_job_views
 from p2pfl.web import content, forms
 from p2pfl.web.language import translate
 from p2pfl.web.rendering import download
@@ -15,14 +15,18 @@ from p2pfl.web.visit import NO_SUCH_PAGE, Visit
 
 MAX_SEARCH = 200
 """The most characters of a search."""
+LATEST_JOBS = 8
+"""How many jobs the overview lists."""
 
 
 def overview(visit: Visit) -> Response:
     """Show the members, the running jobs and the data sets."""
     consortium = visit.consortium
-    running = [(view, content.progress_of(consortium, view.id)) for view in consortium.views() if view.step]
+    views = first_job_views(consortium.file, ended=LATEST_JOBS)
+    running = [(view, content.progress_of(consortium, view.id)) for view in views if view.step]
     budgets = [*content.datasets(consortium)]
-    return visit.show("overview", is_live=True, running=running, peer=consortium.peer, budgets=budgets)
+    latest = views[:LATEST_JOBS]
+    return visit.show("overview", is_live=True, latest=latest, running=running, peer=consortium.peer, budgets=budgets)
 
 
 def inbox(visit: Visit) -> Response:

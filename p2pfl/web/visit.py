@@ -1,5 +1,6 @@
 """One request that the guard has admitted, as screens and buttons get it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -9,6 +10,7 @@ from starlette.responses import RedirectResponse, Response
 
 from p2pfl.core.errors import InvalidConfig, LocalError
 from p2pfl.node.consortium.client import Consortium, JobHandle
+from p2pfl.node.consortium.views import open_job_views
 from p2pfl.web import content
 from p2pfl.web.fields import Filled
 from p2pfl.web.guard import Admission
@@ -82,7 +84,6 @@ class Visit:
         """Render a screen. One that `is_live` loads itself again, unless the reader has paused that."""
         consortium = self.consortium
         is_paused = bool(self.get("paused"))
-        views = consortium.views()
         common = {
             "visit": self,
             "person": self.admission.person,
@@ -93,10 +94,9 @@ class Visit:
             "me": consortium.name,
             "charter": consortium.file.charter,
             "contacts": consortium.contacts,
-            "views": views,
             "error": "",
             "unread": None,
-            "waiting": [view for view in views if view.waits_for_you],
+            "waiting": [view for view in open_job_views(consortium.file) if view.waits_for_you],
             "is_live": is_live,
             "is_paused": is_paused,
             "datasets": content.dataset_names(consortium),
@@ -106,7 +106,7 @@ class Visit:
             response.headers["refresh"] = str(REFRESH_SECONDS)
         return response
 
-    def paged(self, items: list[Any]) -> dict[str, Any]:
+    def paged(self, items: Sequence[Any]) -> dict[str, Any]:
         """Return the part of a long list that the address asks for, its number, and whether there is more."""
         asked = self.get("page")
         page = int(asked) if asked.isdecimal() and len(asked) < 9 else 0

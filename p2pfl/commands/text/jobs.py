@@ -15,7 +15,7 @@ from p2pfl.gossip.consortium.rules import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.consortium.views import SHORT, JobView
+from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import has_changed_since, read_used_data
 from p2pfl.node.jobs.kind import Summary
 
@@ -60,19 +60,18 @@ def in_quotes(text: str) -> str:
 
 def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     """Return a line for each job, and what to do next."""
-    views = consortium.views()
-    folder = quoted(consortium.file.home.path)
-    open_jobs = sum(view.state.is_open for view in views)  # they come first
-    shown = views if every else views[: open_jobs + ENDED_SHOWN]
+    file = consortium.file
+    views = job_views(file) if every else first_job_views(file, ended=ENDED_SHOWN)
+    folder = quoted(file.home.path)
     rows = [("JOB", "KIND", "STATE", "BY", "TITLE", "")]
-    for view in shown:
+    for view in views:
         title = " ".join(view.title.split())
         title = title if len(title) <= TITLE_SHOWN else f"{title[: TITLE_SHOWN - 1]}…"
         rows.append((view.id[:SHORT], view.kind, view.state.value, view.proposer, title, _status(view)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows] if views else ["no jobs yet"]
-    if len(shown) < len(views):
-        lines.append(f"and {len(views) - len(shown)} earlier jobs; --all lists them")
+    if not_shown := len(file.ledger.proposals()) - len(views):
+        lines.append(f"and {not_shown} earlier jobs; --all lists them")
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
     lines += _about_the_peer(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first

@@ -45,7 +45,7 @@ class StudiesSpent(NamedTuple):
 def signed_costs(ledger: Ledger, me: str, dataset: str) -> list[Cost]:
     """Return what each job that a member has signed, under any version, costs a data set; empty without noise."""
     costs: list[Cost] = []
-    for job in ledger.jobs.values():
+    for job in ledger.jobs_with(Sign, me):
         signs = [sign for _, sign in job.of(Sign, me) if sign.dataset == dataset]
         has_lapsed = {end.outcome for _, end in job.of(End, me)} == {"lapsed"}  # It never ran, so it costs nothing.
         if signs and not has_lapsed:

@@ -20,7 +20,7 @@ import numpy as np
 
 from p2pfl.core.errors import Malformed, RemoteError, TooLarge, WrongCharter
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.ledger import MAX_ENTRY_BYTES, End, Entry, Sign, read_entry
+from p2pfl.core.ledger import MAX_ENTRY_BYTES, Content, End, Entry, Sign, read_entry
 from p2pfl.core.machine import (
     AcceptBulk,
     BulkOffered,
@@ -122,7 +122,7 @@ class Exchange:
         self._present = ledger.present
         members = ledger.versions[self._present].charter.members
         self._neighbors = {PeerId(each.peer_id): _Neighbor(each.name) for each in members if each.name != me}
-        self._shelves = {digest: Shelf() for digest in ledger.versions}
+        self._shelves = {digest: Shelf(ledger.index.ids) for digest in ledger.versions}
         self._shelved = 0
         """How many of the ledger's entries `_shelve` has seen."""
         self._writing: dict[str, list[Entry]] = {}
@@ -183,18 +183,20 @@ class Exchange:
     def _up(self) -> list[PeerId]:
         return [peer for peer, each in self._neighbors.items() if each.is_up]
 
-    def _shelve(self) -> list[Entry]:
-        """Sort the entries that were added to the ledger into the shelves, and return them."""
-        new = [entry for entry in self._ledger.entries[self._shelved :] if self._is_exchanged(entry)]
-        self._shelved = len(self._ledger.entries)
-        for entry in new:
-            self._shelves[entry.body.version].add(entry)
+    def _shelve(self) -> list[int]:
+        """Sort the entries that were added to the ledger into the shelves, and return their places in it."""
+        headings = self._ledger.index.headings
+        new = []
+        for place, heading in enumerate(headings[self._shelved :], self._shelved):
+            if self._is_exchanged(heading.version, heading.type):
+                self._shelves[heading.version].add(place)
+                new.append(place)
+        self._shelved = len(headings)
         return new
 
-    def _is_exchanged(self, entry: Entry) -> bool:
+    def _is_exchanged(self, version: str, kind: type[Content]) -> bool:
         # So a member that has been removed cannot go on proposing under the version that it was in.
-        version = entry.body.version
-        return version == self._present or (version in self._shelves and isinstance(entry.body.content, Sign | End))
+        return version == self._present or (version in self._shelves and kind in (Sign, End))
 
     def _shares(self, peer: PeerId, version: str) -> bool:
         """Return whether a member may have a version's entries: a new member learns nothing of earlier jobs."""
@@ -205,9 +207,10 @@ class Exchange:
         new = self._shelve()
         settled = Seconds(now + SETTLE * len(self._neighbors))
         effects: list[Effect] = [SetTimer(_ANNOUNCE, settled)] if new and not self._changed else []
-        for version in sorted({entry.body.version for entry in new}):
+        headings = self._ledger.index.headings
+        for version in sorted({headings[place].version for place in new}):
             self._changed.add(version)
-            own = [entry for entry in new if entry.author == self._me and entry.body.version == version]
+            own = [place for place in new if headings[place].author == self._me and headings[place].version == version]
             peers = tuple(peer for peer in self._up() if self._shares(peer, version))
             if own and peers:
                 effects.append(self._entries(peers, version, own))
@@ -238,8 +241,11 @@ class Exchange:
     def _bulk(self, peers: tuple[PeerId, ...], topic: Topic, version: str, payload: bytes, body: bytes = b"") -> Effect:
         return SendBulk(peers, self._message(topic, version, body, len(payload)), np.frombuffer(payload, np.uint8))
 
-    def _entries(self, peers: tuple[PeerId, ...], version: str, entries: list[Entry]) -> Effect:
-        return self._bulk(peers, Topic.ENTRIES, version, b"".join(each.line + b"\n" for each in entries[:MAX_BATCH]))
+    def _entries(self, peers: tuple[PeerId, ...], version: str, places: list[int]) -> Effect:
+        """Send the entries at these places of the ledger, as many as fit into a message."""
+        entries = self._ledger.entries
+        lines = b"".join(entries[place].line + b"\n" for place in places[:MAX_BATCH])
+        return self._bulk(peers, Topic.ENTRIES, version, lines)
 
     # Messages
 
@@ -321,7 +327,7 @@ class Exchange:
         names = self._ledger.versions[version].charter.names()
         now = self._clock()
         unwanted = bytes(name != self._me and allowance(self._ledger, version, name, now) <= 0 for name in names)
-        ids = b"".join(entry_id for bucket in buckets for entry_id in self._shelves[version].buckets[bucket])
+        ids = b"".join(entry_id for bucket in buckets for entry_id in self._shelves[version].ids_in(bucket))
         room = (MAX_PAYLOAD - len(unwanted)) // _ID_BYTES * _ID_BYTES
         return self._bulk((peer,), Topic.PULL, version, unwanted + ids[:room], bytes(buckets))
 
@@ -332,8 +338,10 @@ class Exchange:
             raise Malformed("sent a wrong request for entries")
         unwanted = {name for name, flag in zip(names, payload, strict=False) if flag}
         its_ids = {payload[at : at + _ID_BYTES] for at in range(len(names), len(payload), _ID_BYTES)}
-        shelved = (item for bucket in set(buckets) for item in self._shelves[version].buckets[bucket].items())
-        lacking = [entry for entry_id, entry in shelved if entry_id not in its_ids and entry.author not in unwanted]
+        index = self._ledger.index
+        shelved = (place for bucket in set(buckets) for place in self._shelves[version].buckets[bucket])
+        wanted = (place for place in shelved if index.headings[place].author not in unwanted)
+        lacking = [place for place in wanted if index.ids[place] not in its_ids]
         return [self._entries((peer,), version, lacking)] if lacking else []
 
     def _on_entries(self, version: str, payload: bytes) -> list[Effect]:
@@ -344,7 +352,7 @@ class Exchange:
         now = self._clock()
         new = list[Entry]()
         for entry in map(read_entry, payload.removesuffix(b"\n").split(b"\n")):
-            if entry.body.version != version or not self._is_exchanged(entry):
+            if entry.body.version != version or not self._is_exchanged(version, type(entry.body.content)):
                 raise Malformed("sent an entry that does not belong to the version that it named")
             if entry.id in ids or self._ledger.place(entry.id) is not None:
                 continue

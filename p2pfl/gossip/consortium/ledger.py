@@ -1,13 +1,16 @@
-"""The ledger in memory: a set of entries that only grows, sorted by job. `rules` says what follows from it."""
+"""The ledger: a set of entries that only grows, sorted by job. `rules` says what follows from it."""
 
 from bisect import insort
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from typing import Protocol, TypeVar, cast
+from weakref import WeakValueDictionary
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.ledger import Content, Entry, Propose
+from p2pfl.core.ledger import Content, End, Entry, Propose
+from p2pfl.gossip.consortium.index import Index, JobKey
+from p2pfl.gossip.consortium.lazy_list import LazyList
 
 C = TypeVar("C", bound=Content)
 
@@ -65,40 +68,58 @@ class JobEntries:
         return {name: cast("C", by_author[name][0].body.content) for name in sorted(by_author)}
 
 
+class Store(Protocol):
+    """Keeps a ledger's entries by their places, as a list does."""
+
+    def append(self, entry: Entry, /) -> None:
+        """Give the next place to an entry."""
+
+    def __getitem__(self, place: int, /) -> Entry: ...
+
+
 class Ledger:
     """The entries that a member has on its disk.
+
+    Whoever holds one of its `JobEntries` sees each entry that is added to that job later.
+
+    Args:
+        store: keeps the entries outside the memory. A job is then in memory only while somebody holds it, and is read
+            again after that. Without a store, all stays in memory, which is quicker.
 
     Attributes:
         versions: the versions under which this member has served, by their hashes.
         present: the hash of the newest of them.
-        entries: in the order of their arrival.
-        jobs: by version and id. A liar's entry that names a job under another version is no part of that job.
+        index: what is known of the entries without reading them.
         counts: how many entries there are, by version and author.
         last: the id of the newest entry, by version and author.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, store: Store | None = None) -> None:
         self.versions: dict[str, Version] = {}
         self.present = ""
-        self.entries: list[Entry] = []
-        self.jobs: dict[tuple[str, str], JobEntries] = {}
+        self.index = Index()
         self.counts: Counter[tuple[str, str]] = Counter()
         self.last: dict[tuple[str, str], str] = {}
-        self._places: dict[str, int] = {}
+        self._store: Store = [] if store is None else store
+        self._loaded: MutableMapping[JobKey, JobEntries] = {} if store is None else WeakValueDictionary()
 
-    def add(self, entry: Entry) -> None:
-        """Add an entry that has been verified, unless it is here."""
-        if entry.id in self._places:
-            return
+    def add(self, entry: Entry) -> int:
+        """Add an entry that has been verified, unless it is here. Return its place in `entries`."""
+        if (place := self.place(entry.id)) is not None:
+            return place
         body = entry.body
-        job = entry.job
-        self._places[entry.id] = len(self.entries)
-        self.entries.append(entry)
+        self._store.append(entry)
+        key = self.index.add(entry)
         self.counts[body.version, body.author] += 1
         self.last[body.version, body.author] = entry.id
-        if (body.version, job) not in self.jobs:
-            self.jobs[body.version, job] = JobEntries(job, body.version)
-        self.jobs[body.version, job].add(entry)
+        if (job := self._loaded.get(key)) is not None:
+            job.add(entry)
+        return len(self.index.ids) - 1
+
+    @property
+    def entries(self) -> Sequence[Entry]:
+        """The entries that are here now, in the order of their arrival."""
+        return LazyList(self._store.__getitem__, range(len(self.index.ids)))
 
     @property
     def first_version(self) -> int:
@@ -107,13 +128,36 @@ class Ledger:
 
     def place(self, entry: str) -> int | None:
         """Return the place of the entry with this id in `entries`; None if it is not here."""
-        return self._places.get(entry)
+        return self.index.place(entry)
 
     def job(self, job: str) -> JobEntries | None:
         """Return the entries about a job whose proposal is here."""
-        place = self._places.get(job)
-        return None if place is None else self.jobs.get((self.entries[place].body.version, job))
+        place = self.place(job)
+        if place is None:
+            return None
+        key = JobKey(self.index.headings[place].version, job)
+        return self._load(key) if key in self.index.jobs else None
 
-    def proposals(self) -> list[JobEntries]:
+    def proposals(self) -> Sequence[JobEntries]:
         """Return the jobs whose proposals are here, the oldest first."""
-        return [job for job in self.jobs.values() if job.proposal is not None]
+        return LazyList(self._load, self.index.proposals())
+
+    def jobs_with(self, kind: type[Content], author: str) -> Sequence[JobEntries]:
+        """Return the jobs about which an author has written an entry of a type. Their proposals may be missing."""
+        return LazyList(self._load, [key for key in self.index.jobs if kind in self.index.types_by(author, key)])
+
+    def unended_with(self, kind: type[Content], author: str) -> Iterator[JobEntries]:
+        """Yield those of the `proposals` about which an author has written an entry of a type, and no end."""
+        for key in self.index.proposals():
+            written = self.index.types_by(author, key)
+            if kind in written and End not in written:
+                yield self._load(key)
+
+    def _load(self, key: JobKey) -> JobEntries:
+        job = self._loaded.get(key)
+        if job is None:
+            job = JobEntries(key.id, key.version)
+            for place in self.index.jobs[key]:
+                job.add(self._store[place])
+            self._loaded[key] = job
+        return job

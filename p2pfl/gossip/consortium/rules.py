@@ -183,6 +183,11 @@ def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     return JobStatus(state, participants, approved, tuple(waits_for))
 
 
+def job_states(ledger: Ledger, me: str) -> dict[str, State]:
+    """Return the state of each job for the member `me`, by the job's id, the oldest first."""
+    return {job.id: job_status(ledger, job, me).state for job in ledger.proposals()}
+
+
 def _start_that_counts(ledger: Ledger, job: JobEntries, me: str) -> Participants | None:
     """Return the start that a member has signed. If it has signed none, prefer one with it, and then one in force."""
     starts = valid_starts(ledger, job)
@@ -330,13 +335,11 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
 
 def open_jobs(ledger: Ledger, me: str) -> list[str]:
     """Return the ids of the jobs that count toward a member's `MAX_OPEN_JOBS`."""
-    return [job.id for job in ledger.proposals() if _is_committed_to(ledger, job, me)]
+    return [job.id for job in ledger.unended_with(Approve, me) if _is_committed_to(ledger, job, me)]
 
 
 def _is_committed_to(ledger: Ledger, job: JobEntries, me: str) -> bool:
-    """Return whether a member has approved an open job, and may have to run it."""
-    if job.first(End, me) is not None or job.first(Approve, me) is None:
-        return False
+    """Return whether a member may have to run a job that it has approved, and has not ended."""
     status = job_status(ledger, job, me)
     if not status.state.is_open:
         return False
@@ -347,8 +350,7 @@ def _is_committed_to(ledger: Ledger, job: JobEntries, me: str) -> bool:
 
 def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
     """Return a member's proposals that wait for answers, in the order of their arrival."""
-    own = [job for job in ledger.proposals() if job.proposer == proposer and job.version == ledger.present]
-    unended = [job for job in own if job.first(End, proposer) is None]
+    unended = (job for job in ledger.unended_with(Propose, proposer) if job.version == ledger.present)
     return [job for job in unended if job_status(ledger, job, "").state in (State.WAITING, State.SIGNING)]
 
 

@@ -5,8 +5,8 @@ all of these.
 """
 
 import hashlib
-
-from p2pfl.core.ledger import Entry
+from array import array
+from collections.abc import Sequence
 
 BUCKETS = 256
 BUCKET_BYTES = 16
@@ -14,31 +14,35 @@ BUCKET_BYTES = 16
 
 
 class Shelf:
-    """The entries of one version that are exchanged.
+    """The entries of one version that are exchanged. `ids` has the id of the entry at each place of the ledger.
 
     Attributes:
-        buckets: for each first byte, the entries by their ids.
+        buckets: for each first byte, the places of the entries.
     """
 
-    def __init__(self) -> None:
-        self.buckets: list[dict[bytes, Entry]] = [{} for _ in range(BUCKETS)]
+    def __init__(self, ids: Sequence[bytes]) -> None:
+        self._ids = ids
+        self.buckets = [array("I") for _ in range(BUCKETS)]
         # Hashes are computed when they are needed. Until then they are missing here, or None.
         self._hashes: dict[int, bytes] = {}
         self._digest: bytes | None = None
 
-    def add(self, entry: Entry) -> None:
-        """Put an entry into its bucket."""
-        entry_id = bytes.fromhex(entry.id)
-        bucket = entry_id[0]
-        self.buckets[bucket][entry_id] = entry
+    def add(self, place: int) -> None:
+        """Put the entry at this place into its bucket."""
+        bucket = self._ids[place][0]
+        self.buckets[bucket].append(place)
         self._hashes.pop(bucket, None)
         self._digest = None
 
+    def ids_in(self, bucket: int) -> list[bytes]:
+        """Return the ids in a bucket, in the order of their arrival."""
+        return [self._ids[place] for place in self.buckets[bucket]]
+
     def hashes(self) -> list[bytes]:
         """Return the hash of each bucket."""
-        for bucket, entries in enumerate(self.buckets):
+        for bucket in range(BUCKETS):
             if bucket not in self._hashes:
-                self._hashes[bucket] = hashlib.sha256(b"".join(sorted(entries))).digest()[:BUCKET_BYTES]
+                self._hashes[bucket] = hashlib.sha256(b"".join(sorted(self.ids_in(bucket)))).digest()[:BUCKET_BYTES]
         return [self._hashes[bucket] for bucket in range(BUCKETS)]
 
     def digest(self) -> bytes:

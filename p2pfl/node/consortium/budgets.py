@@ -33,6 +33,7 @@ from p2pfl.gossip.consortium.costs import (
     total_epsilon,
     trainings_epsilon,
 )
+from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
@@ -86,17 +87,23 @@ def policy_total(file: LedgerFile, dataset: str) -> PolicyTotal | None:
     policies = [policy for policy in file.home.config.approve if policy.dataset in names and policy.has_total]
     if not policies:
         return None
+    charges, unbounded = file.derived(_policy_charges, file.me, frozenset(names))
+    return PolicyTotal(min(policy.training_epsilon for policy in policies), charges, unbounded)
+
+
+def _policy_charges(ledger: Ledger, me: str, names: frozenset[str]) -> tuple[tuple[Mapping[int, float], ...], int]:
+    """Return `charges` and `unbounded` of the `PolicyTotal` of a data set with these names."""
     charges = []
     unbounded = 0
-    for job in file.ledger.proposals():
-        approval = job.first(Approve, file.me)
+    for job in ledger.proposals():
+        approval = job.first(Approve, me)
         if approval is None or approval.policy is None or approval.dataset not in names:
             continue
         if isinstance(charge := approval.conditions.get(CHARGE), dict):
             charges.append({int(order): float(str(divergence)) for order, divergence in charge.items()})
         elif rules.proposal_of(job).kind == "training":
             unbounded += 1
-    return PolicyTotal(min(policy.training_epsilon for policy in policies), tuple(charges), unbounded)
+    return tuple(charges), unbounded
 
 
 def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Cost]:
@@ -110,7 +117,7 @@ def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Cost]:
         but: the hash of a version whose training does not count.
     """
     names = names_of(file, dataset)
-    costs = [cost for name in sorted(names) for cost in signed_costs(file.ledger, file.me, name)]
+    costs = [cost for name in sorted(names) for cost in file.derived(signed_costs, file.me, name)]
     if DEFAULT_DATASET in names:
         versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
         trainings = [charter for charter in versions if isinstance(charter, Charter) and charter.rounds]
@@ -230,8 +237,10 @@ def _charged_jobs(file: LedgerFile) -> Iterator[tuple[Approve, Sign | None]]:
     """Yield this member's approval and signature of each job that has cost it something, the oldest first."""
     for entry in file.ledger.entries:
         approval = entry.body.content
+        if entry.author != file.me or not isinstance(approval, Approve):
+            continue
         job = file.ledger.job(entry.job)
-        if entry.author != file.me or not isinstance(approval, Approve) or job is None:
+        if job is None:
             continue
         sign = job.first(Sign, file.me)
         if CHARGE in approval.conditions or (sign is not None and sign.cost):

@@ -68,13 +68,17 @@ class Consortium:
     Args:
         folder: the member's folder, or the `peer.toml` in it.
         signer: its keys, if they have been read already.
+        saves_memory: whether to leave ended jobs on the disk, which is slower. For a program that runs for months.
 
     Raises:
         InvalidConfig: the folder is no member's, or its charter is not in force.
     """
 
-    def __init__(self, folder: str | os.PathLike[str] = ".", *, signer: Signer | None = None) -> None:
-        self._file = LedgerFile(self._current_home(Path(folder)))
+    def __init__(
+        self, folder: str | os.PathLike[str] = ".", *, signer: Signer | None = None, saves_memory: bool = False
+    ) -> None:
+        self._saves_memory = saves_memory
+        self._file = LedgerFile(self._current_home(Path(folder)), saves_memory=saves_memory)
         self._config = self._file.home.path.absolute() / self._file.home.file
         self._settings = self._config.read_bytes()
         """The content of `peer.toml` when `_file` was opened."""
@@ -98,7 +102,7 @@ class Consortium:
         # A new version of the charter changes the settings, too. And a notebook may have changed its directory.
         has_changed_directory = self._file.home.path.absolute() != self._config.parent
         if settings != self._settings or has_changed_directory:
-            self._file = LedgerFile(self._current_home(self._config))
+            self._file = LedgerFile(self._current_home(self._config), saves_memory=self._saves_memory)
             self._settings = settings
         self._file.person = self._person if self._file.home.config.page.record_names else ""
         self._file.refresh()
@@ -166,7 +170,8 @@ class Consortium:
 
     def change(self, prefix: str) -> Change | None:
         """Return the draft whose id begins with `prefix`, unless a job's id does."""
-        if len(prefix) < MIN_PREFIX or any(job.id.startswith(prefix.lower()) for job in self.file.ledger.proposals()):
+        jobs = self.file.ledger.index.proposals()
+        if len(prefix) < MIN_PREFIX or any(job.id.startswith(prefix.lower()) for job in jobs):
             return None
         return Drafts(self.file.home, self.file.charter).find(prefix)
 

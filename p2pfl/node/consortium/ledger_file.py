@@ -18,10 +18,11 @@ import gc
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, TypeVar, cast
 
 from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter
 from p2pfl.core.errors import InvalidConfig, RemoteError
@@ -33,8 +34,9 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.rules import has_other_key
+from p2pfl.gossip.consortium.rules import State, has_other_key, job_states
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.consortium.entries_on_disk import EntriesOnDisk
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import (
@@ -55,10 +57,16 @@ PEOPLE_FOLDER = "people"
 MARKER_FILE = "not-restored"
 MIN_PREFIX = 4
 """The fewest digits of an id that name a job."""
+BLOCK_BYTES = 1 << 18
+"""About so much of the file is read at once."""
+
+T = TypeVar("T")
 
 
 class LedgerFile:
     """A member's ledger. Reading it writes nothing.
+
+    A reader that lasts for years sets `saves_memory`. It keeps an index, and reads a job when that is asked for.
 
     Attributes:
         home: the member.
@@ -71,14 +79,18 @@ class LedgerFile:
         InvalidConfig: the member's charter is not in force, or the ledger is damaged.
     """
 
-    def __init__(self, home: Home, *, is_sent: bool = False) -> None:
+    def __init__(self, home: Home, *, is_sent: bool = False, saves_memory: bool = False) -> None:
         self.folder = home.path / LEDGER_FOLDER
-        self.ledger = Ledger()
         self.is_sent = is_sent
         self.person = ""
         self._path = self.folder / ENTRIES_FILE
+        self._on_disk = EntriesOnDisk(self._path) if saves_memory else None
+        self.ledger = Ledger(self._on_disk)
         self._offset = 0
         """How many bytes of the file are in `ledger`."""
+        self._derived: dict[Hashable, Any] = {}
+        self._derived_from = (0, "")
+        """The number of entries and the present version for which `_derived` holds."""
         self.take_up(home)
         self.refresh()
 
@@ -131,23 +143,30 @@ class LedgerFile:
         Raises:
             InvalidConfig: the file is damaged.
         """
-        try:
-            if self._path.stat().st_size == self._offset:
-                return
-            with self._path.open("rb") as file:
-                file.seek(self._offset)
-                lines = file.read().split(b"\n")
-                if self.is_sent:  # their writer may still be waiting for the disk, or have died
-                    sync_file(file.fileno())
-        except FileNotFoundError:
-            return
         is_collecting = gc.isenabled()
         gc.disable()  # entries have no cycles, and looking for some would take a third of the time
         try:
-            self._read(lines[:-1])  # the rest is being written, or was when a process died
+            while lines := self._next_lines():
+                self._read(lines)
         finally:
             if is_collecting:
                 gc.enable()
+
+    def _next_lines(self) -> list[bytes]:
+        """Return the next block of whole lines; none at the end of the file."""
+        try:
+            if self._path.stat().st_size == self._offset:
+                return []
+            with self._path.open("rb") as file:
+                file.seek(self._offset)
+                block = file.read(BLOCK_BYTES)
+                if len(block) == BLOCK_BYTES:
+                    block += file.readline()
+                if self.is_sent:  # their writer may still be waiting for the disk, or have died
+                    sync_file(file.fileno())
+        except FileNotFoundError:
+            return []
+        return block.split(b"\n")[:-1]  # the rest is being written, or was when a process died
 
     def _read(self, lines: list[bytes]) -> None:
         for line in lines:
@@ -161,7 +180,9 @@ class LedgerFile:
             if entry.body.version not in self.ledger.versions:
                 self._read_versions()
             if entry.body.version in self.ledger.versions:
-                self.ledger.add(entry)
+                place = self.ledger.add(entry)
+                if self._on_disk is not None:
+                    self._on_disk.locate(place, self._offset, line)
             self._offset += len(line) + 1
 
     def _read_versions(self) -> None:
@@ -181,7 +202,8 @@ class LedgerFile:
             InvalidConfig: no job has such an id, or more than one.
         """
         wanted = prefix.strip().lower()
-        jobs = [job for job in self.ledger.proposals() if len(wanted) >= MIN_PREFIX and job.id.startswith(wanted)]
+        ids = [key.id for key in self.ledger.index.proposals() if key.id.startswith(wanted)]
+        jobs = [*filter(None, map(self.ledger.job, ids))] if len(wanted) >= MIN_PREFIX else []
         if len(jobs) > 1:
             raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in jobs)}")
         if not jobs:
@@ -190,6 +212,30 @@ class LedgerFile:
                 "proposals arrive while `p2pfl serve` runs"
             )
         return jobs[0]
+
+    def derived(self, function: Callable[..., T], *arguments: Hashable) -> T:
+        """Return `function(ledger, *arguments)`, which is computed again only after the ledger has changed.
+
+        It is for what follows from all jobs, and is asked for often. The function must depend on nothing else, and
+        must return no `JobEntries`, since these would stay in memory. Nobody may change its result.
+        """
+        current = (len(self.ledger.entries), self.ledger.present)
+        if current != self._derived_from:
+            self._derived = {}
+            self._derived_from = current
+        key = (function, arguments)
+        if key not in self._derived:
+            self._derived[key] = function(self.ledger, *arguments)
+        return cast("T", self._derived[key])
+
+    def states(self) -> Mapping[str, State]:
+        """Return the state of each job for this member, by the job's id, the oldest first."""
+        return self.derived(job_states, self.me)
+
+    def open_jobs(self) -> list[JobEntries]:
+        """Return the jobs that are open for this member, the oldest first."""
+        ids = [job for job, state in self.states().items() if state.is_open]
+        return [*filter(None, map(self.ledger.job, ids))]
 
     def people(self) -> dict[str, str]:
         """Return who decided this member's entries, by their ids, as far as that was recorded."""
@@ -334,9 +380,8 @@ class LedgerFile:
 
     def open_noisy_studies(self) -> list[JobEntries]:
         """Return the studies with noise that this member has signed with its present key, and has not ended."""
-        studies = [job for job in self.ledger.proposals() if is_noisy_study(job, self.me)]
-        unended = [job for job in studies if job.first(Sign, self.me) and not job.first(End, self.me)]
-        return [job for job in unended if not has_other_key(self.ledger, job.version, self.me)]
+        studies = [job for job in self.ledger.unended_with(Sign, self.me) if is_noisy_study(job, self.me)]
+        return [job for job in studies if not has_other_key(self.ledger, job.version, self.me)]
 
 
 def _end_of_lines(path: Path) -> int:

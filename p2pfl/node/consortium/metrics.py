@@ -20,7 +20,7 @@ from p2pfl.node.consortium.budgets import spent_on
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.neighbors import Neighbors
-from p2pfl.node.consortium.views import JobView, job_views
+from p2pfl.node.consortium.views import JobView, open_job_views
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.monitoring.health import Page, Remembered, text_page
 from p2pfl.node.monitoring.status import free_bytes
@@ -59,7 +59,7 @@ class StandingMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics. The Prometheus library calls this."""
         home = self._file.home
-        views = job_views(self._file)
+        views = open_job_views(self._file)
         of_this_process = [*self._standing_metrics(views), *ProcessCollector(registry=None).collect()]
         families = {family.name: family for family in of_this_process}
         own_names = {*families}
@@ -83,7 +83,7 @@ class StandingMetrics(Collector):
     def _standing_metrics(self, views: list[JobView]) -> Iterator[Metric]:
         file = self._file
         linked = self._neighbors.linked
-        states = Counter(view.state for view in views)
+        states = Counter(file.states().values())
         yield _gauge(
             "p2pfl_jobs", "Number of jobs, by state.", "state", {state.value: states[state] for state in State}
         )

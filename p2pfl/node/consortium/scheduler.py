@@ -65,10 +65,12 @@ class _OpenJob:
     """What the scheduler remembers of a job that is not settled.
 
     Attributes:
+        entries: the job. Holding it keeps it in memory, so that no review has to read it from the disk.
         told_state: the state that the operator was last told; None if its proposal is still to be announced.
         retry_at: when a step that has failed is tried again, on trio's clock.
     """
 
+    entries: JobEntries
     told_state: State | None
     retry_at: float = 0.0
 
@@ -96,8 +98,8 @@ class JobScheduler:
         """What cancels the job's task, while it has one; see `_begin`."""
         self._runners: dict[str, Runner] = {}
         """For those tasks that run their job."""
-        self._answering: dict[str, OwnJob[Any]] = {}
-        """The jobs that are done, and for which other members may still send requests."""
+        self._answering: dict[str, bytes] = {}
+        """The hashes of the charters of jobs that are done, and for which other members may still send requests."""
 
         self._entries_read = 0
         self._has_news = True
@@ -112,7 +114,7 @@ class JobScheduler:
         """Look after the jobs until cancelled."""
         reviewed_at = 0.0
         self._file.refresh()
-        self._take_new_entries(is_first=True)
+        self._take_earlier_jobs()
         async with trio.open_nursery() as self._nursery:
             while True:
                 if self._has_news or trio.current_time() - reviewed_at > REVIEW:
@@ -134,11 +136,22 @@ class JobScheduler:
             await trio.sleep(LOOK)
         self._take_new_entries()
 
-    def _take_new_entries(self, *, is_first: bool = False) -> None:
-        """Open the jobs that new entries are about, pass the entries on, and ask for a review.
+    def _take_earlier_jobs(self) -> None:
+        """Open the jobs from before this peer's start, without announcing them.
 
-        `is_first` says that they are those from before this peer's start, whose proposals are not announced.
+        One that is over is settled at once. Else all jobs would be in memory together until the first review.
         """
+        ledger = self._file.ledger
+        self._entries_read = len(ledger.entries)
+        for job in ledger.proposals():
+            status = rules.job_status(ledger, job, self._file.me)
+            self._open[job.id] = _OpenJob(job, status.state)
+            with self._guarded(job):
+                if not status.state.is_open and rules.duty(ledger, job, self._file.me, time.time()) is None:
+                    self._settle(job, status)
+
+    def _take_new_entries(self) -> None:
+        """Open the jobs that new entries are about, pass the entries on, and ask for a review."""
         ledger = self._file.ledger
         new = ledger.entries[self._entries_read :]
         self._entries_read = len(ledger.entries)
@@ -147,9 +160,9 @@ class JobScheduler:
             if job is None or job.proposal is None:
                 continue
             if job.id not in self._open:
-                is_new_proposal = entry.id == job.id and not is_first
+                is_new_proposal = entry.id == job.id
                 told_state = None if is_new_proposal else rules.job_status(ledger, job, self._file.me).state
-                self._open[job.id] = _OpenJob(told_state)
+                self._open[job.id] = _OpenJob(job, told_state)
             elif entry.author == self._file.me:  # a person may have approved what a policy would not
                 self._open[job.id].retry_at = 0.0
         if new:
@@ -165,10 +178,11 @@ class JobScheduler:
                 "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
             )
         for waiting in filter(None, self._put_off.values()):
-            self._open.setdefault(waiting.pop(0), _OpenJob(State.WAITING))
+            if (job := self._file.ledger.job(waiting.pop(0))) is not None:
+                self._open.setdefault(job.id, _OpenJob(job, State.WAITING))
         stored: _Stored = {}
-        for job in [self._file.ledger.job(each) for each in self._open]:
-            if job is not None and not self._is_stopping:
+        for job in [each.entries for each in self._open.values()]:
+            if not self._is_stopping:
                 with self._guarded(job):
                     self._look_after(job, stored)
 
@@ -263,10 +277,11 @@ class JobScheduler:
         has_refused = job.first(Refuse, self._file.me) is not None
         if job.id in self._answering:
             if has_refused:
-                self._board.remove(self._answering.pop(job.id).charter)
+                self._board.remove_by_hash(self._answering.pop(job.id))
         elif status.state is State.DONE and not has_refused and kind_named(proposal_of(job).kind).answers:
-            own = self._answering[job.id] = job_in_force(self._file, job)
-            self._board.add(own.charter, wake=partial(self._wake, job))
+            charter = job_in_force(self._file, job).charter
+            self._answering[job.id] = charter.hash()
+            self._board.add(charter, wake=partial(self._wake, job.id))
 
     def _begin(self, job: JobEntries, work: Callable[[], Awaitable[None]]) -> None:
         """Do something for a job in a task of its own. Meanwhile, nothing else is done for that job."""
@@ -299,7 +314,7 @@ class JobScheduler:
     def _stored_proposals(self, proposer: str) -> Iterator[JobEntries]:
         """Yield a member's proposals that are not in force yet, and whose files are kept here."""
         ledger, home = self._file.ledger, self._file.home
-        for job in filter(None, map(ledger.job, self._open)):
+        for job in (each.entries for each in self._open.values()):
             is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
             if is_stored and rules.job_status(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
                 yield job
@@ -365,17 +380,18 @@ class JobScheduler:
         # At once, because a program that waits for the end asks before the next review.
         self._offer_answers(job, rules.job_status(self._file.ledger, job, self._file.me))
 
-    def _wake(self, job: JobEntries) -> None:
+    def _wake(self, job_id: str) -> None:
         """Start the process that answers requests for a finished job, unless it runs."""
+        if job_id in self._tasks or self._is_stopping or self._is_restored:
+            return
+        if (job := self._file.ledger.job(job_id)) is not None:
+            self._begin(job, partial(self._answer, job))
 
-        async def answer() -> None:
-            JobFolder.of(self._file.home, job.id).note_problem("")
-            if await run_process(Work.ANSWER, self._file.home, job.id, self._signer, trio.Event(), 0.0):
-                self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
-                await trio.sleep(RETRY)
-
-        if job.id not in self._tasks and not self._is_stopping and not self._is_restored:
-            self._begin(job, answer)
+    async def _answer(self, job: JobEntries) -> None:
+        JobFolder.of(self._file.home, job.id).note_problem("")
+        if await run_process(Work.ANSWER, self._file.home, job.id, self._signer, trio.Event(), 0.0):
+            self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
+            await trio.sleep(RETRY)
 
     def _write_peer_state(self) -> None:
         waiting = [job for job, open_job in self._open.items() if open_job.told_state is State.WAITING]

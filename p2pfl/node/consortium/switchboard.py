@@ -96,7 +96,11 @@ class Switchboard:
 
     def remove(self, charter: BaseCharter) -> None:
         """Carry no more lanes of a job."""
-        self._remove(charter.hash().hex())
+        self.remove_by_hash(charter.hash())
+
+    def remove_by_hash(self, charter_hash: bytes) -> None:
+        """Carry no more lanes of the job whose charter has this hash."""
+        self._remove(charter_hash.hex())
 
     def _remove(self, job: str) -> None:
         route = self._routes.pop(job, None)

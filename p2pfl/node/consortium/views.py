@@ -1,6 +1,7 @@
 """Jobs as commands, notebooks and the page show them. Texts in them come from other members: show them as text."""
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -183,6 +184,22 @@ def _approvers(job: JobEntries) -> tuple[str, ...]:
 
 def job_views(file: LedgerFile) -> list[JobView]:
     """Return all jobs: first those that wait for this member, then other open ones, each the newest first."""
+    return _sorted_views(file, file.ledger.proposals())
+
+
+def open_job_views(file: LedgerFile) -> list[JobView]:
+    """Return the open ones of `job_views`. While the ledger does not change, this reads no job that has ended."""
+    return _sorted_views(file, file.open_jobs())
+
+
+def first_job_views(file: LedgerFile, ended: int) -> list[JobView]:
+    """Return the beginning of `job_views`: all open jobs, and then so many of those that have ended."""
+    ended_ids = [job for job, state in file.states().items() if not state.is_open]
+    newest = filter(None, map(file.ledger.job, ended_ids[max(0, len(ended_ids) - ended) :]))
+    return _sorted_views(file, [*newest, *file.open_jobs()])
+
+
+def _sorted_views(file: LedgerFile, oldest_first: Sequence[JobEntries]) -> list[JobView]:
     peer = read_peer_state(file)
-    views = [job_view(file, job, peer) for job in reversed(file.ledger.proposals())]
+    views = [job_view(file, job, peer) for job in reversed(oldest_first)]
     return sorted(views, key=lambda view: (not view.waits_for_you, not view.state.is_open))

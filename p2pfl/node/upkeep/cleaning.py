@@ -17,7 +17,7 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, State, job_status, proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.store import is_held, write_quickly
+from p2pfl.node.disk.store import LOCK_FILE, is_held, write_quickly
 
 REMOVED = {
     "answer": ("answer", "endings", "chain.txt", "draws.secret"),
@@ -26,6 +26,7 @@ REMOVED = {
     "counts for monitoring": ("reference.json", "accepted.json", "scored"),
     "ids": ("common.csv", "scoring.bin", "table-of-*.bin"),
     "progress and errors": ("progress.json", "problem.txt", "traceback.txt", "log.txt*", "*.log", "*.log.[0-9]*"),
+    "notes of the peer": ("result.json", "cause.txt", "expires", LOCK_FILE),  # the ledger has the result and the cause
     "files of a killed process": (".*.tmp", "tmp????????"),
 }
 """The files and folders in a job's folder that go, by what they hold."""
@@ -62,13 +63,16 @@ class Leftovers:
 
 def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
     """Return the leftovers of all jobs that have ended for this member, in the order of their proposals."""
-    statuses = [(job, job_status(file.ledger, job, file.me)) for job in file.ledger.proposals()]
-    continued = {proposal_of(job).continues for job, status in statuses if status.state.is_open}
+    continued = {proposal_of(job).continues for job in file.open_jobs()}
     leftovers = []
-    for job, status in statuses:
-        folder = JobFolder.of(file.home, job.id)
-        if status.state.is_open or not (paths := dict(_removable(folder))):
+    for job_id, state in file.states().items():
+        folder = JobFolder.of(file.home, job_id)
+        if state.is_open or not (paths := dict(_removable(folder))):
             continue
+        job = file.ledger.job(job_id)
+        if job is None:
+            continue
+        status = job_status(file.ledger, job, file.me)
         ended_at = _ended_at(job, file.me, folder)
         members = set() if status.participants is None else status.participants.members.keys()
         unfinished = sorted(members - job.firsts(End).keys())

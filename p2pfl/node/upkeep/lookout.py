@@ -58,8 +58,8 @@ class Lookout:
         try:
             self._memory = _Memory.model_validate_json(self._path.read_bytes())
         except (OSError, ValidationError):  # Jobs that have ended before the first look are no news.
-            views = [job_view(file, job, PeerState()) for job in file.ledger.proposals()]
-            self._keep(_Memory(entries=len(file.ledger.entries), open_jobs=_open_ids(views)))
+            open_jobs = [job.id for job in file.open_jobs()]
+            self._keep(_Memory(entries=len(file.ledger.entries), open_jobs=open_jobs))
 
     def news(self, home: Home, peer: PeerState, now: float) -> list[Notice]:
         """Return the notices of all that is new since the last look.

@@ -237,7 +237,7 @@ def test_of_an_earlier_version_only_signatures_and_ends_are_taken_and_only_its_m
     proposed, ended = removed.entry(proposal(), first), removed.entry(End(job="0" * 64, outcome="left"), first)
     assert isinstance(send(machine, ledger, Topic.ENTRIES, lines(proposed), version=first)[-1], Disconnect)
     send(machine, ledger, Topic.ENTRIES, lines(ended), version=first)
-    assert ledger.entries == [ended]
+    assert [*ledger.entries] == [ended]
     pull = {"topic": Topic.PULL, "payload": bytes(4), "version": first, "body": bytes.fromhex(ended.id[:2])}
     assert send(machine, ledger, sender="b", **pull)[-1].payload.tobytes() == lines(ended)
     assert isinstance(send(machine, ledger, sender="e", **pull)[-1], RefuseBulk)

@@ -50,7 +50,7 @@ def test_one_changed_byte_is_found_anywhere(done, tmp_path, step):
 
 
 def test_the_member_that_seals_cannot_forge_or_drop_an_entry(banks, done, tmp_path):
-    entries, path = banks["bank-a"].file.ledger.entries, tmp_path / "ledger.txt"
+    entries, path = [*banks["bank-a"].file.ledger.entries], tmp_path / "ledger.txt"
     name, _, body = entries[2].line.split(b" ", 2)
     forged = read_entry(b" ".join([name, entries[0].line.split(b" ")[1], body]))
     with pytest.raises(NotVerified, match="no valid signature of bank-b"):

@@ -51,7 +51,7 @@ def scheduler_of(bank):
 
 def review(scheduler):
     scheduler._file.refresh()
-    scheduler._take_new_entries(is_first=False)
+    scheduler._take_new_entries()
     scheduler._review()
 
 

@@ -16,7 +16,7 @@ from p2pfl.node.jobs.vertical import job as vertical
 from p2pfl.node.upkeep import caretaker
 from p2pfl.node.upkeep.caretaker import Caretaker
 from p2pfl.node.upkeep.cleaning import all_leftovers
-from p2pfl.node.upkeep.retention import mark_expiring
+from p2pfl.node.upkeep.retention import MARK_FILE, mark_expiring
 from tests.living import BANKS, Living, make_consortium
 from tests.studies.test_history import checked, finished_study
 from tests.vertical.test_jobs import write_tables
@@ -24,7 +24,7 @@ from tests.vertical.test_jobs import write_tables
 GOES = {
     f"{study.ANSWER_FOLDER}/answer.json", f"{study.ENDINGS_FOLDER}/0", study.CHAIN_FILE, "run/model.safetensors",
     "run/state/round-3.checkpoint", files.COMMON, files.MODEL, files.REPORT, answerer.TABLE, "table-of-shop.bin",
-    "problem.txt", "files/model.safetensors", ".common.csv.tmp",
+    "problem.txt", "files/model.safetensors", ".common.csv.tmp", "result.json", "cause.txt", ".lock",
 }  # fmt: skip
 STAYS = {
     study_history.ROWS_FILE, study_history.SKETCH_FILE, study_history.LOST_FILE, vertical.STEPS, answerer.LOOKUPS,
@@ -146,6 +146,7 @@ def test_the_peer_cleans_a_day_after_it_has_said_so(banks, p2pfl, monkeypatch):
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
     monkeypatch.undo()
+    assert not (folder / MARK_FILE).exists()
     announced, cleaned = told
     assert announced == (f"the retention time ends in a day for 1 job: {job.id[:8]}", 0, GOES | STAYS)
     assert (cleaned[1] >= 24, cleaned[2]) == (True, STAYS)

@@ -31,14 +31,13 @@ WITNESS = "bank-a"
 """Its peer is never killed, so whatever a job leaves in memory adds up there."""
 PERIOD = max(4, JOBS // 10)
 """So many jobs lie between two cleanings, and as many between two kills of each sort."""
-MEMORY_PER_JOB = 60_000
-"""Bytes. The ledger is in memory, and has 11 entries for a job of three."""
-MEMORY_NOISE = 3_000_000
-DISK_PER_JOB = 30_000
+MEMORY_PER_JOB = 3000
+"""Bytes: the index of the job's 11 entries in the ledger. The entries themselves would take 36,000."""
+MEMORY_NOISE = 1_000_000
+"""Bytes by which a whole run may grow beyond that, while Python's and the allocator's caches fill."""
+DISK_PER_JOB = 9500
 """Bytes that must stay: the job's entries in the ledger, its terms, and what the guards remember of its rows."""
-LASTING = {
-    "files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "result.json", "cleaned", ".lock",
-}  # fmt: skip
+LASTING = {"files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "cleaned"}
 
 
 def propose(banks, number):
