@@ -1,16 +1,18 @@
 """Remembers who has kept sessions from beginning, so that the next rounds do not fail in the same way.
 
-A *session* is the sum of one round. It begins once its members have enrolled, which can take several *attempts*. After
-each round, `suspension.py` calls `Unready.note`, which counts the attempts that failed because a member did not get
-ready. After 2 such failures, this peer leaves the member out of the first attempt for 4 rounds. Each further failure
-doubles that pause, and each sum that the member takes part in forgives a part of a failure.
+A *session* is the sum of one round. It begins once all its members have enrolled and are ready. If one stays silent,
+the others wait for a deadline and enroll again, which is another *attempt*. After each round, `suspension.py` calls
+`Unready.note`, which counts the attempts that each member has made fail. After 2 such failures, this peer *pauses* the
+member for 4 rounds: it leaves the member out of the first attempt. Each further failure doubles the pause, and each sum
+that the member takes part in forgives a part of a failure.
 
-Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still adopts the averages.
-Peers need not agree. In a group, the member is left out if the leader and as many others as may collude remember it;
-else all join a session with it.
+Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still gets the averages.
+Each peer keeps its own records, and peers need not agree. A pause takes effect only if the session's leader and as many
+other members as may collude have all paused the member. Otherwise all join a session that includes it.
 
-On an overlay, a group is a *star*: a center, and its neighbors as leaves. A center can make any leaf look silent to the
-other leaves. So a leaf blames its center or the star as a whole, and never another leaf.
+If the members form a fixed graph, a group is a *star*: a center, and its neighbors as leaves. Leaves hear each other
+only through the center, which can make any leaf look silent. So a leaf blames its center or the star as a whole, and
+never another leaf.
 """
 
 import math
@@ -26,8 +28,8 @@ MOST_FAILURES = 5.0
 FORGIVEN_PER_SUM = 0.25
 """How much of a failure is forgiven for each sum that the member takes part in. A guess."""
 FEWEST_IN_STAR = 2
-"""How many attempts of a star's round must fail before they count. An honest member that is out of step with its star
-may enroll and then pass the round, which costs one attempt."""
+"""How many attempts of a star's round must fail before they count as failures. One does not, because an honest member
+that is out of step with its star may enroll and then skip the round."""
 
 
 class Cause(NamedTuple):
@@ -44,8 +46,8 @@ class _Record:
     failures: float = 0.0
     """How many attempts it has made fail, less what is forgiven."""
     rounds_left: int = 0
-    """How many rounds of its pause are left. A round counts only if the cause is in this peer's group: a group that was
-    delayed skips many."""
+    """How many rounds of its pause are left. Only rounds in which it is in this peer's group are counted. An end at a
+    fixed round would not do, because a delayed group skips many rounds to catch up."""
 
 
 class Unready:
@@ -62,9 +64,9 @@ class Unready:
         )
 
     def left_out(self, terms: Terms) -> int | None:
-        """Return who is left out in a round; of several members, the one that has failed most."""
-        failures = {cause.who: record.failures for cause, record in self._records_in(terms) if record.rounds_left}
-        return max(failures, key=failures.__getitem__, default=None)
+        """Return the paused member of the round with these terms; of several, the one with the most failures."""
+        paused = {cause.who: record.failures for cause, record in self._records_in(terms) if record.rounds_left}
+        return max(paused, key=lambda who: paused[who], default=None)
 
     def _records_in(self, terms: Terms) -> list[tuple[Cause, _Record]]:
         """Return the records of the members, or the star, that this peer meets in a round."""
@@ -81,11 +83,13 @@ class Unready:
         for cause, record in self._records_in(session.terms):
             was_enrolled = cause.who in session.enrolled
             if not was_enrolled and _has_failed_after_upload(session):
-                # A session without the member tolerates less, which a liar could use to spoil each of them.
+                # The session ran without the paused member, and failed. A smaller session tolerates fewer faults, so
+                # another member, a liar, might spoil each session for as long as the pause lasts. End the pause.
                 record.rounds_left = 0
             else:
                 record.rounds_left = max(0, record.rounds_left - 1)
-            if was_enrolled and session.is_released and cause not in failures:
+            took_part_in_sum = was_enrolled and session.is_released
+            if took_part_in_sum and cause not in failures:
                 record.failures = max(0.0, record.failures - FORGIVEN_PER_SUM)
         return self._begin_pauses(failures)
 
@@ -102,7 +106,7 @@ class Unready:
 
 
 def _has_failed_after_upload(session: Session) -> bool:
-    """Return whether this peer has sent its update, and got no whole average."""
+    """Return whether this peer has sent its update (`spent`), and got no complete average (`is_released`)."""
     return session.spent and not session.is_released
 
 
@@ -110,7 +114,7 @@ def _failures(session: Session) -> dict[Cause, int]:
     """Return how many attempts of a round have failed because of whom, as far as this peer can tell."""
     terms = session.terms
     by_member = session.failed_attempts
-    if by_member is None:  # Nobody is left out for failed attempts in this round.
+    if by_member is None:  # Pauses do not apply to this kind of round, such as one without masks.
         return {}
     if terms.center is None:
         return _of_other_members(by_member, terms, fewest=1)

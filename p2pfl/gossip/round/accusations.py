@@ -1,7 +1,21 @@
-"""Checks a proof that a member has lied. `conviction.py` lists the kinds of proof.
+"""Checks a proof that a member has lied. `convict` returns the liar, or raises if the proof shows nothing.
 
-A proof is a list of signed statements, and anybody may send one. So each check guards against *framing*: a proof that
-is put together from an honest member's statements. `sessions` are the terms of all groups in the proof's round.
+A *proof* is a list of signed messages of the protocol (*statements*), and anybody may send one. So each check guards
+against *framing*: a proof that is put together from an honest member's statements.
+
+The types of a proof's statements tell which lie it is about. `conviction.py` describes the lies.
+
+    lie         the statements, in order
+    mismatch    Mismatch, Mismatch, ...
+    sum         Result, FalseSum, FalseSum, ...
+    twice       two statements of one type
+    length      Projection, Enrollment
+    complaint   Enrollment, the dealer's Advert, the complainer's Advert, Deal, Complaint
+    header      Enrollment, Advert, Deal, Headers, Opening
+    shares      Enrollment, Advert, Deal, ReturnedShares, ReturnedShares, ...
+
+The first three are checked here. The others need the cryptography of a masked sum, and `masked_accusations.py` checks
+them. Their `Enrollment` says which members began that sum (the *session*), and with which keys.
 """
 
 from collections.abc import Sequence
@@ -41,87 +55,82 @@ from p2pfl.gossip.round.statement_store import content_as
 
 
 def is_accusation(statements: Sequence[Statement]) -> bool:
-    """Return whether statements would prove a lie, and not a released average."""
+    """Return whether a proof is about a lie. The same message also carries proofs that an average was released."""
     kinds = [type(statement.content) for statement in statements[:2]]
-    # The proof of an average begins with one of these. Some accusations do, too, but go on with an advert.
-    begins_like_average = kinds[:1] in ([Enrollment], [Adopted])
-    return not begins_like_average or kinds[1:] == [Advert]
+    if not kinds or kinds[0] not in (Enrollment, Adopted):  # The proof of an average begins with one of these.
+        return True
+    # Some accusations begin with an enrollment, too. Only they go on with an advert.
+    return len(kinds) == 2 and kinds[1] is Advert
 
 
 def convict(
-    sessions: Sequence[Terms], keyring: Keyring, masks: MaskTerms | None, proof: Sequence[Statement]
+    groups: Sequence[Terms], keyring: Keyring, masks: MaskTerms | None, proof: Sequence[Statement]
 ) -> Conviction:
     """Return whom these statements convict.
 
     Args:
-        sessions: the terms of all groups or stars in the round of the statements.
+        groups: the terms of all groups or stars in the round of the statements.
         keyring: checks the signatures.
         masks: how vectors are masked in that round; None if they are summed in the clear.
-        proof: the statements, in the order in which this module makes them.
+        proof: the statements, in the order of the table above.
 
     Raises:
         RemoteError: they convict nobody, or are too long to be passed on.
     """
-    # Padded proof: it would convict here, and could not be passed on to the others.
+    # A proof that is padded beyond a message's size would convict at this peer alone, which could not pass it on.
     if not fits_proof(proof):
         raise TooLarge("sent a proof that is too long to be passed on")
     for statement in proof:
         keyring.verify(statement.signer, statement.body, statement.signature)
     try:
-        return _convict(sessions, masks, tuple(proof))
+        return _convict(groups, masks, tuple(proof))
     except LocalError as error:  # values that no honest member signs, such as keys that are equal
         raise Malformed(f"sent a proof with impossible values: {error}") from error
 
 
-def _convict(sessions: Sequence[Terms], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
-    """Tell the kind of a proof by the kinds of its statements, and check it.
-
-    mismatch    Mismatch, ...
-    sum         Result, FalseSum, ...
-    twice       two statements of one kind
-    length      Projection, Enrollment
-    complaint   Enrollment, the dealer's Advert, the complainer's Advert, Deal, Complaint
-    header      Enrollment, Advert, Deal, Headers, Opening
-    shares      Enrollment, Advert, Deal, ReturnedShares, ...
-    """
+def _convict(groups: Sequence[Terms], masks: MaskTerms | None, statements: tuple[Statement, ...]) -> Conviction:
+    """Find out which lie a proof is about, and check it. Its signatures are valid."""
     contents = [statement.content for statement in statements]
-    if contents and all(isinstance(content, Mismatch) for content in contents):
-        if not any(terms.max_update and terms.colluders < SIGNERS for terms in sessions):
-            raise Malformed("sent a proof about the length of updates, which this round does not check")
-        return _always_there(statements)
+    if contents and all(isinstance(content, Mismatch) for content in contents):  # the only proof that spans rounds
+        return _mismatch(groups, statements)
     # Framing with honest statements of different rounds.
     if len({content.round for content in contents}) != 1:
         raise Malformed("sent a proof with statements of several rounds, or none")
     first = contents[0]
     last = contents[-1]
     if isinstance(first, Result) and isinstance(last, FalseSum):
-        return _false_sum(sessions, statements)
-    is_of_length = isinstance(first, Projection) and isinstance(last, Enrollment)
-    if len(statements) == 2 and not is_of_length:
-        in_the_clear = signed_once(sessions[0], is_masked=False) if sessions else SIGNED_ONCE
-        return _signed_twice(statements, in_the_clear if masks is None else SIGNED_ONCE_CHECKED)
-    # All other kinds are about a masked session, which the proof's enrollment describes.
-    enrollment = last if is_of_length else first
-    accusation = _masked_accusation(sessions, masks, enrollment, statements)
-    match contents[1:]:
-        case [Enrollment()] if is_of_length:
+        return _false_sum(groups, statements)
+    if isinstance(first, Projection) and isinstance(last, Enrollment):
+        return _convict_in_masked_session(groups, masks, last, statements)
+    if len(statements) == 2:
+        return _signed_twice(statements, _kinds_signed_once(groups, masks))
+    return _convict_in_masked_session(groups, masks, first, statements)
+
+
+def _convict_in_masked_session(
+    groups: Sequence[Terms], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
+) -> Conviction:
+    """Check a proof about the masked session that `enrollment`, one of its statements, describes."""
+    accusation = _masked_accusation(groups, masks, enrollment, proof)
+    match [statement.content for statement in proof]:
+        case [Projection(), Enrollment()]:
             return accusation.length()
-        case [Advert(), Advert(), Deal(), Complaint()]:
+        case [_, Advert(), Advert(), Deal(), Complaint()]:
             return accusation.complaint()
-        case [Advert(), Deal(), Headers(), Opening()]:
+        case [_, Advert(), Deal(), Headers(), Opening()]:
             return accusation.header()
-        case [Advert(), Deal(), *returned] if all(isinstance(each, ReturnedShares) for each in returned):
+        case [_, Advert(), Deal(), *returned] if all(isinstance(each, ReturnedShares) for each in returned):
             return accusation.shares()
     raise Malformed("sent a proof of an unknown kind")
 
 
 def _masked_accusation(
-    sessions: Sequence[Terms], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
+    groups: Sequence[Terms], masks: MaskTerms | None, enrollment: Content, proof: tuple[Statement, ...]
 ) -> MaskedAccusation:
     """Return the accusation in the masked session that `enrollment` describes."""
     # Framing with an invented session, under which honest statements look false.
     if masks is not None and isinstance(enrollment, Enrollment):
-        for terms in sessions:
+        for terms in groups:
             if _is_of(terms, enrollment):
                 return MaskedAccusation(terms, masks, enrollment, proof)
     raise Malformed("sent a proof without the session that it is about")
@@ -133,7 +142,17 @@ def _is_of(terms: Terms, enrollment: Enrollment) -> bool:
     return members <= set(terms.group) and len(enrollment.adverts) == len(members) and terms.allows(members)
 
 
+def _kinds_signed_once(groups: Sequence[Terms], masks: MaskTerms | None) -> tuple[type[Content], ...]:
+    """Return the types of statements that an honest member never signs twice in this round."""
+    if masks is not None:
+        return SIGNED_ONCE_CHECKED
+    if not groups:
+        return SIGNED_ONCE
+    return signed_once(groups[0], is_masked=False)  # All groups of a round have the same protections.
+
+
 def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]) -> Conviction:
+    """Convict the signer of two different statements about the same thing, if their type is one of `kinds`."""
     one, other = proof
     content = one.content
     again = other.content
@@ -148,32 +167,43 @@ def _signed_twice(proof: tuple[Statement, ...], kinds: tuple[type[Content], ...]
     return Conviction(one.signer, Lie.TWICE, content.round, proof)
 
 
-def _false_sum(sessions: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
-    """Convict the signer of a result that enough members of its group have found to be false."""
+def _false_sum(groups: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
+    """Convict the signer of a sum (a `Result`) that enough members of its group, the witnesses, have found false."""
     signed, *testimonies = proof
     result = content_as(Result, signed)
     witnesses = {each.signer for each in testimonies} - {signed.signer}
     # Framing with testimony against another result.
     if any(each.content != FalseSum(result.round, result.session, signed.digest()) for each in testimonies):
         raise Malformed("sent a proof with statements about another sum")
-    terms = next((each for each in sessions if each.round == result.round and signed.signer in each.group), None)
-    # Witnesses can judge a result only if they know which uploads it sums: it names them, or a center shows them.
-    is_comparable = result.summands or (terms is not None and terms.checks_all and terms.center == signed.signer)
+    terms = next((each for each in groups if each.round == result.round and signed.signer in each.group), None)
+    # Witnesses can judge a result only if they know which uploads it sums. Either the result names them, or its signer
+    # is the center of a star-shaped group, which shows them to the witnesses itself.
+    has_shown_uploads = terms is not None and terms.checks_all and terms.center == signed.signer
+    is_comparable = bool(result.summands) or has_shown_uploads
     # Framing by colluders alone, or by members of another group.
     if terms is None or not is_comparable or len(witnesses.intersection(terms.group)) < witnesses_needed(terms):
         raise Malformed("sent a sum that too few members of its group have found to be false")
     return Conviction(signed.signer, Lie.SUM, result.round, proof)
 
 
-def _always_there(proof: tuple[Statement, ...]) -> Conviction:
-    """Convict the only member that was in all sessions in which somebody lied."""
+def _mismatch(groups: Sequence[Terms], proof: tuple[Statement, ...]) -> Conviction:
+    """Convict the only member that was in all sessions in which somebody lied about the length of its update.
+
+    A `Mismatch` says that a session had such a lie, and lists the session's members. It does not show who lied.
+    """
+    # The `SIGNERS` signatures of a mismatch include an honest one only if fewer members than that may collude.
+    are_lengths_checked = any(terms.max_update and terms.colluders < SIGNERS for terms in groups)
+    if not are_lengths_checked:
+        raise Malformed("sent a proof about the length of updates, which this round does not check")
     signers: dict[Mismatch, set[int]] = {}
     for statement in proof:
         signers.setdefault(content_as(Mismatch, statement), set()).add(statement.signer)
     # Framing by one member, which invents sessions with a lie.
     if any(len(given) < SIGNERS for given in signers.values()):
         raise Malformed("sent a session in which too few members have found a lie")
-    possible = suspects(frozenset(each.members) for each in signers)
-    if len(possible) != 1:
+    in_all_sessions = suspects(frozenset(mismatch.members) for mismatch in signers)
+    if len(in_all_sessions) != 1:
         raise Malformed("sent sessions in which several members can have lied, or different ones")
-    return Conviction(min(possible), Lie.MISMATCH, max(statement.content.round for statement in proof), proof)
+    (liar,) = in_all_sessions
+    last_round = max(statement.content.round for statement in proof)
+    return Conviction(liar, Lie.MISMATCH, last_round, proof)

@@ -1,19 +1,26 @@
-"""Suspends a member from some sums if chunks get lost because of it, again and again.
+"""Suspends a member from some sums if parts of the average get lost because of it, again and again.
 
-Each chunk of the vectors is summed by one member, its aggregator, or else by its deputy. A chunk is *lost* if neither
-gives a sum. Aggregators sign whose uploads they have, and the *survivors*, who are in the sum, follow from that.
+A sum of the members' vectors (a *session*) goes like this:
 
-A member can be in a sum although an aggregator lacks its upload, or else each aggregator could leave out whom it likes.
-If that member then never sends the upload, the chunk is lost. Silence cannot be proven, and a bad link looks the same.
-So nobody is accused. Instead, each peer that has seen this twice stops acknowledging the member's uploads for a while.
-The member still adopts the averages. Peers need not agree on this: survivors follow from the signed acknowledgements.
+1. Each member cuts its vector into *chunks*, and uploads each to that chunk's *aggregator*, or later to its *deputy*.
+2. Each aggregator *acknowledges*, with its signature, whose uploads it has received.
+3. From the acknowledgements, the members vote on the *survivors*: those whose vectors are in the sum. Enough equal
+   votes make a *certificate*.
+4. Each aggregator sums the survivors' uploads, and signs that *result*.
 
-All chunks are lost if the votes are *split*: members vote for different survivors, so that no choice is certified.
-`group/suspension.py` hands the result of `causes_of_loss` to `Losses` after each round.
+A member can be a survivor although one aggregator lacks its upload, or else each aggregator could leave out whom it
+likes. If the member then never sends that upload, the chunk is *lost*. All chunks are lost if the votes are *split*, so
+that there is no certificate.
+
+After each round, `group/suspension.py` asks `causes_of_loss` who may be responsible, and hands the answer to `Losses`.
+Silence cannot be proven, and a bad link looks the same, so nobody is accused. Instead, each peer that has blamed a
+member twice *suspends* it: it stops acknowledging that member's uploads for a while. The member still gets the
+averages.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
 from p2pfl.gossip.round.context import Context
@@ -21,25 +28,31 @@ from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
 
 LENGTHS = 0, 4, 16, 64
-"""For how many sums a member is suspended after its first loss, its second, and so on. A guess: an accident costs
-nothing, and a member that always withholds costs one round in 65 a chunk."""
+"""For how many sums a member is suspended after its first loss, its second, and so on. A guess. A single accident has
+no consequence, and a member that always withholds its upload can spoil only one round in 65."""
 FORGIVEN = 64
 """After so many sums without a loss or a suspension, a member's losses are forgotten."""
 
 
 def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
-    """Return the members of which one has cost a session a chunk; nobody if two deaths explain the loss."""
+    """Return the members that may have caused the loss of a chunk in a session; none if nothing was lost.
+
+    Args:
+        context: the round's terms, the signed statements, and this peer's links.
+        holdings: the uploads and results that this peer has got in the session.
+    """
     terms = context.terms
     lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
     if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
         return set()
     survivors = set(holdings.survivors)
-    if terms.center == terms.me:  # This peer is the center of a star, and sums for its leaves.
+    # A group can also be a star, in which one member, the center, sums the whole vectors of the others, its leaves.
+    if terms.center == terms.me:
         return _causes_in_star(context, holdings, survivors - {terms.me})
     if terms.center is not None:  # A leaf of a star cannot see what the other leaves do.
         return set()
     unlinked = set(holdings.enrolled.members) - context.linked
-    if len(unlinked) > 1:
+    if len(unlinked) > 1:  # Two crashed members explain a loss: they may be a chunk's aggregator and deputy.
         return set()
     if holdings.certificate is None:
         return _causes_of_split_votes(context, holdings)
@@ -47,11 +60,15 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
 
 
 def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
-    """Return who can have split the votes. Members differ on an upload if it was withheld, or its receipt is denied."""
+    """Return who can have split the votes.
+
+    Votes differ on a member whose upload some aggregator has not acknowledged. Then either that member has withheld the
+    upload, or the aggregator denies that it got it.
+    """
     enrolled = holdings.enrolled
     voted = [set(vote.survivors) for vote in context.statements.of(Vote, enrolled.id).values()]
     in_some_vote = {who for who in enrolled.members if any(who in survivors for survivors in voted)}
-    disputed = {who for who in in_some_vote if not all(who in survivors for survivors in voted)}
+    disputed = in_some_vote - in_some_vote.intersection(*voted)
     causes: set[int] = set()
     for aggregator, received in acknowledged(context.statements, enrolled.id).items():
         for uploader in disputed - received:
@@ -71,23 +88,34 @@ def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[
     causes: set[int] = set()
     for chunk in lost:
         aggregator, deputy = enrolled.holders(chunk)
-        # Who signs a sum claims to have all uploads, whatever it acknowledged.
+        # An aggregator that has signed a result must have had all uploads, whatever it acknowledged.
         if (chunk, aggregator) not in summed and aggregator in received_by:
             causes |= survivors - received_by[aggregator]
-        # A deputy gets only one upload in advance: the aggregator's.
+        # If the aggregator fails, its own upload would go with it. So it must give that to the deputy in advance.
         if aggregator in survivors and deputy in received_by and aggregator not in received_by[deputy]:
             causes.add(aggregator)
     return causes
 
 
 def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
-    """Return the leaves that were silent, or may have signed false checksums. The center knows its sum is right."""
+    """Return the leaves that may have spoiled the sum of this peer, their center, which knows that its sum is right."""
     if not context.terms.checks_all:
-        return leaves if any(not each.is_unchecked for each in holdings.refuted.values()) else set()
+        # With the older protections, only the leaves' checksums test the sum. If they refuted it, any may be false.
+        was_refuted_by_checksums = any(not each.is_unchecked for each in holdings.refuted.values())
+        return leaves if was_refuted_by_checksums else set()
+    # Each leaf must sign these three statements in this order. Blame the leaves that were the first to fall silent.
     for kind in (Reveal, Challenge, Products):
-        if silent := leaves.difference(context.statements.signed(kind, holdings.enrolled.id)):
+        signers = context.statements.signed(kind, holdings.enrolled.id)
+        if silent := leaves.difference(signers):
             return silent
     return set()  # `p2pfl.gossip.group.suspension` finds whose checksums are wrong.
+
+
+class Suspension(NamedTuple):
+    """A suspension that begins now: of the member `who`, for so many `sums`."""
+
+    who: int
+    sums: int
 
 
 @dataclass
@@ -114,14 +142,37 @@ class Losses:
         self._records: dict[int, _Record] = {}
         """By member, in the order of their last losses."""
         self._split_suspects: set[int] = set()
-        """The members that can have caused all split votes, this peer included."""
+        """The members that were suspects in each of the recent split votes. This peer may be among them."""
         self._turn = 0
-        """Whose turn it is among them: how many split votes in a row have cleared none of them."""
+        """Which of these suspects is blamed, as an index into their sorted list that wraps around."""
 
     @property
     def suspended(self) -> tuple[int, ...]:
         """The members that are suspended now, the latest first."""
         return tuple(who for who, record in reversed(self._records.items()) if record.is_suspended)
+
+    def note(self, members: Collection[int], causes: Collection[int]) -> Suspension | None:
+        """Count a sum, and blame one member if a chunk was lost. Return the suspension that follows, if any.
+
+        Args:
+            members: those of the session; none if this peer has not got as far as to acknowledge uploads.
+            causes: what `causes_of_loss` returned. The one with the fewest losses so far is blamed, so that several
+                suspects are suspended in turn, until the losses end.
+        """
+        for member in self._records.keys() & members:
+            self._records[member].sums_since += 1
+        self._records = {who: record for who, record in self._records.items() if not record.is_forgiven}
+        if not causes:
+            return None
+        who = min(sorted(causes), key=self._losses_of)
+        earlier_losses = self._losses_of(who)
+        sums = LENGTHS[min(earlier_losses, len(LENGTHS) - 1)]
+        self._records.pop(who, None)  # so that its new record is the last one
+        self._records[who] = _Record(earlier_losses + 1, suspended_sums=sums)
+        return Suspension(who, sums) if sums else None
+
+    def _losses_of(self, who: int) -> int:
+        return self._records[who].losses if who in self._records else 0
 
     def end(self) -> None:
         """End all suspensions, because a session found no survivors: a suspended member cannot have caused that."""
@@ -129,35 +180,18 @@ class Losses:
             record.suspended_sums = min(record.suspended_sums, record.sums_since)
 
     def turn_after_split(self, causes: set[int]) -> set[int]:
-        """Return whom of these `causes` to blame for votes that were split and certified nobody; one at most.
+        """Narrow the `causes` of a split vote down to one member to blame; to none if there are none.
 
-        Peers that suspend different members find no survivors, which ends all suspensions. So all must choose the same
-        one, and the choice does not depend on who makes it.
+        If peers suspended different members, their next vote would fail, too. So all peers must blame the same one, and
+        follow the same rule: keep those that were also suspects in the earlier split votes, and try them in turn.
         """
         if not causes:
             return set()
-        possible = (self._split_suspects & causes) or causes
-        self._turn = self._turn + 1 if possible == self._split_suspects else 0
-        self._split_suspects = possible
-        return {sorted(possible)[self._turn % len(possible)]}
-
-    def note(self, members: Collection[int], causes: Collection[int]) -> tuple[int, int] | None:
-        """Count a sum. If several members can have caused a loss, they take turns, until the losses end.
-
-        Args:
-            members: of the session, if this peer has acknowledged uploads in it.
-            causes: what `causes_of_loss` returned.
-
-        Returns:
-            The member whose suspension begins, and for how many sums; None if none does.
-        """
-        for member in self._records.keys() & members:
-            self._records[member].sums_since += 1
-        self._records = {who: record for who, record in self._records.items() if not record.is_forgiven}
-        if not causes:
-            return None
-        who = min(sorted(causes), key=lambda each: self._records.get(each, _Record()).losses)
-        losses = self._records.pop(who, _Record()).losses
-        sums = LENGTHS[min(losses, len(LENGTHS) - 1)]
-        self._records[who] = _Record(losses + 1, suspended_sums=sums)
-        return (who, sums) if sums else None
+        repeated_suspects = self._split_suspects & causes
+        suspects = repeated_suspects or causes
+        if suspects == self._split_suspects:
+            self._turn += 1  # Blaming the last one has not helped, so try the next.
+        else:
+            self._turn = 0
+        self._split_suspects = suspects
+        return {sorted(suspects)[self._turn % len(suspects)]}

@@ -1,8 +1,12 @@
-"""The signed statements of one round. Their number is bounded, whatever members sign.
+"""Keeps the statements that a peer has received in one round, in bounded memory whatever the members send.
 
-Each statement has one slot, and the first to come keeps it. Slots stand in *rows*: a row has the statements of one kind
-in one session; adverts and enrollments, which come before a session, in one attempt to enroll. Within its row, a slot's
-*owner* is the statement's signer; for a result, it is the number of its chunk.
+A *statement* is a signed message of the protocol, such as a vote. Most belong to a *session*, which is one try at the
+round's sum and has an id. Adverts and enrollments come before a session exists, and belong to a numbered *attempt* to
+enroll. The session's id, or the attempt's number, is the statement's *scope*.
+
+The store has one *slot* for each kind of statement, scope and signer, such as "the vote of member 3 in session X". The
+first statement for a slot keeps it. A result, the signed sum of one chunk of the vectors, is an exception: two members
+may sign it, so its slot has the chunk's number in place of the signer. That number or signer is the slot's *owner*.
 """
 
 from collections.abc import Mapping
@@ -18,25 +22,24 @@ _Content = TypeVar("_Content", bound=Content)
 
 
 _Row = tuple[int, bytes | int]
-"""The number of a kind of statement; and the id of a session, or the number of an attempt."""
+"""A slot without its owner: the number of the kind of statement (`Content.kind`), and the scope."""
 
 
 def _slot_of(statement: Statement) -> tuple[_Row, int]:
-    """Return a statement's row and owner."""
+    """Return the slot of a statement, as its row and its owner."""
     content = statement.content
-    about = content.attempt if isinstance(content, _OF_ATTEMPTS) else content.session
+    scope = content.attempt if isinstance(content, _OF_ATTEMPTS) else content.session
     owner = content.chunk if isinstance(content, Result) else statement.signer
-    return (content.kind, about), owner
+    return (content.kind, scope), owner
 
 
 class Statements:
-    """Keeps one statement of each kind by each signer, in each attempt to enroll or session.
-
-    Results are kept by chunk instead of signer, because either the aggregator or its deputy may sign them.
+    """The statements of one round, one for each slot.
 
     Attributes:
-        session: the session that this peer takes part in or follows. Its statements are kept beyond `MAX_SESSIONS`,
-            or a member could use up its room with invented sessions, and so keep this peer from getting ready.
+        session: the id of the session that this peer takes part in or follows; empty until there is one. The limit
+            `MAX_SESSIONS` does not apply to it. Otherwise statements of invented sessions could crowd out those that
+            this peer needs.
     """
 
     def __init__(self) -> None:
@@ -50,16 +53,16 @@ class Statements:
     def __len__(self) -> int:
         return sum(map(len, self._signed.values()))
 
-    def of(self, kind: type[_Content], about: bytes | int) -> Mapping[int, _Content]:
-        """Return the contents of statements in this attempt or session, by signer, or by chunk for results."""
-        return self._contents.get((kind.kind, about), {})
+    def of(self, kind: type[_Content], scope: bytes | int) -> Mapping[int, _Content]:
+        """Return the contents of the statements of one kind and scope, by owner."""
+        return self._contents.get((kind.kind, scope), {})
 
-    def signed(self, kind: type[Content], about: bytes | int) -> Mapping[int, Statement]:
-        """Return the same statements with their signatures."""
-        return self._signed.get((kind.kind, about), {})
+    def signed(self, kind: type[Content], scope: bytes | int) -> Mapping[int, Statement]:
+        """Return the statements of one kind and scope, with their signatures, by owner."""
+        return self._signed.get((kind.kind, scope), {})
 
     def add(self, statement: Statement) -> bool:
-        """Keep a statement if its slot is free; return whether it was."""
+        """Store a statement if there is room for it; return whether it was stored."""
         if not self.takes(statement):
             return False
         row, owner = _slot_of(statement)
@@ -69,33 +72,37 @@ class Statements:
         self._counts[kind, owner] = self._counts.get((kind, owner), 0) + 1
         return True
 
-    def forget(self, kind: type[Content], about: bytes | int, owner: int) -> None:
+    def forget(self, kind: type[Content], scope: bytes | int, owner: int) -> None:
         """Forget a statement, so that its slot is free again."""
-        if self._signed.get((kind.kind, about), {}).pop(owner, None) is not None:
+        row = kind.kind, scope
+        removed = self._signed.get(row, {}).pop(owner, None)
+        self._contents.get(row, {}).pop(owner, None)
+        if removed is not None:
             self._counts[kind.kind, owner] -= 1
-        self._contents.get((kind.kind, about), {}).pop(owner, None)
 
     def takes(self, statement: Statement) -> bool:
-        """Return whether a statement's slot is free."""
+        """Return whether `add` would store a statement: its slot is free, and its owner is within the limit."""
         row, owner = _slot_of(statement)
-        return owner not in self._signed.get(row, {}) and not self._is_full(statement.content, owner)
+        return owner not in self._signed.get(row, {}) and not self._exceeds_limit(statement.content, owner)
 
     def holds(self, statement: Statement) -> bool:
-        """Return whether this very statement is here."""
+        """Return whether this very statement is stored."""
         row, owner = _slot_of(statement)
         first = self._signed.get(row, {}).get(owner)
         return first is not None and first.body == statement.body
 
     def contradicts(self, statement: Statement) -> bool:
-        """Return whether the signer signed something else for the same slot; False for results."""
+        """Return whether the signer signed something else for the same slot."""
+        if isinstance(statement.content, Result):  # The stored one may have another signer.
+            return False
         row, owner = _slot_of(statement)
-        first = None if isinstance(statement.content, Result) else self._signed.get(row, {}).get(owner)
+        first = self._signed.get(row, {}).get(owner)
         return first is not None and first.body != statement.body
 
-    def _is_full(self, content: Content, owner: int) -> bool:
-        # Memory exhaustion: a member signs statements of ever new sessions.
-        is_full = self._counts.get((content.kind, owner), 0) >= MAX_SESSIONS
-        return is_full and not isinstance(content, _OF_ATTEMPTS) and content.session != self.session
+    def _exceeds_limit(self, content: Content, owner: int) -> bool:
+        """Return whether a statement must be dropped, so that nobody can fill the memory with invented sessions."""
+        is_exempt = isinstance(content, _OF_ATTEMPTS) or content.session == self.session
+        return not is_exempt and self._counts.get((content.kind, owner), 0) >= MAX_SESSIONS
 
 
 def content_as(kind: type[_Content], statement: Statement) -> _Content:

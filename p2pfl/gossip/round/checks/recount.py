@@ -1,66 +1,44 @@
-"""Recount: compare a result with the uploads, if checksums did not show that it is the sum.
+"""Recount: decides on a result by comparing it with the uploads, if checksums did not show that it is their sum.
 
-A *result* is the signed sum of one chunk over the *survivors*, the members in the sum. `check.py` hands over those
-that it has in doubt after each of its two runs; usually there are none. For each, a few members compare it (`_compare`)
-and sign what they found (`_tell`), and then all decide on it (`_decide`).
+Members cut their vectors into *chunks*, and *upload* each chunk to the member that sums it. That member, the *signer*,
+signs the sum as the chunk's *result*. The members in the sum are the *survivors*. `check.py` tests all results by
+checksums, in a first *run*, and in a second one for results that were made again. Usually that settles them.
 
-Checksums are missing if a survivor dies, and the signer's own checksum proves little if nobody else has its upload. An
-aggregator that lies could wait for that. So the next members after the signer request all uploads of the chunk. They
-must add up to the result. If one upload is gone with its sender, the result less the others must be what that sender
-had committed to. A result counts once more members than may collude, its signer among them, stand for it.
+But checksums are missing if a survivor dies, and a lying signer could wait for that. So `check.py` hands each result
+that remains in doubt to this file:
 
-With `averaging.protection = 3`, a member that finds a result false signs that (`FalseSum`), and so is a *witness*. Then
-all survivors compare this result, and enough witnesses convict its signer. A result names the commitments of its
-summands, and members compare it with no others. So an honest signer is safe from a member that uploads one thing to it,
-and another to them.
+1. A few survivors, the *recounters*, fetch the chunk's uploads and add them up again (`comparisons.py`).
+2. Each signs which results it has found right (`_sign_findings`).
+3. Every member counts these signatures (`_decide`). A result counts once more members than may collude vouch for it,
+   its signer among them. Otherwise it is *given up*, and another member may sum the chunk again.
+
+From `averaging.protection = 3` on, a member that finds a result false signs that (`FalseSum`), and so is a *witness*.
+Then all survivors compare this result, and enough witnesses convict its signer.
+
+Nothing here does I/O. The session calls `advance` again and again, and carries out the effects that it returns.
+Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from enum import Enum, auto
-from functools import partial
 from typing import NamedTuple
 
-import numpy as np
-
-from p2pfl.core.machine import Compute, Effect, Send
-from p2pfl.core.statements import DIGEST_BYTES, Adopted, Commitments, FalseSum, Result, Statement
-from p2pfl.core.wire import Part, Want
-from p2pfl.crypto.masking.layout import Layout
+from p2pfl.core.machine import Effect
+from p2pfl.core.statements import DIGEST_BYTES, FalseSum, Result, Statement
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Verdict, has_digest_of
 from p2pfl.gossip.round.checks.check import FIRST_RUN, Check
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.checks.comparisons import Comparisons, State, witnesses_against
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.plain_sum import is_result
 from p2pfl.gossip.round.rules import Certificate
-from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.statement_store import content_as
 
-
-class _State(Enum):
-    """How far this peer is with comparing one result. It waits, may compute, and ends in one of the other states."""
-
-    WAITING = auto()  # The uploads are not here yet, or this peer has no reason to compare.
-    COMPUTING = auto()
-    RIGHT = auto()
-    FALSE = auto()
-    LACKS_SIGNER = auto()  # Too many uploads are missing to compare, that of the result's signer among them.
-    LACKS_OTHERS = auto()  # Too many are missing, and the signer's is here. Statements call this `unchecked`.
-
-
-@dataclass
-class _Comparison:
-    """One result in one run, as this peer compares it. Only the wait for uploads in the clear is timed."""
-
-    state: _State = _State.WAITING
-    waits_since: float | None = None
-
-    @property
-    def has_ended(self) -> bool:
-        return self.state not in (_State.WAITING, _State.COMPUTING)
+COMPARE_STAGES = 4
+"""The stages after which a recounter signs what it has found so far."""
+DECIDE_STAGES = 6
+"""The stages after which a result that too few recounters have found right is given up."""
 
 
 class _Answers(NamedTuple):
@@ -71,7 +49,15 @@ class _Answers(NamedTuple):
 
 
 class Recount:
-    """Decides on the results that `Check` could not settle; only in groups, and with `averaging.protection`."""
+    """Decides on the results that `Check` could not settle. For star-shaped groups, see `star_recount.py`.
+
+    Args:
+        context: the round's terms, deadlines and signed statements.
+        holdings: the uploads and results that this peer has received.
+        certificate: the agreed list of the survivors.
+        check: the check by checksums, which is told each decision. Its `doubts` are the chunks to decide on. Those that
+            checksums or witnesses have disagreed with are also in its set `contradicted`.
+    """
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
         self.context = context
@@ -79,11 +65,7 @@ class Recount:
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
         self._check = check
-        self._comparisons: dict[tuple[int, int], _Comparison] = {}
-        """By chunk and run."""
-
-    def _comparison(self, chunk: int, run: int) -> _Comparison:
-        return self._comparisons.setdefault((chunk, run), _Comparison())
+        self._comparisons = Comparisons(context, holdings, certificate, check)
 
     def advance(self, masks: tuple[Mask, ...] | None, own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the results that are this peer's part, and decide on all as far as possible.
@@ -103,19 +85,22 @@ class Recount:
                 effects += self._do_own_part(chunks, run, masks, own_chunk)
             for chunk in chunks:
                 effects += self._decide(chunk, run)
-        self.holdings.recounting &= self._check.doubts.keys()
+        self.holdings.recounting &= self._check.doubts.keys()  # Decided chunks need no more uploads.
         return effects
 
     def _set_deadlines(self, run: int) -> None:
         context = self.context
         stage = context.deadlines.stage
-        context.set_for_transfer(Wait.RECOUNT, self.enrolled, 4 * stage, vectors=2, run=run)
-        # A silent liar can seem gone to this peer alone. The others compare only when their check has timed out.
-        ahead = context.deadlines.left(Wait.VERDICTS, run) if context.terms.guards.keeps_step else 0.0
-        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, ahead + 6 * stage, vectors=2, run=run)
+        context.set_for_transfer(Wait.RECOUNT, self.enrolled, COMPARE_STAGES * stage, vectors=2, run=run)
+        others_lag = 0.0
+        if context.terms.guards.keeps_step:  # from protection 4 on
+            # A silent liar can seem gone to this peer alone, whose check then ends early. The others begin their
+            # recount only when their wait for its checksums has timed out.
+            others_lag = context.deadlines.left(Wait.VERDICTS, run)
+        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, others_lag + DECIDE_STAGES * stage, vectors=2, run=run)
 
     def _show_checksums(self) -> list[Effect]:
-        """Pass on all checksums: a liar may have told members different ones, which convicts it once they meet."""
+        """Pass on all signed checksums, once a stage. If a liar has signed different ones, the two convict it."""
         context = self.context
         deadlines = context.deadlines
         if not self._check.contradicted:
@@ -134,21 +119,40 @@ class Recount:
         assigned = [chunk for chunk in chunks if self.context.terms.me in self._recounters(chunk, run)]
         for chunk in chunks:
             if chunk in assigned or self._witnesses(chunk):
-                effects += self._compare(chunk, run, masks, own_chunk)
+                effects += self._comparisons.advance(chunk, run, masks, own_chunk)
                 effects += self._testify(chunk, run)
-        return effects + self._tell(assigned + self._stand_for_own(chunks, run), run)
+        own_results = self._own_results(chunks)
+        for chunk in own_results:
+            self._comparisons.set_right(chunk, run)
+        return effects + self._sign_findings(assigned + own_results, run)
 
-    def _stand_for_own(self, chunks: Iterable[int], run: int) -> list[int]:
-        """Count the results that this peer has made as right, and return their chunks.
+    def _own_results(self, chunks: Iterable[int]) -> list[int]:
+        """Return the chunks whose result this peer has made itself, and so confirms without a comparison.
 
-        Aggregator and deputy may both have signed the same one. Then each waits for the other to compare it. Members
-        that hold this peer's signature do not count its word a second time.
+        Two members, a chunk's aggregator and its deputy, may both have signed the same result. Without this, each would
+        wait for the other to compare it. Members that know this peer as the signer ignore its confirmation.
         """
         terms = self.context.terms
-        own = [chunk for chunk in chunks if terms.guards.keeps_step and self._signed(chunk).signer == terms.me]
-        for chunk in own:
-            self._comparison(chunk, run).state = _State.RIGHT
-        return own
+        if not terms.guards.keeps_step:  # only from protection 4 on
+            return []
+        return [chunk for chunk in chunks if self._signed(chunk).signer == terms.me]
+
+    def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
+        """Return who compares a result: the next survivors after its signer that took part in its check."""
+        signer = self._signed(chunk).signer
+        silent = self._silent(chunk, run)
+        members = self.enrolled.members
+        place = members.index(signer)
+        able = set(self.survivors) - silent - {signer}
+        following = [who for who in (*members[place:], *members[:place]) if who in able]
+        count = 2 * self._needed  # Then enough honest ones remain, even if all colluders are among them.
+        with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        has_somebody_failed = not silent <= with_checksums
+        # A survivor without checksums has usually died, and then one recounter less is enough. Protection 4 does not
+        # rely on that: a silent liar could leave the comparison to a single member, which it has slowed down.
+        if has_somebody_failed and not self.context.terms.guards.keeps_step:
+            count -= 1
+        return tuple(following[:count])
 
     def _silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors that took no part in the check of a result; never its signer."""
@@ -157,53 +161,30 @@ class Recount:
         signer = self._check.doubts[chunk].signer
         result = statements.of(Result, session)[chunk]
         with_checksums = statements.of(CHECKSUMS[run], session)
-        challenges = statements.of(CHALLENGES[run], session).items()
-        took_part = {who for who, each in challenges if who in with_checksums and has_digest_of(each.digests, result)}
+        # A survivor's challenge names the results that it has checked, by their digests.
+        challenges = statements.of(CHALLENGES[run], session)
+        checked_this_result = {who for who, each in challenges.items() if has_digest_of(each.digests, result)}
+        took_part = checked_this_result.intersection(with_checksums)
         return set(self.survivors) - took_part - {signer}
 
-    def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
-        """Return who compares a result: the next survivors after its signer that are there.
-
-        They are twice as many as may collude, so that liars among them cannot keep a right result from counting. If
-        somebody has signed no checksums, which is usually a death, one less is enough. Not with `protection = 4`: a
-        silent liar could leave the comparison to a single member whose stages it has made too long for the others.
-        """
-        signer = self._signed(chunk).signer
-        silent = self._silent(chunk, run)
-        members = self.enrolled.members
-        place = members.index(signer)
-        able = set(self.survivors) - silent - {signer}
-        following = [who for who in (*members[place:], *members[:place]) if who in able]
-        with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
-        count = 2 * self._needed
-        lacks_checksums = not silent <= with_checksums
-        if lacks_checksums and not self.context.terms.guards.keeps_step:
-            count -= 1
-        return tuple(following[:count])
-
     def _signed(self, chunk: int) -> Statement:
+        """Return the signed result of a chunk."""
         return self.context.statements.signed(Result, self.enrolled.id)[chunk]
 
     def _witnesses(self, chunk: int) -> list[Statement]:
-        """Return the statements of those who have found a chunk's result false."""
-        result = self._signed(chunk)
-        testimonies = self.context.statements.signed(FalseSum, self.enrolled.id).items()
-        return [
-            each
-            for who, each in testimonies
-            if who != result.signer and content_as(FalseSum, each).digest == result.digest()
-        ]
+        return witnesses_against(self.context, self._signed(chunk))
 
     def _testify(self, chunk: int, run: int) -> list[Effect]:
         """Sign that a result is false, if this peer has found so; once in a session."""
         context = self.context
         session = self.enrolled.id
         signed = self._signed(chunk)
-        is_false = self._comparison(chunk, run).state is _State.FALSE
+        is_false = self._comparisons.state(chunk, run) is State.FALSE
         if not is_false or context.terms.me in context.statements.of(FalseSum, session):
             return []
         summands = content_as(Result, signed).summands
-        # Framing: an uploader that gave members different chunks would make an honest sum look false.
+        # A result has a digest of the uploads that it sums. Testify only if this peer has added up the same ones: an
+        # uploader that gave different uploads to different members would make an honest sum look false.
         if not summands or summands != self.holdings.summands(chunk):
             return []
         return context.publish(FalseSum(context.terms.round, session, signed.digest()))
@@ -213,109 +194,26 @@ class Recount:
         """How many others have to find that a result is right: with its signer, more than may collude."""
         return max(1, self.context.terms.colluders)
 
-    def _compare(
-        self, chunk: int, run: int, masks: tuple[Mask, ...], own_chunk: Callable[[int], list[Effect]]
-    ) -> list[Effect]:
-        """Request the uploads of a chunk, and compare its result with them once they are here."""
-        context = self.context
-        holdings = self.holdings
-        if self._comparison(chunk, run).state is not _State.WAITING or self._signed(chunk).signer == context.terms.me:
-            return []
-        if chunk not in holdings.recounting:
-            holdings.recounting.add(chunk)
-            context.deadlines.restart(Wait.REPEAT)
-        if (chunk, context.terms.me) not in holdings.uploads:
-            return own_chunk(chunk)
-        if chunk not in holdings.unchecked:  # The result itself is not here.
-            return []
-        if context.masks is None:
-            return self._compare_plain(chunk, run)
-        return self._compare_masked(chunk, run, context.masks.of(self.enrolled.base), masks)
-
-    def _compare_masked(self, chunk: int, run: int, terms: MaskTerms, masks: tuple[Mask, ...]) -> list[Effect]:
-        """Add up the masked uploads of a chunk, once at most one is missing. Give up if more stay missing."""
-        context = self.context
-        holdings = self.holdings
-        enrolled = self.enrolled
-        missing = {who for who in self.survivors if not holdings.is_whole(chunk, who)}
-        # Members that have adopted an average have written it over what they uploaded.
-        have_adopted = context.statements.of(Adopted, enrolled.id)
-        is_awaited = any(context.is_here(who) and who not in have_adopted for who in missing)
-        if len(missing) > 1 and is_awaited and not context.deadlines.is_over(Wait.RECOUNT, run):
-            return []
-        committed = context.statements.of(Commitments, enrolled.id)
-        if len(missing) > 1 or not missing <= committed.keys():  # Only one upload can be inferred from the others.
-            signer = self._check.doubts[chunk].signer
-            self._end(chunk, run, _State.LACKS_SIGNER if signer in missing else _State.LACKS_OTHERS)
-            return []
-        self._comparison(chunk, run).state = _State.COMPUTING
-        layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
-        result = np.asarray(holdings.unchecked[chunk], np.uint8)
-        uploads = [
-            np.asarray(holdings.uploads[chunk, who].payload, np.uint8) for who in self.survivors if who not in missing
-        ]
-        commitment = b""  # to the upload that is missing, if one is
-        for who in missing:
-            commitment = b"".join(committed[who].digests[chunk : chunk + 1])
-        task = partial(
-            is_sum, terms, terms.ring(len(enrolled.members)), layout, chunk, result, uploads, masks, commitment
-        )
-        return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
-
-    def _compare_plain(self, chunk: int, run: int) -> list[Effect]:
-        """Compute a result in the clear again. Its signer has to show uploads that do not come from their senders."""
-        context = self.context
-        holdings = self.holdings
-        terms = self.context.terms
-        deadlines = self.context.deadlines
-        comparison = self._comparison(chunk, run)
-        if uploads := holdings.plain_uploads(chunk):
-            comparison.state = _State.COMPUTING
-            result = holdings.unchecked[chunk]
-            task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=terms.takes_median)
-            return [Compute(context.key(Step.RECOUNT, chunk, run), task, (len(uploads) + 1) * result.nbytes)]
-        if comparison.waits_since is None:
-            comparison.waits_since = deadlines.now
-        if deadlines.now < comparison.waits_since + deadlines.patience.seconds:
-            return []
-        effects: list[Effect] = []
-        # The signer holds all uploads, and so does a witness against it.
-        holders = {each.signer for each in (self._signed(chunk), *self._witnesses(chunk)[:1])}
-        for who in sorted(holders - {terms.me}):
-            is_due = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
-            if is_due and who not in context.traffic.coming and (chunk, who) not in holdings.answered:
-                holdings.asked.add((chunk, who))
-                want = Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, chunk)
-                effects.append(Send(terms.roster[who], want))
-        return effects
-
     def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
-        """Take what a comparison found."""
-        self._end(chunk, run, _State.RIGHT if is_right else _State.FALSE)
+        """Take the outcome of a computation that `Comparisons` has started."""
+        self._comparisons.end(chunk, run, State.RIGHT if is_right else State.FALSE)
 
-    def _end(self, chunk: int, run: int, state: _State) -> None:
-        self._comparison(chunk, run).state = state
-        self.holdings.recounting.discard(chunk)
-        may_have_to_sum = state is not _State.RIGHT and chunk in self.enrolled.own_chunks
-        if not may_have_to_sum:
-            self.holdings.forget_uploads(chunk)
-
-    def _tell(self, chunks: list[int], run: int) -> list[Effect]:
+    def _sign_findings(self, chunks: list[int], run: int) -> list[Effect]:
         """Sign which results are right, once all of this peer's part are compared, or the others wait no longer."""
         context = self.context
         session = self.enrolled.id
         kind = RECOUNTS[run]
-        is_done = all(self._comparison(chunk, run).has_ended for chunk in chunks)
-        is_computing = any(each.state is _State.COMPUTING for each in self._comparisons.values())
-        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and not is_computing
-        if not chunks or not (is_done or is_late) or context.terms.me in context.statements.of(kind, session):
+        is_done = all(self._comparisons.has_ended(chunk, run) for chunk in chunks)
+        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and not self._comparisons.is_computing
+        has_signed = context.terms.me in context.statements.of(kind, session)
+        if not chunks or has_signed or not (is_done or is_late):
             return []
         right = []  # By chunk, the digest of its result if that is right, else zeros.
-        unchecked = 0  # One bit for each chunk.
+        unchecked = 0  # One bit for each chunk, which is set if uploads were missing to compare it.
         for chunk, digest in enumerate(self.holdings.result_digests()):
-            state = self._comparison(chunk, run).state
-            right.append(digest if state is _State.RIGHT else bytes(DIGEST_BYTES))
-            if state is _State.LACKS_OTHERS:
+            state = self._comparisons.state(chunk, run)
+            right.append(digest if state is State.RIGHT else bytes(DIGEST_BYTES))
+            if state is State.LACKS_OTHERS:
                 unchecked |= 1 << chunk
         return context.publish(kind(context.terms.round, session, tuple(right), unchecked))
 
@@ -331,10 +229,10 @@ class Recount:
         5. Nobody will find it right any more: give it up.
         """
         witnesses = self._witnesses(chunk)
-        # Framing: colluders alone are too few witnesses to convict a signer.
+        # More witnesses are needed than may collude, so that liars cannot frame an honest signer.
         if len(witnesses) >= witnesses_needed(self.context.terms):
             return self._convict_signer(chunk, witnesses)
-        if self._comparison(chunk, run).state is _State.FALSE:
+        if self._comparisons.state(chunk, run) is State.FALSE:
             return [] if self._may_others_need_upload(chunk, run) else self._check.give_up(chunk)
         answers = self._answers(chunk, run)
         if len(answers.confirming) >= self._needed:
@@ -358,10 +256,10 @@ class Recount:
         return bool(self._witnesses(chunk)) or not answered >= set(self._recounters(chunk, run))
 
     def _answers(self, chunk: int, run: int) -> _Answers:
-        """Return what members have signed of a result in `_tell`."""
+        """Return what members have signed of a result in `_sign_findings`."""
         recounts = self.context.statements.of(RECOUNTS[run], self.enrolled.id)
         digest = self.holdings.result_digests()[chunk]
-        # Self-approval: the signer of a result is no judge of it.
+        # The signer of a result cannot confirm it.
         judges = set(self.enrolled.members) - {self._signed(chunk).signer}
         of_judges = {who: each for who, each in recounts.items() if who in judges}
         return _Answers(
@@ -382,18 +280,20 @@ class Recount:
     def _can_nobody_compare(self, chunk: int, run: int, answers: _Answers) -> bool:
         """Return whether a result is in doubt only because the uploads of two other survivors are gone.
 
-        A signer that has noticed could make it anything. So it is given up, and at once: members of release 0.2.0 adopt
-        it then, and begin the next round.
+        Nobody can compare such a result, so a signer that knows this could have signed anything. It is given up without
+        waiting for the deadline, because members with release 0.2.0 adopt it and begin the next round at once.
         """
         have_enough_tried = len(answers.confirming | answers.unable) >= self._needed
+        # `withheld` has the chunks whose check lacks a part that the signer itself may have kept back.
         is_signer_suspect = run > FIRST_RUN or chunk in self._check.contradicted | self._check.withheld
         is_disputed = is_signer_suspect or bool(self._witnesses(chunk))
         return have_enough_tried and not is_disputed and self._are_two_dead(chunk, run)
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
-        """Return whether two other survivors died before their checksums, or are excluded. Being ahead is no death."""
+        """Return whether two other survivors died before their checksums, or are convicted of a lie."""
         context = self.context
         silent = self._silent(chunk, run) - context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        # A member that is already in a later round is silent, too, but not dead.
         dead = {who for who in silent if not context.is_here(who) and not context.is_ahead(who)}
-        excluded = context.convictions.keys() & self.survivors
-        return self._signed(chunk).signer not in excluded and len(dead | excluded) > 1
+        convicted = context.convictions.keys() & self.survivors
+        return self._signed(chunk).signer not in convicted and len(dead | convicted) > 1

@@ -1,11 +1,17 @@
 """The recount of a star: if checksums did not show that the center's result is the sum, the center shows the uploads.
 
-In a star, the center sums the vectors of its leaves, as one chunk. The members in the sum are its *survivors*.
+A *star* is a group in which one member, the center, sums the masked vectors (*uploads*) of the others, its leaves. The
+center signs that sum, the *result*. The members in the sum are its *survivors*. Each has signed a hash of its upload,
+its *commitment*. Usually checksums confirm the result (`check.py`), and this file is not needed. Otherwise:
 
-Leaves may lack links with each other, so each requests the other survivors' masked uploads from the center, one at a
-time. It learns what the center knows anyway. If they are what their senders had committed to, it signs whether they add
-up to the result (`Recount`) or not (`FalseSum`). Enough signatures settle the result, or convict the center. An honest
-center is safe, because leaves add up only what it has shown them itself.
+1. Each leaf requests the other survivors' uploads from the center, one at a time, because leaves may lack links with
+   each other. It learns only what the center knows anyway.
+2. If the uploads match their commitments, the leaf adds them up, and signs whether they give the result (`Recount`) or
+   not (`FalseSum`, which makes it a *witness*). An honest center is safe: leaves add up only what it has shown them.
+3. Every member counts these signatures, and accepts the result, convicts the center, or gives the result up.
+
+Nothing here does I/O. The session calls `advance` again and again, and carries out the effects that it returns.
+Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
 """
 
 from collections.abc import Callable
@@ -31,7 +37,9 @@ from p2pfl.gossip.round.secure_sum import is_sum
 from p2pfl.gossip.round.traffic import usual_seconds
 
 CHUNK = 0
-"""The only chunk of a star."""
+"""Other groups sum a vector in several chunks. A star sums it whole, as its only chunk."""
+RECOUNT_STAGES = 4
+"""The stages that a recount may take, beside the time for sending the uploads."""
 
 
 class _Finding(Enum):
@@ -42,7 +50,15 @@ class _Finding(Enum):
 
 
 class StarRecount:
-    """Decides on a center's result that `Check` could not settle. It stands in for `recount.Recount`."""
+    """Decides on a center's result that `Check` could not settle. It has the methods of `recount.Recount`.
+
+    Args:
+        context: the round's terms, deadlines and signed statements.
+        holdings: the vectors that this peer has received, and what it has requested.
+        certificate: the agreed list of the survivors.
+        check: the check by checksums, which is told the decision. The chunk is in its set `contradicted` once
+            checksums or a witness have disagreed with the result, which means that somebody has lied.
+    """
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
         self.context = context
@@ -54,19 +70,109 @@ class StarRecount:
         self._others = [who for who in certificate.survivors if who != context.terms.me]
         self._has_seen_uploads = False
         """Whether all uploads were shown, so that this peer requests and compares no more."""
-        self._finding_to_tell: _Finding | None = None
-        """What the comparison found, until `_tell` has signed it."""
+        self._unsigned_finding: _Finding | None = None
+        """What the comparison found, until `_sign_finding` has signed it."""
 
     def advance(self, masks: tuple[Mask, ...] | None, _own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
-        """Compare the result with the uploads, or as the center wait until the leaves have."""
+        """Compare the result with the uploads, or as the center wait until the leaves have.
+
+        `masks` are what must be taken off the sum of the uploads; None until they are known.
+        """
         effects: list[Effect] = []
         if masks is not None and not self._is_center and not self._has_seen_uploads:
             effects += self._compare(masks)
-        return effects + self._tell() + self._show_checksums() + self._decide()
+        return effects + self._sign_finding() + self._show_checksums() + self._decide()
 
     @property
     def _is_center(self) -> bool:
         return self.context.terms.me == self._center
+
+    @property
+    def _signed_result(self) -> Statement:
+        return self.context.statements.signed(Result, self.enrolled.id)[CHUNK]
+
+    @property
+    def _false_sum(self) -> FalseSum:
+        """What a witness against the result signs."""
+        return FalseSum(self.context.terms.round, self.enrolled.id, self._signed_result.digest())
+
+    # Comparing, as a leaf
+
+    def _compare(self, masks: tuple[Mask, ...]) -> list[Effect]:
+        """Request the next upload from the center. Once all are here, start a computation for `compared`."""
+        context = self.context
+        holdings = self.holdings
+        enrolled = self.enrolled
+        if missing := [who for who in self._others if who not in holdings.shown]:
+            return self._request(missing[0])
+        committed = context.statements.of(Commitments, enrolled.id)
+        has_all_commitments = committed.keys() >= set(self.certificate.survivors)
+        if context.masks is None or not has_all_commitments:
+            return []
+        self._has_seen_uploads = True
+        shown = holdings.shown  # By uploader, its upload and the hash of that.
+        holdings.shown = {}
+        # The center could show invented uploads that add up to its false sum. But a leaf could also have signed two
+        # commitments. So this peer signs nothing, and sends the center the commitments that it has.
+        if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
+            return context.show((Commitments,), enrolled.id, [self._center])
+        terms = context.masks.of(enrolled.base)
+        own_commitment = committed[context.terms.me].digests[CHUNK]
+        ring = terms.ring(len(enrolled.members))
+        chunk_count = 1
+        layout = Layout(context.terms.parameters, chunk_count, terms.bits)
+        result = np.asarray(holdings.unchecked[CHUNK], np.uint8)
+        uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
+        # The own upload is not shown. The result less the others must match this peer's commitment to it.
+        task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own_commitment)
+        input_bytes = (len(uploads) + 1) * result.nbytes
+        return [Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, input_bytes)]
+
+    def _request(self, uploader: int) -> list[Effect]:
+        """Request one member's upload from the center, unless it has come, is under way, or was just requested."""
+        number = self.enrolled.members.index(uploader)
+        context = self.context
+        terms = self.context.terms
+        deadlines = self.context.deadlines
+        center = self._center
+        is_center_sending = center in context.traffic.coming
+        if is_center_sending or (number, center) in self.holdings.answered:
+            return []
+        may_ask_again = context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds)
+        if not may_ask_again:
+            return []
+        self.holdings.asked.add((number, center))
+        return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
+
+    def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
+        """Take the outcome of the computation that `_compare` has started."""
+        self._unsigned_finding = _Finding.RIGHT if is_right else _Finding.FALSE
+
+    def _sign_finding(self) -> list[Effect]:
+        """Sign what the comparison found, once."""
+        context = self.context
+        finding = self._unsigned_finding
+        if finding is None:
+            return []
+        self._unsigned_finding = None
+        if finding is _Finding.RIGHT:
+            digests = self.holdings.result_digests()
+            return context.publish(Recount(context.terms.round, self.enrolled.id, digests, unchecked=0))
+        if self.certificate.is_second:
+            # The members have voted on the survivors twice. An honest center may have summed those of the first vote.
+            return []
+        self._check.contradicted.add(CHUNK)
+        return context.publish(self._false_sum)
+
+    def _show_checksums(self) -> list[Effect]:
+        """Send the center all signed checksums, once a stage. A lying leaf may have given it different ones."""
+        context = self.context
+        deadlines = self.context.deadlines
+        if not context.traffic.may_answer((self._center, "checksums"), deadlines.now, deadlines.stage):
+            return []
+        return context.show((Challenge, Products), self.enrolled.id, [self._center])
+
+    # Deciding
 
     def _decide(self) -> list[Effect]:
         """Convict the center, let its result count, wait, or give the result up. The first rule that applies decides.
@@ -77,28 +183,35 @@ class StarRecount:
         """
         check = self._check
         witnesses = self._witnesses()
-        # Framing: colluding leaves alone are too few witnesses to convict the center.
+        # More witnesses are needed than may collude, so that liars cannot frame an honest center.
         if len(witnesses) >= witnesses_needed(self.context.terms):
-            self.context.accuse((self._signed, *witnesses))
+            self.context.accuse((self._signed_result, *witnesses))
             check.contradicted.add(CHUNK)
             return check.give_up(CHUNK)
         agreeing = self._agreeing()
         if self._are_enough(agreeing):
-            # A liar may have told the leaves something else, so that they need more of them to compare. The center
-            # keeps the uploads until `adopt.py` settles the result: then an honest leaf has it, too.
-            if not (self._is_center and self._awaits_leaves(agreeing)):
-                check.close(CHUNK, Verdict.AGREED if CHUNK in check.contradicted else Verdict.COMPARED)
-            return []
+            return self._accept(agreeing)
         if CHUNK not in check.contradicted and check.passes_late(CHUNK):
-            check.close(CHUNK, Verdict.PASSED)  # A center that had all checksums in time shows nothing any more.
+            # This must suffice: a center that got all checksums in time has ended its check, and shows no uploads.
+            check.close(CHUNK, Verdict.PASSED)
             return []
         is_waiting = self._awaits_leaves(agreeing) if self._is_center else self._awaits_center()
         return [] if is_waiting else check.give_up(CHUNK)
 
+    def _accept(self, agreeing: set[int]) -> list[Effect]:
+        """Let the result count, which the `agreeing` members have found right. The center may have to wait first."""
+        # Accepting frees the uploads. But a liar may have sent its signature only to the center, so that honest leaves
+        # still need the uploads. Once enough members have adopted the result, `adopt.py` ends this wait.
+        if self._is_center and self._awaits_leaves(agreeing):
+            return []
+        overrules_checksums = CHUNK in self._check.contradicted
+        self._check.close(CHUNK, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
+        return []
+
     def _witnesses(self) -> list[Statement]:
         """Return the statements of the leaves that have found the result false."""
         signed = self.context.statements.signed(FalseSum, self.enrolled.id)
-        return [each for who, each in signed.items() if who != self._center and each.content == self._testimony]
+        return [each for who, each in signed.items() if who != self._center and each.content == self._false_sum]
 
     def _agreeing(self) -> set[int]:
         """Return the members that have found the result right, or have adopted it."""
@@ -109,22 +222,11 @@ class StarRecount:
         have_adopted = {each.signer for each in adopters(statements, session, results_digest(digests))}
         return have_compared | have_adopted
 
-    def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
-        """Take what the comparison found."""
-        self._finding_to_tell = _Finding.RIGHT if is_right else _Finding.FALSE
-
-    @property
-    def _signed(self) -> Statement:
-        return self.context.statements.signed(Result, self.enrolled.id)[CHUNK]
-
-    @property
-    def _testimony(self) -> FalseSum:
-        return FalseSum(self.context.terms.round, self.enrolled.id, self._signed.digest())
-
     def _are_enough(self, leaves: set[int]) -> bool:
         """Return whether these leaves and the center are so many that no other result can have as many.
 
-        Then one of them also had the center's commitment before the masks came off; see `unmask`.
+        Then an honest one of them also had the center's commitment before the masks came off, so that the center could
+        not choose its own upload after it had seen the sum; see `stages/unmask.py`.
         """
         survivors = self.certificate.survivors
         backers = len({*leaves, self._center}.intersection(survivors))
@@ -135,80 +237,21 @@ class StarRecount:
         """Return whether this peer, the center, keeps the uploads for leaves that may still compare them."""
         context = self.context
         deadlines = self.context.deadlines
-        shown_bytes = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)
-        # Only the center sees that a leaf is gone. The others first wait for its checksums.
-        deadlines.set(Wait.RECOUNTED, (VERDICT_STAGES + 4) * deadlines.stage + usual_seconds(shown_bytes))
+        shown_bytes = len(self._others) ** 2 * self.enrolled.format.size(CHUNK)  # about each upload to each leaf
+        # Only the center sees that a leaf is gone. The other leaves wait `VERDICT_STAGES` for that leaf's checksums
+        # before they begin their recount.
+        stages = VERDICT_STAGES + RECOUNT_STAGES
+        deadlines.set(Wait.RECOUNTED, stages * deadlines.stage + usual_seconds(shown_bytes))
         undecided = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
-        is_over = deadlines.is_due(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE)
-        is_one_honest = len(undecided) > context.terms.colluders
-        could_tip_result = not self._are_enough(agreeing) and self._are_enough(agreeing | undecided)
-        return (is_one_honest or could_tip_result) and not is_over
+        if deadlines.is_due(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE):
+            return False
+        is_honest_leaf_undecided = len(undecided) > context.terms.colluders
+        could_undecided_make_quorum = not self._are_enough(agreeing) and self._are_enough(agreeing | undecided)
+        return is_honest_leaf_undecided or could_undecided_make_quorum
 
     def _awaits_center(self) -> bool:
-        """Return whether this peer, a leaf, still waits for the center's uploads or the other leaves' word."""
+        """Return whether this peer, a leaf, still waits for the center's uploads or the other leaves' signatures."""
         context = self.context
         deadlines = self.context.deadlines
-        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, 4 * deadlines.stage, len(self._others))
+        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, RECOUNT_STAGES * deadlines.stage, len(self._others))
         return not deadlines.is_over(Wait.RECOUNTED) and not context.are_gone([self._center], Wait.RECOUNTERS_GONE)
-
-    def _compare(self, masks: tuple[Mask, ...]) -> list[Effect]:
-        """Request the next upload from the center. Once all are here, have them added up."""
-        context = self.context
-        holdings = self.holdings
-        enrolled = self.enrolled
-        if missing := [who for who in self._others if who not in holdings.shown]:
-            return self._request(enrolled.members.index(missing[0]))
-        committed = context.statements.of(Commitments, enrolled.id)
-        if context.masks is None or not committed.keys() >= set(self.certificate.survivors):
-            return []
-        self._has_seen_uploads = True
-        shown = holdings.shown
-        holdings.shown = {}
-        # Substitution: the center shows invented uploads that add up to its false sum.
-        if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
-            return context.show((Commitments,), enrolled.id, [self._center])  # A leaf may have signed two.
-        terms = context.masks.of(enrolled.base)
-        own = committed[context.terms.me].digests[CHUNK]
-        ring = terms.ring(len(enrolled.members))
-        layout = Layout(context.terms.parameters, 1, terms.bits)
-        result = np.asarray(holdings.unchecked[CHUNK], np.uint8)
-        uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
-        # The own upload is not shown. The result less the others must match this peer's commitment to it.
-        task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own)
-        return [Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, (len(uploads) + 1) * result.nbytes)]
-
-    def _request(self, number: int) -> list[Effect]:
-        """Request the upload of the session's member with this number, unless it is under way."""
-        context = self.context
-        terms = self.context.terms
-        deadlines = self.context.deadlines
-        center = self._center
-        if center in context.traffic.coming or (number, center) in self.holdings.answered:
-            return []
-        if not context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds):
-            return []
-        self.holdings.asked.add((number, center))
-        return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
-
-    def _show_checksums(self) -> list[Effect]:
-        """Show the center what the check was made of: a leaf may have told it something else than other leaves."""
-        context = self.context
-        deadlines = self.context.deadlines
-        if not context.traffic.may_answer((self._center, "checksums"), deadlines.now, deadlines.stage):
-            return []
-        return context.show((Challenge, Products), self.enrolled.id, [self._center])
-
-    def _tell(self) -> list[Effect]:
-        """Sign what the comparison found, once."""
-        context = self.context
-        finding = self._finding_to_tell
-        if finding is None:
-            return []
-        self._finding_to_tell = None
-        if finding is _Finding.RIGHT:
-            digests = self.holdings.result_digests()
-            return context.publish(Recount(context.terms.round, self.enrolled.id, digests, unchecked=0))
-        if self.certificate.is_second:  # After a second vote, an honest center may have summed the first survivors.
-            return []
-        self._check.contradicted.add(CHUNK)
-        return context.publish(self._testimony)
