@@ -1,6 +1,10 @@
-"""`RowModel`: any model of a table, for a program that gives rows and gets rows. `p2pfl score` serves one.
+"""`RowModel` scores rows that a program hands over as dicts, instead of a file. `p2pfl score` serves one over HTTP.
 
-The rows take the way of `p2pfl predict`, so both give the same scores.
+It wraps one of two kinds of model. A `TableModel` is complete on this machine. A *vertical* model was trained by
+members that have different columns about the same people, so scoring a row means asking those *partners* for their
+parts. Both use the code of `p2pfl predict`, and so give the same scores as that command.
+
+On request, each score comes with *reasons*: the columns that did most to bring it about.
 """
 
 import math
@@ -28,7 +32,8 @@ from p2pfl.tables.read_options import ReadOptions
 Row = Mapping[str, str | None]
 """Cells by column, as a file would have them. None is a missing value."""
 Fields = dict[str, ColumnTerms | None]
-"""The columns that each row must have. Ids, and columns from which others are derived, have no terms."""
+"""The columns that each row must have, with their types and ranges. None for a column that the model does not read
+directly: an id, or one from which its inputs are computed."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +50,7 @@ class ScoredRows:
 
 
 Predict = Callable[[Records, int, Deadline | None], Predictions]
-"""Scores rows with so many reasons, by a deadline for partners."""
+"""Scores rows. Its other arguments are the number of reasons for each, and the deadline for the partners' answers."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +70,7 @@ class RowModel:
     scorer: Scorer | None = None
 
     def score(self, rows: Sequence[Row], reasons: int = 0, deadline: Deadline | None = None) -> ScoredRows:
-        """Score rows. One that lacks a column has a problem, so that a misspelled name does not pass for a gap.
+        """Score rows. One that lacks a column is not scored, so that a misspelled name is not read as a missing value.
 
         Raises:
             InvalidConfig: no row can be read, or the model gives no reasons.
@@ -85,6 +90,7 @@ class RowModel:
         return ScoredRows(results, list(predictions.notes))
 
     def _absent_fields(self, row: Row) -> str:
+        """Return the problem of a row that lacks fields; empty if it has all."""
         absent = [name for name in self.fields if name not in row]
         if not absent:
             return ""
@@ -108,41 +114,45 @@ def row_model_of(model: Model, cutoff: str | None = None) -> RowModel:
 
 
 def _of_vertical_model(scorer: Scorer) -> RowModel:
-    read = decimal_points(scorer.options)
+    read = decimal_points(scorer.options)  # Programs write 1.5, even if the member's files have 1,5.
 
     def predict(records: Records, reasons: int, deadline: Deadline | None) -> Predictions:
         lines: list[str] = []
         table = scorer.score_file(
             GIVEN_ROWS, lines.append, read=read, deadline=deadline, reasons=reasons, given=records
         )
-        # A row that no model has scored has its problem in the note.
+        # The column "model" names the model that scored a row. If it is empty, the column "note" says why.
         problems = ["" if model else note for model, note in zip(table["model"], table["note"], strict=True)]
         return Predictions({**table, "problem": problems}, len(records), notes=tuple(lines))
 
     model = scorer.model
-    fields = _fields({**dict.fromkeys(model.id), **model.columns}, scorer.options)
+    id_columns: Fields = dict.fromkeys(model.id)
+    fields = _fields({**id_columns, **model.columns}, scorer.options)
     return RowModel(predict, fields, model.classes, scorer)
 
 
 def _of_table_model(model: TableModel, cutoff: str | None) -> RowModel:
     read = decimal_points(model.options)
-    # A rule would read the held-out rows again for each request.
+    # The cut-off between the classes may be given as a rule, which is evaluated on held-out rows. Turn it into a number
+    # once, and not for each request.
     fixed_cutoff = None if cutoff is None else repr(choose_cutoff(cutoff, model).value)
-    turn = threading.Lock()  # A network is switched between modes while it predicts.
+    lock = threading.Lock()  # Predicting switches a torch module's mode, so only one thread may do it at a time.
 
     def predict(records: Records, reasons: int, _: Deadline | None) -> Predictions:
         options = PredictOptions(cutoff=fixed_cutoff, reasons=reasons, read=read)
-        with turn:
+        with lock:
             return predict_file(model, GIVEN_ROWS, options, records)
 
     return RowModel(predict, _fields(dict(model.columns), model.options), model.classes)
 
 
 def _fields(columns: Fields, options: ReadOptions) -> Fields:
+    """Return the model's columns, with each that `options.derive` computes replaced by those it is computed from."""
     return {name: columns.get(name) for name in sources_of(columns, options.derive)}
 
 
 def _plain_cells(column: Column) -> Sequence[Any]:
+    """Return a column as values that JSON can hold, with None for NaN and infinity."""
     if isinstance(column, np.ndarray):
         return [value if math.isfinite(value) else None for value in column.tolist()]
     return column

@@ -1,8 +1,14 @@
-"""Translates the cells of a column into numbers, each from its own text, the terms and the kept answers.
+"""Translates the cells of a table's column into numbers. Each cell is read by itself, whatever the other rows have.
 
-`answers` says how the column is written, such as its decimal mark (`answers.py`). Each different cell is read once, in
-steps that change one `_Cells`: its text, codes for missing values, percent signs, and numbers that count days. No cell
-is an error: one that does not fit becomes missing, and a note tells the owner.
+Two things say how to read a cell:
+
+    terms     what all members have agreed on for the column: its range, its notation, its codes for missing values
+    answers   how this member's file writes it, such as with a decimal comma. They were guessed once and stored, or the
+              member has set them (`answers.py`)
+
+Each different cell is read once, in steps that change one `_Cells`: its text, codes for missing values, percent signs,
+and numbers that count days. A date becomes a year with a fraction. No cell is an error: one that does not fit becomes
+missing, and a note tells the file's owner.
 """
 
 from collections.abc import Sequence
@@ -45,7 +51,15 @@ Flags = NDArray[np.bool_]
 
 @dataclass(frozen=True)
 class _Misfit:
-    """Cells that are read as missing, bool [cells], with what they have and what to do about it."""
+    """Cells that are read as missing for one reason, from which a note is made.
+
+    Attributes:
+        cells: which ones, bool [cells].
+        kind: of the note.
+        problem: what they have, such as "a code".
+        advice: what the owner can do about it; may be empty.
+        setting: the setting that would make them readable, if there is one.
+    """
 
     cells: Flags
     kind: NoteKind
@@ -79,6 +93,7 @@ class _Cells:
         return cls(values, is_empty, np.zeros(len(values), np.bool_), np.zeros(len(values), np.bool_))
 
     def leave_out(self, misfit: _Misfit) -> None:
+        """Make the misfit's cells missing, and remember why."""
         if misfit.cells.any():
             self.misfits.append(misfit)
             self.values = np.where(misfit.cells, np.nan, self.values)
@@ -96,19 +111,7 @@ def translate_numbers(
         terms: its range, notation and codes for missing values.
         answers: how it is written, with the member's own answers in place of the guessed ones.
     """
-    span = (terms.low or 0.0, terms.high or 0.0)
-    column = columns.cells(name)
-    labels = number_labels(columns.labels_of(name), span)
-    if is_numeric(column) and not labels:
-        values = floats(column)
-        cells = _Cells.of(values, np.isnan(values))
-        places = np.arange(len(column))
-    else:
-        texts, places = cell_texts(column)
-        rule = columns.options.of(name).limits
-        cells = _read_texts(name, without_signs(replaced(texts, labels), rule), terms, answers)
-        cells.values *= limit_factors(texts, rule)
-
+    cells, cell_of_row = _read_cells(columns, name, terms, answers)
     coded = is_coded(cells.values, terms.missing_codes or ())
     cells.leave_out(_Misfit(coded, "missing", "a code", ""))
     _read_percent(name, cells, terms, answers)
@@ -116,13 +119,40 @@ def translate_numbers(
     advice = f"correct it, or {GUESS_AGAIN}"
     cells.leave_out(_Misfit(~np.isfinite(cells.values) & ~cells.is_empty, "unreadable", "what is not a number", advice))
 
-    # A null's position is -1, which selects the last entry. Adding 0 makes 0 of -0.
-    values = np.append(cells.values, np.nan)[places].clip(-LARGEST, LARGEST) + 0.0
-    notes = [_misfit_note(columns, misfit, np.append(misfit.cells, False)[places]) for misfit in cells.misfits]
-    return values, list(dict.fromkeys([*cells.notes, *notes, *_range_notes(columns, values, span)]))
+    # A row without a cell (a null) has the position -1, so it gets the entry that is appended here.
+    values = np.append(cells.values, np.nan)[cell_of_row]
+    values = values.clip(-LARGEST, LARGEST) + 0.0  # Adding 0 turns -0 into 0.
+    notes = list(cells.notes)
+    for misfit in cells.misfits:
+        rows = np.append(misfit.cells, False)[cell_of_row]
+        notes.append(_misfit_note(columns, misfit, rows))
+    notes += _range_notes(columns, values, _span_of(terms))
+    return values, list(dict.fromkeys(notes))
+
+
+def _span_of(terms: ColumnTerms) -> Span:
+    """Return the agreed range of the column, with 0 for an end that the terms do not have."""
+    return terms.low or 0.0, terms.high or 0.0
+
+
+def _read_cells(columns: Columns, name: str, terms: ColumnTerms, answers: ColumnAnswers) -> tuple[_Cells, Any]:
+    """Return the column's cells as numbers, and for each row the position of its cell, int [rows]."""
+    column = columns.cells(name)
+    # Files of statistics programs may store codes, with labels that say which number each code stands for.
+    labels = number_labels(columns.labels_of(name), _span_of(terms))
+    if is_numeric(column) and not labels:
+        values = floats(column)
+        return _Cells.of(values, np.isnan(values)), np.arange(len(column))
+    texts, cell_of_row = cell_texts(column)
+    # A cell such as "<0.5" is a detection limit. The member's rule may read it as 0.5, or as half of that.
+    limit_rule = columns.options.of(name).limits
+    cells = _read_texts(name, without_signs(replaced(texts, labels), limit_rule), terms, answers)
+    cells.values *= limit_factors(texts, limit_rule)
+    return cells, cell_of_row
 
 
 def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
+    """Read an Arrow array of texts: the plain numbers at once, and the rest by `_read_spelled`."""
     import pyarrow.compute as pc  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     is_empty = flags(pc.is_in(texts, value_set=text_array([*ALL_MISSING, *(terms.missing_codes or ())])))
@@ -150,16 +180,19 @@ def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswer
 
 
 def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
-    """Read numbers with separators or signs, dates, and yes and no."""
-    low, high = terms.low or 0.0, terms.high or 0.0
-    fits = {mark: (low <= values) & (values <= high) for mark, values in numerals.values.items()}
-    marks = mark_that_fits(fits) if answers.decimal is None else np.full(len(numerals.is_open), answers.decimal)
+    """Read numbers with separators or signs, dates, and yes and no.
+
+    `numerals` has each text read twice, with a decimal point and with a decimal comma. A text `is_open` if the two
+    readings differ, as for 1.234.
+    """
+    low, high = _span_of(terms)
+    marks = _decimal_marks(numerals, low, high, answers)
     values = np.where(marks == ",", numerals.values[","], numerals.values["."])
     is_no_number = np.isnan(values)
     cells = _Cells.of(values, np.zeros(len(values), np.bool_))
     cells.has_percent = numerals.has_percent
     cells.notes = [*currency_notes(numerals), *mark_notes(numerals, marks)]
-    if numerals.proves[","].any():
+    if numerals.proves[","].any():  # Some text, such as 1,5, can only have a decimal comma.
         cells.notes.append(COMMAS_NOTE)
 
     problem = "a number like 1.234, which may be 1234,"
@@ -179,6 +212,14 @@ def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: Co
     return cells
 
 
+def _decimal_marks(numerals: Numerals, low: float, high: float, answers: ColumnAnswers) -> Any:
+    """Return each text's decimal mark: that of the answers, or the only one that puts it in range, or `NO_MARK`."""
+    if answers.decimal is not None:
+        return np.full(len(numerals.is_open), answers.decimal)
+    is_in_range = {mark: (low <= values) & (values <= high) for mark, values in numerals.values.items()}
+    return mark_that_fits(is_in_range)
+
+
 def _read_yes_and_no(cells: _Cells, where: Flags, words: Sequence[str], *, with_letters: bool) -> None:
     """Read yes as 1 and no as 0 in the cells `where`, whose texts are `words`; y, n and such only `with_letters`."""
     # A single Latin letter could mean something else. Bytes are counted, because one Chinese character is a whole word.
@@ -192,12 +233,13 @@ def _read_yes_and_no(cells: _Cells, where: Flags, words: Sequence[str], *, with_
 def _read_dates(
     name: str, cells: _Cells, where: Flags, words: Sequence[str], terms: ColumnTerms, answers: ColumnAnswers
 ) -> None:
+    """Read dates as years in the cells `where`, whose texts are `words`."""
     dates = read_dates(words)
     years = np.full(len(where), np.nan)
     years[where] = dates.years(answers.dates)
     is_date = np.zeros(len(where), np.bool_)
-    is_date[where] = ~np.isnan(np.fmax(dates.day_first, dates.month_first))
-    if terms.notation is None and not may_hold_years((terms.low or 0.0, terms.high or 0.0)):
+    is_date[where] = ~np.isnan(dates.day_first) | ~np.isnan(dates.month_first)
+    if terms.notation is None and not may_hold_years(_span_of(terms)):
         choice = setting(name, "notation", '"date"')
         advice = f"write it as the other members do, or if they count years, set {choice}"
         cells.leave_out(_Misfit(is_date, "unit", "a date, where the range is not one of years,", advice, "notation"))
@@ -206,7 +248,7 @@ def _read_dates(
         cells.values = np.where(is_date, years, cells.values)
         cells.is_date = is_date
         cells.notes.append(DATES_NOTE)
-    has_no_year = is_date & np.isnan(years)
+    has_no_year = is_date & np.isnan(years)  # The order of its day and month is unknown, or is not that of the answers.
     if answers.dates is None:
         advice = 'set reading.dates = "day-first" or "month-first"'
         cells.leave_out(_Misfit(has_no_year, "unreadable", "a date like 01/02/2024", advice, "dates"))
@@ -215,6 +257,7 @@ def _read_dates(
 
 
 def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnAnswers) -> None:
+    """Read 12% as 12 or as 0.12, as the column's notation says; as missing if that is unknown."""
     is_number = ~np.isnan(cells.values)
     in_percent = cells.has_percent & is_number
     if answers.percent:
@@ -223,7 +266,8 @@ def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnA
     if not in_percent.any():
         return
     notation = terms.notation
-    if notation is None and PERCENT_POINTS < (terms.high or 0.0) <= MAX_PERCENT:
+    _, high = _span_of(terms)
+    if notation is None and PERCENT_POINTS < high <= MAX_PERCENT:  # A range such as 0 to 100 is not one of fractions.
         notation = "percent"
     if notation == "fraction":
         cells.values = np.where(in_percent, cells.values / 100, cells.values)
@@ -236,10 +280,10 @@ def _read_percent(name: str, cells: _Cells, terms: ColumnTerms, answers: ColumnA
 
 
 def _read_day_numbers(cells: _Cells, terms: ColumnTerms) -> None:
-    """Read 20240702 and 45475 as years, in a column of dates."""
+    """In a column of dates, read 20240702, and a spreadsheet's number of a day such as 45475, as years."""
     if terms.notation == "date":
         is_day = ~cells.is_date
-    elif terms.notation is None and is_of_years((terms.low or 0.0, terms.high or 0.0)):
+    elif terms.notation is None and is_of_years(_span_of(terms)):
         is_day = cells.values >= 10_000  # a smaller number is a year outside the range
     else:
         return
@@ -255,6 +299,7 @@ def _misfit_note(columns: Columns, misfit: _Misfit, rows: Flags) -> Note:
 
 
 def _range_notes(columns: Columns, values: Floats, span: Span) -> list[Note]:
+    """Return a note on values outside the range. If at least half are, the column probably has another unit."""
     low, high = span
     outside = (values < low) | (values > high)
     if not outside.any():

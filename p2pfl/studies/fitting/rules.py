@@ -1,7 +1,18 @@
 """The rules of disclosure for models. Each refuses a model whose sums would be about one row, or a few.
 
-A rule runs before the sum that it protects, and all raise `NoAnswer`. With `min_rows` = 1 the members have agreed to
-hide nothing, and no rule refuses. Small levels and small cells of interactions are refused in `design.py`.
+Members fit a model by adding up sums over their own rows, such as the products of two columns. All see the totals. If a
+column is 0 in all rows but one, its products are that row's values. So before such a sum, all members run a rule
+together, and all raise `NoAnswer` if it fails. `member.min_rows` is the fewest rows of other members that may stand
+behind a total. With `min_rows` = 1 the members have agreed to hide nothing, and no rule about rows refuses.
+
+Each rule is a generator (`Sums`): it yields this member's parts of sums, and gets the totals. It builds on these joint
+tests, which take each member's own numbers and show nobody the numbers of the others:
+
+    small_cells, is_small_count   for each count: do the other members have some rows there, but too few?
+    few_rows_differ               for each column: do only few rows differ from the usual value?
+    has_rows, any_member_has      does any member have such a row?
+
+Rare values of categories, and of their interactions, are refused in `design.py`.
 """
 
 import itertools
@@ -19,7 +30,7 @@ ROWS_PER_COLUMN = 3
 MAX_LEVERAGE = 0.9
 """The most that one row may have of a sum of squares. Our choice: at 1, the fit passes through that row."""
 LEAST_WEIGHT = 0.01
-"""A row with less than this share of the mean weight is no cover for others. Our choice."""
+"""A row with less than this share of the mean weight adds too little to a sum to hide other rows. Our choice."""
 
 
 def verify_enough_rows(member: StudyMember, own_rows: int, columns: int) -> Sums[None]:
@@ -34,15 +45,15 @@ def verify_enough_rows(member: StudyMember, own_rows: int, columns: int) -> Sums
 def verify_many_members(member: StudyMember, colluders: int, *, is_active: bool, needs: str, advice: str) -> Sums[None]:
     """Refuse a comparison within members to which few of them add anything. These would see each other's sums.
 
-    Own intercepts, a Cox model and the log-rank test compare within members. This rule guards members, and so holds
-    also with `min_rows` = 1.
+    A model with an intercept for each member, a Cox model and the log-rank test compare rows only within a member. This
+    rule protects members and not rows, and so holds also with `min_rows` = 1.
 
     Args:
         member: this member.
-        colluders: the study's.
+        colluders: how many members may pool what they know.
         is_active: whether this member adds to the sums. One without events does not.
-        needs: what an active member has, for the refusal.
-        advice: what helps besides --open-sums.
+        needs: what an active member has, in words for the error.
+        advice: what the error advises besides --open-sums.
     """
     if member.members > 1 and (yield from is_small_count(member, int(is_active), colluders + 1)):
         raise NoAnswer(
@@ -71,14 +82,23 @@ def verify_both_sides(member: StudyMember, names: Sequence[str], columns: Sequen
 
 
 def verify_many_differ_within(member: StudyMember, names: Sequence[str], columns: Sequence[Array]) -> Sums[None]:
-    """Refuse columns in which few rows differ from their own member's others. Own intercepts leave only these rows."""
-    differing = []
-    for column in columns:
-        # If fewer than min_rows differ, the median of any 2 min_rows values is the usual one.
-        first = np.sort(column[: 2 * member.min_rows])
-        differing.append(np.count_nonzero(column != first[len(first) // 2]) if len(first) else 0)
+    """Refuse columns in which few rows differ from the other rows of the same member.
+
+    With an intercept for each member, a value that all rows of a member share drops out, and only these rows remain.
+    """
+    differing = [_count_unusual(column, member.min_rows) for column in columns]
     is_small = yield from small_cells(member, np.array(differing, np.int64))
     _refuse_columns(names, is_small, "the others of their member")
+
+
+def _count_unusual(column: Array, min_rows: int) -> int:
+    """Return how many values differ from the commonest one. The count is exact only if it is below `min_rows`."""
+    if not len(column):
+        return 0
+    # If fewer than min_rows differ, the commonest is the majority of any 2 * min_rows values, and so their median.
+    sample = np.sort(column[: 2 * min_rows])
+    commonest = sample[len(sample) // 2]
+    return int(np.count_nonzero(column != commonest))
 
 
 def verify_many_weigh(
@@ -98,11 +118,14 @@ def _refuse_columns(names: Sequence[str], is_refused: Array, others: str = "the 
 
 
 def verify_offset(member: StudyMember, name: str, offset: Array, log_weights: Array) -> Sums[None]:
-    """Refuse an offset that singles out rows. If one row had most of the weight, the information would be that row.
+    """Refuse an offset that singles out rows.
+
+    The offset sets the rows' weights in a fit. If one row had most of the weight, the summed information matrix would
+    show that row's columns.
 
     Args:
         member: this member.
-        name: the offset's.
+        name: the offset as the formula writes it.
         offset: [rows].
         log_weights: the log of each row's weight in the first step of Newton's method.
     """
@@ -120,29 +143,33 @@ def verify_weights(member: StudyMember, name: str, weights: Array) -> Sums[None]
 
 
 def _one_row_outweighs(member: StudyMember, log_weights: Array) -> Sums[bool]:
+    """Return whether some row weighs more than all members' rows together, once their extreme weights are capped."""
     if member.min_rows == 1:
         return False
-    # With the extremes, this total would itself be the weight of the heaviest row.
+    # Without the caps, this total would itself show the weight of the heaviest row.
     usual_total = yield from total_of("weights", np.exp(without_extremes(member, log_weights)).sum())
     return (yield from any_member_has(member, np.exp(log_weights) > usual_total))
 
 
 def checked_cluster_count(member: StudyMember, sizes: Array, parameters: int) -> Sums[int]:
-    """Return the pooled number of clusters, unless the products of their scores would be about a few of them.
+    """Return the number of clusters of all members. Refuse if errors by cluster would be about a few clusters or rows.
+
+    Such errors need the sum of the outer products of the clusters' *scores*, which are their parts of the gradient.
 
     Args:
         member: this member.
-        sizes: the rows of each own cluster.
-        parameters: of the model. From no more clusters than these, the products give the span of their scores.
+        sizes: the number of rows in each of this member's clusters.
+        parameters: how many the model has. With no more clusters than that, the sum shows the span of their scores.
     """
     needed = max(member.min_rows, parameters + 1) if member.min_rows > 1 else 1
     advice = "choose a --cluster with more values, or remove it"
     if (yield from is_small_count(member, len(sizes), needed)):
         raise NoAnswer(f"too few clusters: this model needs {needed} of the other members; {advice}")
-    # All scores add up to 0, so huge clusters are no cover for a few rows beside them. And against the products of
-    # independent rows, only the rows that share a cluster make a difference.
+    # All scores add up to 0. So a huge cluster's score is minus that of the other rows, which must not be few.
     beside_largest = sizes.sum() - sizes.max(initial=0)
-    is_small = yield from small_cells(member, np.array([beside_largest, sizes[sizes > 1].sum()], np.int64))
+    # The sums with and without clusters differ only by the rows that share a cluster, so these must not be few either.
+    sharing_a_cluster = sizes[sizes > 1].sum()
+    is_small = yield from small_cells(member, np.array([beside_largest, sharing_a_cluster], np.int64))
     if is_small.any():
         raise NoAnswer("the clusters single out a few rows; use --robust in the place of --cluster")
     clusters = int((yield from total_of("clusters", len(sizes), np.int64)))
@@ -152,7 +179,9 @@ def checked_cluster_count(member: StudyMember, sizes: Array, parameters: int) ->
 
 
 def verify_scores(member: StudyMember, scores: Array) -> Sums[None]:
-    """Refuse robust errors that one row or cluster decides. Weights enter them squared, so one may do that only here.
+    """Refuse robust errors that one row or cluster decides.
+
+    These errors square the weights. So a heavy row can dominate them although it has passed `verify_weights`.
 
     Args:
         member: this member.
@@ -171,7 +200,7 @@ def verify_outcome(member: StudyMember, name: str, squares: Array, rows: int, va
 
     Args:
         member: this member.
-        name: the outcome's.
+        name: the name of the outcome.
         squares: each own row's squared distance from the pooled mean.
         rows: the pooled number of rows.
         variance: the pooled mean of the squares.
@@ -183,13 +212,15 @@ def verify_outcome(member: StudyMember, name: str, squares: Array, rows: int, va
 
 
 def verify_leverage(member: StudyMember, names: Sequence[str], z: Array, rows: int) -> Sums[None]:
-    """Refuse columns that together single out a row, as two do that differ only there. Its outcome would show.
+    """Refuse columns that together single out a row, such as two that differ only in that row.
+
+    The fit would pass through such a row, and so show its outcome.
 
     Args:
         member: this member.
         names: of the parameters.
-        z: its whitened columns times the roots of any weights, [parameters, own rows].
-            A row's leverage is its sum of squares over `rows`.
+        z: this member's columns times the roots of any weights, [parameters, own rows]. They are whitened: over all
+            members, they are uncorrelated with a mean square of 1. So a row's leverage is its sum of squares / `rows`.
         rows: the pooled number of rows.
     """
     if member.min_rows == 1 or not len(z):

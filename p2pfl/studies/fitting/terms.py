@@ -1,7 +1,14 @@
 """The base classes of all studies with a formula: their settings, and the check of a member's own rows.
 
-`FormulaStudy` has the formula, and `WeightedStudy` adds weights and clusters. `formula.py` reads a formula's text, and
-`design.py` makes a model's columns from it. `study.py` explains the methods that these classes override.
+A *study* is a statistical analysis over the rows of all members, who show each other only sums. One member proposes
+its settings (its *terms*), and each of the others checks them against its own rows before it approves.
+
+`FormulaStudy` has a formula as in R, and `WeightedStudy` adds weights and clusters. In `y ~ age + job:log(income)`, the
+*factors* are `age`, `job` and `log(income)`; a product of factors is a *term* of the formula; and the values of a
+category such as `job` are its *levels*. The *design* is the matrix of the model's columns (`design.py`).
+
+A function that returns `Sums[X]` is a generator. It yields this member's parts of sums, gets their totals over all
+members, and returns an X. `study.py` explains the methods that these classes override.
 """
 
 import itertools
@@ -30,14 +37,10 @@ MAX_WIDTH = 500
 MAX_OFFSET = 50
 """The largest offset in an exponent. exp(50) is 5e21, and so within the sizes that a sum takes; see `verify_size`."""
 NEGLIGIBLE_CHANGE = 0.1
-"""A step of Newton's method changes the linear predictor of separated rows by about 1. Less than this counts as 0."""
+"""A smaller change of a coefficient in a step of Newton's method counts as 0; see `_separating_levels`."""
 Contrasts = Annotated[
     tuple[Annotated[str, Field(min_length=1, max_length=1000)], ...], Field(max_length=100, strict=False)
 ]
-_INSTEAD = {
-    "groups": "cannot have (1 | column) here; use the study mixed, --cluster, or --member-intercepts",
-    "strata": "can have strata() only in a Cox model; write C(column) for an intercept for each value",
-}
 
 
 class FormulaStudy(Study):
@@ -61,23 +64,32 @@ class FormulaStudy(Study):
         return parse_formula(self.formula)
 
     def needs_with(self, *outcomes: str) -> Needs:
-        """Return the formula's columns, given those that are binary outcomes."""
+        """Return the columns that the study reads, and how. A subclass names the `outcomes` that are categories."""
         formula = self.parsed()
-        left = {factor.column for factor in formula.outcome}
-        right = {factor.column for factor in formula.inputs()}
-        if left & right:
-            raise InvalidConfig(f"the formula has {min(left & right)!r} on both sides; remove it from one")
-        for special, advice in _INSTEAD.items():
-            if getattr(formula, special) and special not in self.takes:
-                raise InvalidConfig(f"the formula {advice}")
-        splines = [str(factor) for factor in formula.inputs() if factor.spline]
-        if len(set(splines)) < len(splines):
-            raise InvalidConfig("the formula has two splines of one column; give it the same arguments each time")
+        self._verify_form(formula)
         factors = (*formula.outcome, *formula.inputs())
         categories = tuple(factor.column for factor in factors if factor.function == "C")
         values = (*(factor.column for factor in factors), *self.further_numbers())
         keys = tuple(name for name in self.key_columns() if name not in values)
         return Needs(complete=(*values, *keys), categories=categories, outcomes=outcomes, keys=keys)
+
+    def _verify_form(self, formula: Formula) -> None:
+        """Check that this kind of study can fit the formula, whatever the rows are."""
+        left = {factor.column for factor in formula.outcome}
+        right = {factor.column for factor in formula.inputs()}
+        if left & right:
+            raise InvalidConfig(f"the formula has {min(left & right)!r} on both sides; remove it from one")
+        if formula.groups and "groups" not in self.takes:
+            raise InvalidConfig(
+                "the formula cannot have (1 | column) here; use the study mixed, --cluster, or --member-intercepts"
+            )
+        if formula.strata and "strata" not in self.takes:
+            raise InvalidConfig(
+                "the formula can have strata() only in a Cox model; write C(column) for an intercept for each value"
+            )
+        splines = [str(factor) for factor in formula.inputs() if factor.spline]
+        if len(set(splines)) < len(splines):
+            raise InvalidConfig("the formula has two splines of one column; give it the same arguments each time")
 
     def further_numbers(self) -> tuple[str, ...]:
         """Return the columns of numbers that the study reads beside those of its formula."""
@@ -88,7 +100,7 @@ class FormulaStudy(Study):
         return (*self.parsed().groups, *self.parsed().strata)
 
     def completed(self, usable: Usable) -> Self:
-        """Return the terms with all other columns in the place of a `.` in the formula."""
+        """Return the study with a `.` in its formula replaced by all columns of `usable()` that have no other role."""
         formula = self.parsed()
         if not formula.has_dot():
             return self
@@ -102,21 +114,18 @@ class FormulaStudy(Study):
         return self.changed(formula=with_token_replaced(self.formula, ".", f"({others})" if needs_brackets else others))
 
     def expressions(self) -> tuple[str, ...]:
-        """Return the expressions of any study, and what else a proposer could aim at single rows, such as cuts."""
+        """Return, as text, each part of the study that a proposer could use to single out a few rows.
+
+        `cut(age, 89.5)`, for example, may isolate the oldest person. A member's policy approves a study by itself only
+        if it lists all of these.
+        """
         formula = self.parsed()
         expressions = list(super().expressions())
         for factor in formula.inputs():
-            if factor.cuts:
-                cuts = ", ".join(f"{cut:.15g}" for cut in factor.cuts)
-                expressions.append(f"cut({factor.column}, {cuts})")
-            if factor.spline and (given := sorted([*factor.spline.knots, *factor.spline.boundary])):
-                knots = ", ".join(f"{knot:.15g}" for knot in given)
-                expressions.append(f"knots({factor.column}, {knots})")
-            if factor.spline and not factor.spline.knots:
-                # Its products with a flag give the value of each flagged row that is alone between some knots.
-                expressions.append(_spline_expression(factor, factor.spline))
+            expressions += _cuts_and_knots(factor)
+        # Three or more functions of one column, as in a cubic, act like a spline.
         expressions += [" + ".join(map(str, curve)) for curve in formula.curves()]
-        # The product of two interactions has up to six columns. So many make a rare combination of common values.
+        # A fit sums products of two terms, and so of up to six columns. Such a combination of values may be rare.
         expressions += [term_name(term) for term in formula.terms if len(term) > 1]
         if formula.offset:
             expressions.append(f"offset({formula.offset})")
@@ -129,7 +138,11 @@ class FormulaStudy(Study):
         return design_of(member, self.parsed(), rows, merge_rare=self.merge_rare, where=self.where)
 
     def advised(self, separation: Separation, design: Design) -> NoAnswer:
-        """Return the refusal with the filter that avoids it, if only some values of categories separate the outcome."""
+        """Return the error to raise when a fit diverges, because some rows' outcomes are predicted perfectly.
+
+        If levels of categories are the cause, the error names them, with a filter that leaves their rows out.
+        Otherwise it is `separation` itself.
+        """
         levels = _separating_levels(separation.changes, design)
         if not levels:
             return separation
@@ -149,19 +162,15 @@ class FormulaStudy(Study):
             raise InvalidConfig("the formula has a '.' in the place of its columns; propose the study anew")
         _verify_one_reading(formula, rows)
         for name in self.key_columns():
-            if rows[name].levels:  # Otherwise all values that are not listed would count as one.
+            if rows[name].levels:  # In a category, all values that the study does not list would be one group.
                 rows[name].verify_listed()
         levels = {factor: len(level_indicators(factor, rows)) for factor in formula.inputs()}
-        numbers = [factor for factor in levels if not levels[factor] and not factor.spline]
-        largest = {factor: np.abs(values_of(factor, rows)).max(initial=0) for factor in numbers}
-        for term in formula.terms:
-            largest_product = math.prod(largest.get(factor, 1.0) for factor in term)
-            verify_size(term_name(term), np.array([largest_product]))
+        _verify_products(formula, levels, rows)
         self.offset_of(rows)  # It raises where the offset is not defined.
         _verify_width(formula, levels)
 
     def check_exponent(self, rows: Rows) -> None:
-        """Check that the offset, if any, can be an exponent."""
+        """Check that exp(offset) does not overflow a sum, for models with a log link."""
         if offset := self.parsed().offset:
             is_too_large = np.abs(values_of(offset, rows)) > MAX_OFFSET
             advice = "for an exposure, write offset(log(...))"
@@ -210,13 +219,13 @@ class WeightedStudy(FormulaStudy):
 
 
 def verify_own_weights(column: Column) -> None:
-    """Check that all weights are above 0. A weight of 0 would be a filter that the rules on small cells do not see."""
+    """Check that all weights are above 0. Weights of 0 would hide from the privacy rules how few rows really count."""
     advice = f'leave them out with --where "{column_text(column.name)} > 0"'
     verify_rows(column.numbers() <= 0, f"the weight {column.name!r} is 0 or negative", advice)
 
 
 def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
-    """Return a column as weights. It has passed `verify_own_weights`.
+    """Return a column as weights, scaled to a mean of 1 over all members. It has passed `verify_own_weights`.
 
     Raises:
         NoAnswer: the weights single out rows.
@@ -227,7 +236,26 @@ def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
     if round(float(rows)) == 0:
         raise NoAnswer("no member has any rows; choose other rows")
     mean = float(total) / round(float(rows))
-    return Weights((weights / mean).clip(1e-200), mean)  # Whitening divides by their roots.
+    return Weights((weights / mean).clip(1e-200), mean)  # The fit divides by their roots.
+
+
+def _cuts_and_knots(factor: Factor) -> list[str]:
+    """Return the points at which a factor divides its column, as expressions for a policy."""
+    expressions = []
+    if factor.cuts:
+        cuts = ", ".join(f"{cut:.15g}" for cut in factor.cuts)
+        expressions.append(f"cut({factor.column}, {cuts})")
+    spline = factor.spline
+    if not spline:
+        return expressions
+    if given := sorted([*spline.knots, *spline.boundary]):
+        knots = ", ".join(f"{knot:.15g}" for knot in given)
+        expressions.append(f"knots({factor.column}, {knots})")
+    if not spline.knots:
+        # Knots at quantiles can single out rows, too. Multiplied by a rare 0/1 column, the spline shows the value of
+        # each row with a 1 that is alone between some knots.
+        expressions.append(_spline_expression(factor, spline))
+    return expressions
 
 
 def _spline_expression(factor: Factor, spline: SplineTerms) -> str:
@@ -282,12 +310,21 @@ def _ordinary_change(level_changes: Array, intercept_change: float | None) -> fl
 
 
 def _verify_one_reading(formula: Formula, rows: Rows) -> None:
-    """Check that no category is also used as a number. A model's file has one reading of each column."""
+    """Check that no category is also used as a number, which the saved model could not express."""
     for factor in formula.inputs():
         is_used_as_number = factor.function not in ("", "C") or factor == formula.offset
         if is_used_as_number and rows[factor.column].levels:
-            rows[factor.column].numbers()  # For a column of text, its error says more.
+            rows[factor.column].numbers()  # This raises a more helpful error if the levels are not numerals.
             raise InvalidConfig(f"{factor.column!r} is a category here, and so no number; use it in only one way")
+
+
+def _verify_products(formula: Formula, levels: dict[Factor, int], rows: Rows) -> None:
+    """Check that no term's values can overflow a sum, given how many levels each factor has; 0 for a number."""
+    numbers = [factor for factor in levels if not levels[factor] and not factor.spline]
+    largest = {factor: np.abs(values_of(factor, rows)).max(initial=0) for factor in numbers}
+    for term in formula.terms:
+        largest_product = math.prod(largest.get(factor, 1.0) for factor in term)  # Levels and splines count as 1.
+        verify_size(term_name(term), np.array([largest_product]))
 
 
 def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
@@ -300,7 +337,7 @@ def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
             return 1
         if factor.function == "cut":
             return levels[factor]
-        return levels[factor] - 1  # The level "(other)" is not counted.
+        return levels[factor] - 1  # A category has an extra level, "(other)", which is not counted.
 
     widths = {term: math.prod(width_of(factor) for factor in term) for term in formula.terms}
     if sum(widths.values()) > MAX_WIDTH:

@@ -1,4 +1,8 @@
-"""The study "correlation": Pearson's correlations, and their principal components."""
+"""The study "correlation": Pearson's correlations over the rows of all members, and their principal components.
+
+Each member runs `compute` on its own rows. At each `yield from`, the members add up their arrays, and each gets only
+the total: first for the means, then for the covariances. `studies/study.py` explains the methods that are overridden.
+"""
 
 import itertools
 from collections.abc import Mapping
@@ -34,27 +38,27 @@ class Correlation(Study):
         return Needs(complete=self.columns)
 
     def completed(self, usable: Usable) -> Self:
-        """Return the terms, by default with all numbers as columns."""
+        """Return the study with `columns` filled in, if it names none: all usable columns that hold numbers."""
         return super().completed(only_numbers(usable))
 
     def subject(self) -> str:
-        """Return the number of columns."""
+        """Return what the study is about, for its title."""
         return f"Correlations of {len(self.columns)} columns"
 
     def check(self, rows: Rows) -> None:
         """Check that there are at least two columns, and that they hold numbers."""
         for name in self.columns:
-            rows[name].numbers()
+            rows[name].numbers()  # raises for a column of text
         if len(self.columns) < 2:
             raise InvalidConfig("a correlation needs at least two numbers; name them with --columns")
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return that members with release 0.2 may take part."""
+        """Return True: p2pfl 0.2 makes the same sums for this study, so members that run it may take part."""
         return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the correlations, and the variances and loadings of the principal components."""
-        x = np.array([rows[name].numbers() for name in self.columns])
+        x = np.array([rows[name].numbers() for name in self.columns])  # [columns, own rows]
         pooled_rows, means = yield from rows_and_means(member, self.columns, list(x))
         x -= means[:, None]
         covariances = yield from total_of("gram", x @ x.T / pooled_rows)
@@ -73,6 +77,7 @@ class Correlation(Study):
 
 
 def _tables(names: list[str], covariances: Array) -> list[Table]:
+    """Return the tables of the correlations, of the components' variances, and of their loadings."""
     deviations = np.sqrt(np.diag(covariances))
     correlations = (covariances / np.multiply.outer(deviations, deviations)).clip(-1, 1)
     variances, loadings = _principal_components(correlations)
@@ -95,7 +100,9 @@ def _principal_components(correlations: Array) -> tuple[Array, Array]:
     """Return the components' variances in descending order, and their loadings [columns, components]."""
     eigenvalues, eigenvectors = np.linalg.eigh(correlations)
     loadings = eigenvectors[:, ::-1]
-    # Each component's first large entry is positive. The largest would depend on rounding, where two are equal.
-    is_large = np.abs(loadings) > 0.99 * np.abs(loadings).max(0)
-    signs = np.sign(loadings[is_large.argmax(0), range(len(loadings))])
+    # An eigenvector's sign is arbitrary. To get the same on every machine, make its first entry of nearly the largest
+    # size positive. Which entry is the very largest would depend on rounding, where two are equal.
+    is_large = np.abs(loadings) > 0.99 * np.abs(loadings).max(axis=0)
+    first_large = is_large.argmax(axis=0)  # [components]
+    signs = np.sign(loadings[first_large, np.arange(len(first_large))])
     return eigenvalues[::-1].clip(0), loadings * signs
