@@ -1,7 +1,11 @@
 """What recorded traffic reveals: whether it contains known plaintext, and what an observer learns without a key.
 
-Everything here is a pure function of bytes. The search finds unencrypted text at any offset, also across the borders of
-packets. If it finds nothing, this does not prove that the encryption is correct; published test vectors do.
+`observation.py` uses this to show that the traffic between two peers is encrypted. A *stream* is all bytes that one end
+of a TCP connection sent. It was recorded in *pieces*, each with its time. Everything here is a pure function of these.
+
+The first half of the file searches streams for known texts, at any offset, also across the borders of packets. If it
+finds nothing, this does not prove that the encryption is correct; published test vectors do. The second half reads what
+is visible in any stream: libp2p's first lines, the sizes of the encrypted records, and their timing.
 """
 
 import math
@@ -21,10 +25,14 @@ WINDOW = 16
 MIN_DISTINCT = 6
 """Windows with fewer different byte values, such as zeros, are ignored, because they occur in any data."""
 SCAN_BYTES = 1 << 20
-_PREFIX_BITS = 24
+"""A stream is searched in blocks of so many offsets, to bound the memory."""
+_PREFIX_BYTES = 3
+"""The first bytes of a window, by which most offsets are ruled out quickly."""
 BURST_GAP = 0.002
 """Seconds of silence that separate two bursts. A guess: on loopback, a large write arrives without pauses."""
 MAX_LINE = 256
+"""The longest unencrypted line that is recognized, in bytes."""
+_HANDSHAKE_LENGTH_BYTES = 2
 MIN_RECORD = 17
 """The smallest encrypted record: one byte and a tag of 16 bytes."""
 
@@ -58,9 +66,9 @@ class KnownText:
         self.windows = frozenset(window for window in windows if len(set(window)) >= MIN_DISTINCT)
         # A table of the first three bytes of all windows. One look-up per offset leaves few windows to compare
         # completely.
-        self._prefixes = np.zeros(1 << _PREFIX_BITS, np.bool_)
+        self._is_known_prefix = np.zeros(256**_PREFIX_BYTES, np.bool_)
         for window in self.windows:
-            self._prefixes[int.from_bytes(window[:3], "little")] = True
+            self._is_known_prefix[int.from_bytes(window[:_PREFIX_BYTES], "little")] = True
 
     def search(self, streams: Iterable[bytes]) -> Match:
         """Search for all windows at every offset of the streams."""
@@ -75,10 +83,14 @@ class KnownText:
         return Match(len(self.windows), len(seen), first)
 
     def _candidates(self, stream: bytes) -> Iterable[int]:
+        """Yield the offsets at which the stream has the first bytes of some window."""
         values = np.frombuffer(stream, np.uint8)
-        for start in range(0, len(stream) - WINDOW + 1, SCAN_BYTES):
-            end = min(start + SCAN_BYTES, len(stream) - WINDOW + 1)
-            yield from (start + np.flatnonzero(self._prefixes[_prefixes(values[start : end + 2])])).tolist()
+        offset_count = len(stream) - WINDOW + 1
+        for start in range(0, offset_count, SCAN_BYTES):
+            end = min(start + SCAN_BYTES, offset_count)
+            block = values[start : end + _PREFIX_BYTES - 1]  # with the whole prefix at the last offset
+            is_candidate = self._is_known_prefix[_prefixes(block)]
+            yield from (start + np.flatnonzero(is_candidate)).tolist()
 
 
 def _prefixes(values: NDArray[np.uint8]) -> NDArray[np.uint32]:
@@ -95,7 +107,7 @@ class ClearText:
     """The unencrypted start of a stream.
 
     Attributes:
-        lines: the lines of multistream-select, without newlines.
+        lines: the lines in which libp2p's peers agree on a protocol (multistream-select), without newlines.
         length: the bytes that they take in the stream.
     """
 
@@ -114,22 +126,28 @@ def clear_lines(stream: bytes) -> ClearText:
 
 def _line(stream: bytes, position: int) -> tuple[str, int] | None:
     """Return the line that starts at `position`, and the position after it; None if there is none."""
-    # The length is a varint of one or two bytes: each has 7 bits of it, and a highest bit that says that more follow.
-    length = 0
-    shift = 0
-    for count in range(2):
-        if position + count >= len(stream):
-            return None
-        byte = stream[position + count]
-        length |= (byte & 0x7F) << shift
-        shift += 7
-        if byte < 0x80:
-            break
-    start = position + count + 1
+    prefix = _varint(stream, position)
+    if prefix is None:
+        return None
+    length, start = prefix
     line = stream[start : start + length]
     if not 0 < length <= MAX_LINE or len(line) < length or not re.fullmatch(rb"[\x20-\x7e]+\n", line):
         return None
     return line[:-1].decode("ascii"), start + length
+
+
+def _varint(stream: bytes, position: int) -> tuple[int, int] | None:
+    """Return a varint of one or two bytes, and the position after it; None if the stream ends first."""
+    # Each byte has 7 bits of the number, the low ones first. Its highest bit says that another byte follows.
+    if position >= len(stream):
+        return None
+    first = stream[position]
+    if first < 0x80:
+        return first, position + 1
+    if position + 1 >= len(stream):
+        return None
+    second = stream[position + 1]
+    return (first & 0x7F) | (second & 0x7F) << 7, position + 2
 
 
 @dataclass(frozen=True)
@@ -156,34 +174,36 @@ def records(stream: bytes, start: int, sender: Side) -> tuple[Record, ...]:
     Returns:
         The records; empty if the stream has no known framing.
     """
-    handshake = 2 if sender is Side.DIALER else 1
+    handshake_messages = 2 if sender is Side.DIALER else 1
+    # A record's length takes 2 bytes in libp2p's standard channel, and 4 in that of p2pfl. Take the one that fits.
     for length_bytes in (2, 4):
-        framed = _records(stream, start, handshake, length_bytes)
+        framed = _records(stream, start, handshake_messages, length_bytes)
         if framed is not None:
             return framed
     return ()
 
 
-def _records(stream: bytes, position: int, handshake: int, length_bytes: int) -> tuple[Record, ...] | None:
+def _records(stream: bytes, position: int, handshake_messages: int, length_bytes: int) -> tuple[Record, ...] | None:
     """Cut a stream into records whose lengths take `length_bytes`; None if it does not fit that framing."""
     framed: list[Record] = []
     while position < len(stream):
-        is_handshake = len(framed) < handshake
-        width = 2 if is_handshake else length_bytes
-        # The highest bit of a length of 4 bytes is a flag.
+        is_handshake = len(framed) < handshake_messages
+        width = _HANDSHAKE_LENGTH_BYTES if is_handshake else length_bytes
+        # The highest bit of a length of 4 bytes is no part of it: it announces a new key.
         size = int.from_bytes(stream[position : position + width], "big") & 0x7FFF_FFFF
         if position + width + size > len(stream) or (not is_handshake and size < MIN_RECORD):
             return None
         framed.append(Record(position, size))
         position += width + size
-    return tuple(framed[handshake:])
+    return tuple(framed[handshake_messages:])
 
 
 def times(pieces: Sequence[Piece], sender: Side, offsets: Sequence[int]) -> list[float]:
     """Return when `sender` sent the bytes at these offsets of its stream, in seconds since 1970."""
     own = [piece for piece in pieces if piece.sender is sender]
     ends = np.cumsum([len(piece.data) for piece in own])
-    return [own[number].at for number in np.searchsorted(ends, offsets, side="right").tolist()]
+    piece_of_offset = np.searchsorted(ends, offsets, side="right")
+    return [own[number].at for number in piece_of_offset.tolist()]
 
 
 @dataclass(frozen=True)
@@ -220,7 +240,10 @@ def commonest(sizes: Sequence[int]) -> tuple[int, int]:
     If several sizes are equally frequent, the largest of them is returned.
     """
     counts = Counter(size for size in sizes if 2 * size >= max(sizes))
-    return max(counts.items(), key=lambda item: (item[1], item[0]), default=(0, 0))
+    if not counts:
+        return 0, 0
+    commonest_size = max(counts, key=lambda size: (counts[size], size))
+    return commonest_size, counts[commonest_size]
 
 
 def median_interval(times: Sequence[float]) -> float | None:

@@ -1,4 +1,10 @@
-"""Calls a function of the user after each round, and adds the numbers that it returns to the curves."""
+"""Calls a user's function after each simulated round, and adds the numbers that it returns to the run's curves.
+
+    run = p2pfl.simulate(scenario, observe=lambda state: {"norm": state.mean.norm()})
+
+The simulator repeats a scenario for each of its random seeds, and makes one `Observer` for each. The function gets a
+`RoundState`. In shapes, n is the number of peers, and P the number of a model's parameters.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -18,7 +24,8 @@ from p2pfl.learning.space import CPU, Space
 from p2pfl.learning.task import Examples
 
 OBSERVED_STEP = 1 << 40
-"""The number of the step for which `RoundState.gradients` draws minibatches. No round has as many steps."""
+"""Minibatches are drawn by round and step. `RoundState.gradients` uses this step, which no training reaches, so that
+its minibatches are independent of those of the training."""
 
 
 @dataclass(frozen=True)
@@ -62,11 +69,11 @@ Observe = Callable[[RoundState], Mapping[str, float] | None]
 
 
 class Gradients:
-    """Computes the gradients of a seed's peers, with any engine.
+    """Computes the peers' gradients for `RoundState.gradients`, apart from the training.
 
     Args:
         setup: the scenario's setup.
-        sampler: returns what draws the minibatches of all peers.
+        sampler: returns the `Sampler` that draws the peers' minibatches. It is called only if gradients are asked for.
         device: where to compute.
     """
 
@@ -77,19 +84,24 @@ class Gradients:
 
     @cached_property
     def _tools(self) -> tuple[Sampler, Kernel]:
+        """The sampler, and the kernel, which computes the gradients of all peers at once from the pool of examples."""
         self._setup.verify_stackable()
-        sampler, pool = self._sampler(), self._setup.pool  # in this order: the sampler may need more examples
+        sampler = self._sampler()  # first, because making it may add examples to the pool
+        pool = self._setup.pool
         moved = Examples(pool.inputs.to(self._device), pool.targets.to(self._device))
         return sampler, kernel_for(self._setup.task, moved)
 
     def at(self, models: Tensor, round: int) -> Tensor:
         """Return the gradients, [n, P], at the models, [n, P] or [P]."""
         sampler, kernel = self._tools
-        chosen = sampler.draw(round, OBSERVED_STEP, 1)[:, 0].to(self._device)
-        chosen = chosen if models.ndim == 1 else chosen[: len(models)]
-        space = Space(len(chosen), kernel.blocks, models.dtype, self._device)
-        with seeded(derived(0, "observed", round)):
-            return space.rows(kernel.gradient(space, space.from_rows(models), chosen)[0])
+        # One minibatch for each peer, as indices into the pool: [peers, batch size].
+        batches = sampler.draw(round, first=OBSERVED_STEP, steps=1)[:, 0].to(self._device)
+        if models.ndim != 1:
+            batches = batches[: len(models)]  # Attackers are the last peers, and their models are not given.
+        space = Space(len(batches), kernel.blocks, models.dtype, self._device)  # converts [n, P] to the kernel's layout
+        with seeded(derived(0, "observed", round)):  # for dropout and the like
+            gradients, _losses = kernel.gradient(space, space.from_rows(models), batches)
+            return space.rows(gradients)
 
 
 class Observer:
@@ -99,7 +111,7 @@ class Observer:
         observe: the function; None: there is none.
         seed: the seed.
         setup: the scenario's setup.
-        sampler: returns what draws the minibatches of the seed's peers.
+        sampler: as for `Gradients`.
         device: where gradients are computed.
     """
 
@@ -115,7 +127,7 @@ class Observer:
         """Add the numbers of a round to its row.
 
         Args:
-            row: the row, with all that p2pfl measures.
+            row: the round's row of the curves, by column. It has p2pfl's own measurements already.
             models: returns the models of the honest peers, [n, P].
             losses: their mean minibatch losses, [n].
 

@@ -1,7 +1,14 @@
 """The reference of scenario files that `p2pfl scenario explain` prints.
 
+A *scenario* is a TOML file that describes a simulation. Some of its tables are also in a *charter*, the agreement under
+which real peers train. The reference lists each key, and then each name that a key can take:
+
+    [faults]
+      leave = 0.0    number, at least 0, below 1
+          the probability that a peer that is present leaves before a round.
+
 The text comes from the docstrings of the settings, topologies, algorithms, compressors and rules themselves, and from
-the table of attacks.
+the table of attacks. Their attribute `source` cites the paper that they come from.
 """
 
 import dataclasses
@@ -40,11 +47,14 @@ WITHOUT_EFFECT: Mapping[str, tuple[str, ...]] = {
 TOPOLOGY_ARGUMENTS = ("beacon", "graph", "name")
 """Arguments of topologies that no scenario file can set."""
 
+HIDDEN = ""
+"""As the text for an argument's default: the argument is not printed."""
+
 ALGORITHM_ARGUMENTS: Mapping[str, Mapping[str, str]] = {
-    "choco-sgd": {"compress": "that of [compression]", "gamma": "that of [compression]", "seed": ""},
+    "choco-sgd": {"compress": "that of [compression]", "gamma": "that of [compression]", "seed": HIDDEN},
     "partial-sharing": {"inner": "local-sgd, and its options", "personal": "(names of tensors)"},
 }
-"""What is printed for arguments of algorithms that are set elsewhere in a file or have no plain value; "": nothing."""
+"""By algorithm and argument, the text to print in place of a default that is set elsewhere, or is no plain value."""
 
 _INHERITED = {
     "rounds": "the number of rounds of local training and averaging.",
@@ -72,21 +82,23 @@ def explain(scenario: Scenario | None = None) -> Iterator[str]:
 
 def _explain_topologies() -> Iterator[str]:
     yield from ("", "averaging.topology, and its averaging.options")
-    for name in SCHEDULES:
-        options = [
-            f"{option.name} = {_value_text(option.default)}"
-            for option in options_of(name).values()
-            if option.name not in TOPOLOGY_ARGUMENTS
-        ]
-        options = ["file"] if name == "graph" else options
-        yield _heading(name, options)
+    for name in SCHEDULES:  # A topology is a schedule of who averages with whom.
+        yield _heading(name, _topology_options(name))
         yield from _wrapped(describe(name), "      ")
-    yield f"  {MATRIX}    file"
+    yield _heading(MATRIX, ["file"])  # a further topology, whose mixing matrix is read from a file
     yield from _wrapped(MATRIX_WORDS, "      ")
     yield from ("", "averaging.options.weights, for the topologies above that have this option")
     for name, words in WEIGHTS.items():
         yield f"  {name}"
         yield from _wrapped(words, "      ")
+
+
+def _topology_options(name: str) -> list[str]:
+    """Return the options that a scenario can set for a topology, with their defaults."""
+    if name == "graph":  # Its argument is a graph, which a scenario names by its file.
+        return ["file"]
+    settable = [option for option in options_of(name).values() if option.name not in TOPOLOGY_ARGUMENTS]
+    return [f"{option.name} = {_value_text(option.default)}" for option in settable]
 
 
 def _explain_other_names() -> Iterator[str]:
@@ -99,10 +111,11 @@ def _explain_other_names() -> Iterator[str]:
         yield from _explain_class(name, rates, rates.source, {})
     yield from ("", "compression.name, and the keys of [compression] that it uses")
     for name, compressor in COMPRESSORS.items():
-        yield from _explain_class(name, compressor, compressor.source, {"shapes": "", "bucket": ""})
+        yield from _explain_class(name, compressor, compressor.source, {"shapes": HIDDEN, "bucket": HIDDEN})
     yield from ("", "attackers.attack, and the default of attackers.strength")
     for name, attack in ATTACKS.items():
-        yield _heading(name, [] if math.isnan(attack.strength) else [f"strength = {attack.strength:g}"])
+        has_strength = not math.isnan(attack.strength)
+        yield _heading(name, [f"strength = {attack.strength:g}"] if has_strength else [])
         yield from _wrapped(attack.words, "      ")
         yield from _wrapped(attack.source, "      ")
     yield from ("", "defense.rule, and the keys of [defense] that it uses")
@@ -113,7 +126,8 @@ def _explain_other_names() -> Iterator[str]:
 def _explain_class(name: str, kind: type, source: str, replaced: Mapping[str, str]) -> Iterator[str]:
     """Yield what a class does, its source, and its fields with their defaults or with the text in `replaced`."""
     defaults = {field.name: _value_text(field.default) for field in dataclasses.fields(cast(Any, kind))}
-    fields = [f"{key} = {words}" for key, words in (defaults | dict(replaced)).items() if words]
+    texts = {**defaults, **replaced}
+    fields = [f"{key} = {text}" for key, text in texts.items() if text != HIDDEN]
     first_paragraph, _, _ = (inspect.getdoc(kind) or "").partition("\n\n")
     yield _heading(name, fields)
     yield from _wrapped(first_paragraph, "      ")
@@ -131,6 +145,7 @@ def _value_text(value: object) -> str:
 
 
 def _explain_table(kind: type[BaseModel], table: str, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a table's description and its keys with their `values`. The name `table` is empty for the top level."""
     descriptions = documented(kind)
     properties = kind.model_json_schema()["properties"]
     yield f"[{table}]" if table else "(at the top of the file)"
@@ -158,7 +173,8 @@ def documented(kind: type[BaseModel]) -> dict[str, str]:
     for base in reversed(kind.__mro__):  # The description in a subclass replaces that in its base.
         if issubclass(base, BaseModel) and base.model_fields:
             words |= _attributes_in(base.__doc__ or "")
-    return {name: words.get(name) or _INHERITED[name] for name in kind.model_fields if name not in tables(kind)}
+    keys = [name for name in kind.model_fields if name not in tables(kind)]
+    return {name: words.get(name) or _INHERITED[name] for name in keys}
 
 
 def _attributes_in(docstring: str) -> dict[str, str]:

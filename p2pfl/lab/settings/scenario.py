@@ -5,6 +5,10 @@ prints them. The tables [training], [averaging] and [security] have the same key
 identifies a run, because a run is a pure function of its settings. Files are read in
 `p2pfl.lab.settings.scenario_files`.
 
+A scenario runs on one of two *engines*. `dense` computes the models of all peers as stacked tensors, without messages.
+`simnet` runs the code of real peers over a simulated network. A *charter* is the agreement under which real peers
+train. Many settings take the name of something built in, or a user's class as `FILE.py:CLASS`.
+
 This file is long because it is a list of settings; there is no other logic in it than how they fit together.
 """
 
@@ -60,13 +64,30 @@ _Fraction = Annotated[float, Field(ge=0, le=1)]
 _Probability = Annotated[float, Field(ge=0, lt=1)]
 
 
-def _saved(value: object) -> object:
-    """Write a class from Python into a file if it is from a notebook, and return its FILE.py:CLASS."""
+def _class_as_name(value: object) -> object:
+    """Return a class as `FILE.py:CLASS`, and any other value as it is. A notebook's class is saved to a file first."""
     return save_task(value) if isinstance(value, type) else value
 
 
-_Name = Annotated[str, BeforeValidator(_saved)]
+_Name = Annotated[str, BeforeValidator(_class_as_name)]
 """The name of something that p2pfl has, or a class of one's own; see `p2pfl.lab.settings.named_files`."""
+
+
+def _checked_name(name: str, names: Collection[str]) -> str:
+    """Return a name if it is one of `names`, or a class in a user's file."""
+    if name not in names and not is_own(name):
+        raise ValueError(f"{name!r} is unknown; there are {', '.join(names)}, or your own as FILE.py:CLASS")
+    return name
+
+
+def _checked_options(options: dict[str, Any], name: str | None) -> dict[str, Any]:
+    """Return `options`, which only a user's class may have. What is built in has keys such as `alpha` instead.
+
+    `name` is the setting that the options belong to; None if that was invalid, and has an error of its own.
+    """
+    if options and name is not None and not is_own(name):
+        raise ValueError(f"are for a class of your own; {name} has its options as keys of this table")
+    return options
 
 
 class DataTerms(Settings):
@@ -104,12 +125,12 @@ class DataTerms(Settings):
     @field_validator("partition")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return _known(name, PARTITIONS)
+        return _checked_name(name, PARTITIONS)
 
     @field_validator("options")
     @classmethod
-    def _are_of_own_class(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        return _own_options(options, info.data.get("partition"))
+    def _check_options(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        return _checked_options(options, info.data.get("partition"))
 
 
 class Training(TrainingTerms):
@@ -140,13 +161,13 @@ class Training(TrainingTerms):
     @field_validator("algorithm")
     @classmethod
     def _check_algorithm(cls, name: object) -> object:
-        # By its name, this replaces the check of `TrainingTerms`, which refuses algorithms that real peers cannot run.
+        # This switches off the base class's validator of the same name, which allows only algorithms of real peers.
         return name
 
     @field_validator("schedule")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return _known(name, RATES)
+        return _checked_name(name, RATES)
 
     @field_validator(*NOT_SIMULATED["training"])
     @classmethod
@@ -158,7 +179,7 @@ class Training(TrainingTerms):
     @field_validator("options")
     @classmethod
     def _drop_empty_options(cls, options: dict[str, Any] | None) -> dict[str, Any] | None:
-        # This replaces the check of `TrainingTerms` that turns an empty table into None.
+        # This switches off the base class's validator of the same name, which turns an empty table into None.
         return options
 
 
@@ -185,10 +206,12 @@ class Averaging(AveragingTerms):
     @field_validator(*NOT_SIMULATED["averaging"])
     @classmethod
     def _is_simulated(cls, value: object, info: ValidationInfo) -> object:
-        if value != cls.model_fields[str(info.field_name)].default:
-            is_defense = info.field_name == "defense"
-            raise ValueError("is not simulated; leave it out" if not is_defense else "leave it out; set defense.rule")
-        return value
+        key = str(info.field_name)
+        if value == cls.model_fields[key].default:
+            return value
+        if key == "defense":
+            raise ValueError("leave it out; set defense.rule")
+        raise ValueError("is not simulated; leave it out")
 
     @model_validator(mode="after")
     def _can_be_run(self) -> "Averaging":
@@ -249,12 +272,12 @@ class CompressionTerms(Settings):
     @field_validator("name")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return _known(FORMER_COMPRESSORS.get(name, name), COMPRESSORS)
+        return _checked_name(FORMER_COMPRESSORS.get(name, name), COMPRESSORS)
 
     @field_validator("options")
     @classmethod
-    def _are_of_own_class(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        return _own_options(options, info.data.get("name"))
+    def _check_options(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        return _checked_options(options, info.data.get("name"))
 
     @property
     def linear(self) -> bool:
@@ -286,12 +309,12 @@ class AttackerTerms(Settings):
     @field_validator("attack")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return _known(name, ("none", *ATTACKS))
+        return _checked_name(name, ("none", *ATTACKS))
 
     @field_validator("options")
     @classmethod
-    def _are_of_own_class(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        return _own_options(options, info.data.get("attack"))
+    def _check_options(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        return _checked_options(options, info.data.get("attack"))
 
     @model_validator(mode="after")
     def _is_whole(self) -> "AttackerTerms":
@@ -331,26 +354,12 @@ class DefenseTerms(Settings):
     @field_validator("rule")
     @classmethod
     def _is_known(cls, name: str) -> str:
-        return _known(name, RULES)
+        return _checked_name(name, RULES)
 
     @field_validator("options")
     @classmethod
-    def _are_of_own_class(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        return _own_options(options, info.data.get("rule"))
-
-
-def _known(name: str, names: Collection[str]) -> str:
-    """Return a name if it is one of `names`, or a class in a user's file."""
-    if name not in names and not is_own(name):
-        raise ValueError(f"{name!r} is unknown; there are {', '.join(names)}, or your own as FILE.py:CLASS")
-    return name
-
-
-def _own_options(options: dict[str, Any], name: str | None) -> dict[str, Any]:
-    """Return options if they are for a class in a user's file. p2pfl's own have keys in the table instead."""
-    if options and name is not None and not is_own(name):
-        raise ValueError(f"are for a class of your own; {name} has its options as keys of this table")
-    return options
+    def _check_options(cls, options: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        return _checked_options(options, info.data.get("rule"))
 
 
 class Faults(Settings):
@@ -497,8 +506,11 @@ class Scenario(Settings):
     def _name_classes(cls, sweep: object) -> object:
         if not isinstance(sweep, Mapping):
             return sweep
-        lists = (list, tuple)
-        return {key: list(map(_saved, each)) if isinstance(each, lists) else each for key, each in sweep.items()}
+        named = dict(sweep)
+        for key, values in sweep.items():
+            if isinstance(values, list | tuple):
+                named[key] = [_class_as_name(value) for value in values]
+        return named
 
     @field_validator("seeds")
     @classmethod
@@ -508,7 +520,8 @@ class Scenario(Settings):
         return seeds
 
     @model_validator(mode="after")
-    def _fits_together(self) -> "Scenario":
+    def _fits_masks(self) -> "Scenario":
+        """Check the settings that need masks, and those that masks rule out."""
         masks = self.averaging.masks == "on"
         compression = self.compression.name
         if masks and not self.compression.linear:
@@ -532,6 +545,10 @@ class Scenario(Settings):
             raise ValueError("privacy.epsilon needs training.clip_norm: the noise is a multiple of it")
         if self.privacy.epsilon and (not masks or compression != "none"):
             raise ValueError("privacy.epsilon needs masked sums without compression; set averaging.masks to on")
+        return self
+
+    @model_validator(mode="after")
+    def _fits_engine_and_peers(self) -> "Scenario":
         if self.faults.loss and self.engine == "dense":
             raise ValueError('faults.loss: the engine dense sends no messages to lose; set engine to "simnet"')
         if self.training.algorithm == "ad-psgd" and self.engine == "dense":
@@ -543,7 +560,8 @@ class Scenario(Settings):
         return self
 
     @model_validator(mode="after")
-    def _has_possible_steps(self) -> "Scenario":
+    def _allows_further_averages(self) -> "Scenario":
+        """Check the settings that rule out more than one average in a round."""
         averaging = self.averaging
         training = self.training
         if averaging.gossip_steps == 1 and not averaging.global_every:
@@ -595,14 +613,14 @@ class Scenario(Settings):
             InvalidConfig: there is no such file.
         """
         values = self.settings()
-        usual = Scenario().settings()
+        defaults = Scenario().settings()
         for key in ("name", "description", "sweep"):
             values.pop(key)
         for key in NEWER_SETTINGS:
             table, _, name = key.partition(".")
-            if values[table][name] == usual[table][name]:
+            if values[table][name] == defaults[table][name]:
                 values[table].pop(name)
-        values = identified(values)
+        values = identified(values)  # replaces the paths of files by the hashes of their contents
         hashed = ["p2pfl/scenario/2", version("p2pfl-mesh"), values]
         encoded = json.dumps(hashed, sort_keys=True, separators=(",", ":"), allow_nan=False)
         return hashlib.sha256(encoded.encode()).hexdigest()
