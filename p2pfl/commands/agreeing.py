@@ -1,6 +1,7 @@
 """What `invite`, `join`, `sign` and `change` have in common: meeting the other members, comparing the code, signing.
 
-A *draft* is a charter that not all have signed yet, and a `DraftStore` is this member's copy of it. It is a first
+A *charter* is the agreement that all members sign, and a `Home` is this member's folder with its settings and key. A
+*draft* is a charter that not all have signed yet, and a `DraftStore` is this member's copy of it. It is a first
 charter, or a *change*: the next version of a charter in force. A draft comes into force in three steps:
 
 1. Each member joins it: it adds its key and its addresses (`join_draft`).
@@ -8,6 +9,9 @@ charter, or a *change*: the next version of a charter in force. A draft comes in
 3. Each member signs it (`compare_and_sign`).
 
 After the first step and the last, members `meet`: they exchange their copies until nobody is missing.
+
+A member's *peer* is its long-running process. While that runs, it does all the talking, and commands only change files.
+Functions import what they need themselves, so that the command line starts quickly.
 """
 
 import time
@@ -54,7 +58,10 @@ def is_in_force(home: "Home") -> bool:
 
 
 def under_present_charter(home: "Home") -> "Home":
-    """Return a member under the charter in force, also if its peer has not run since that was signed."""
+    """Return the member's settings, after switching them to the newest version of the charter that all have signed.
+
+    A running peer makes this switch itself, so then nothing is changed here.
+    """
     from p2pfl.node.disk.port_lock import has_peer
     from p2pfl.node.switch import switch_to_next_charter
 
@@ -88,23 +95,27 @@ def propose(
     invite: Collection[str] = (),
     without: Collection[str] = (),
 ) -> "DraftStore":
-    """Propose a change of the charter in force, or go on with an open draft that says the same; see `draft_change`."""
+    """Propose a change of the charter in force, or go on with an open draft that says the same. Return its copy.
+
+    Args:
+        home: the proposer.
+        changes: settings such as `training.rounds=100`.
+        rounds: the rounds of training under the new version; None for those that the present one has left.
+        invite: the names of new members.
+        without: the names of members to remove.
+    """
     from p2pfl.node.charter.change import begin_change, draft_change, with_settings
     from p2pfl.node.charter.drafts import SHORT_ID, Drafts
     from p2pfl.node.monitoring.status import rounds_left
 
-    remaining_rounds = rounds_left(home)
+    remaining_rounds = rounds_left(home)  # None if the charter has no training
     if remaining_rounds is None and rounds is not None:
         raise InvalidConfig("--rounds: this consortium has no training of its own; propose one with p2pfl propose")
     draft = draft_change(home, remaining_rounds if rounds is None else rounds, invite, without)
-    for setting in changes:
-        key, _, _ = setting.partition("=")
-        section, _, _ = key.partition(".")
-        if section in ("version", "continues", "invited", "members"):
-            raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
+    _verify_settable(changes)
     drafts = Drafts(home)
-    # Unless the user asks for a number of rounds, the draft has those that are left, and they fall while the peer
-    # trains. An earlier draft of this member that differs only in its rounds then counts as the same draft.
+    # By default the draft has the rounds that are left, and that number falls while the peer trains. Running the same
+    # command again must not make a new draft for that. So `any_rounds` lets the rounds of equal drafts differ.
     asks_for_rounds = rounds is not None or any(setting.startswith("training.rounds=") for setting in changes)
     earlier_drafts = [change for change in drafts.open() if drafts.name in change.proposers]
     begun = begin_change(home, with_settings(draft, {}, changes), home.identity(), any_rounds=not asks_for_rounds)
@@ -114,6 +125,15 @@ def propose(
     if not asks_for_rounds and remaining_rounds == 0:
         say("the training has ended, so this version trains no further round; p2pfl change --rounds asks for more")
     return begun.store
+
+
+def _verify_settable(changes: Sequence[str]) -> None:
+    """Refuse settings, given as `key=value`, that p2pfl fills in when it drafts a change."""
+    for setting in changes:
+        key, _, _ = setting.partition("=")
+        section, _, _ = key.partition(".")
+        if section in ("version", "continues", "invited", "members"):
+            raise InvalidConfig(f"--set {setting}: a change sets that itself; use --remove, or p2pfl invite")
 
 
 def close_change(
@@ -133,8 +153,8 @@ def close_change(
         raise InvalidConfig(f"{short_id}: was proposed by {', '.join(change.proposers)}; you can refuse it")
     # Only a proposer can withdraw. A draft of release 0.1 names no proposer, so to withdraw it is signed as a refusal.
     signed_verb = verb if name in change.proposers else "refuse"
-    drafts.say(change, home.identity(), signed_verb, reason)
-    home = open_home(home.path / home.file)
+    drafts.say(change, home.identity(), signed_verb, reason)  # signs and stores this answer
+    home = open_home(home.path / home.file)  # reads the settings again
     is_noted_as_next_charter = home.path / home.config.next == change.store.path
     if is_noted_as_next_charter:
         change_settings(home, {"next": None})
@@ -176,7 +196,7 @@ def visit_members(home: "Home") -> list[str]:
 
 
 def join_draft(home: "Home", store: "DraftStore") -> bool:
-    """Add this member to its copy of a draft; return whether it is new there, and has not just updated its entry."""
+    """Add this member to its copy of a draft, or update its entry there. Return whether it joins for the first time."""
     from p2pfl.node.charter.membership import join_charter
     from p2pfl.node.disk.charter_file import save_charter
 
@@ -185,11 +205,15 @@ def join_draft(home: "Home", store: "DraftStore") -> bool:
         joined = join_charter(draft, home.member(draft))
         if joined != draft:
             save_charter(store.path, joined)
-    return home.config.name in draft.awaited() or draft.member(home.config.name) is None
+    name = home.config.name
+    return name in draft.awaited() or draft.member(name) is None  # `draft` is as it was before.
 
 
 def change_at(home: "Home", path: Path) -> "Change | None":
-    """Return the draft in a file as one of the member's drafts; None for a first draft, or one passed on by hand."""
+    """Return the record of the change whose draft is in this file: who has proposed, signed or refused it.
+
+    There is none for a first charter, or for a file that people pass on by hand.
+    """
     from p2pfl.node.charter.drafts import Drafts
 
     changes = Drafts(home).all() if home.charter_path.exists() else []
@@ -201,8 +225,8 @@ def meet(
 ) -> "BaseCharter":
     """Pass the draft on until nobody is missing; end the command if it is closed, or after `wait` seconds.
 
-    `awaited` returns who or what a draft still lacks. While this member's peer runs, it passes the draft on, and this
-    only waits.
+    `awaited` returns who or what a draft still lacks. If this member's peer runs, that peer passes the draft on, and
+    this function only waits.
     """
     import trio
 
@@ -260,8 +284,10 @@ def differences(home: "Home", path: Path, draft: "BaseCharter") -> list[str]:
     if present.hash() == draft.hash():
         return []
     change = change_at(home, path)
-    # What is shown must be what is signed, also if the file has changed meanwhile.
-    return list(describe_change(present, change if change and change.charter.hash() == draft.hash() else draft))
+    # The record was just read from the file, which may have changed. Use it only if it has the draft to be signed.
+    if change is not None and change.charter.hash() == draft.hash():
+        return list(describe_change(present, change))
+    return list(describe_change(present, draft))
 
 
 def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: float) -> None:
@@ -270,7 +296,7 @@ def compare_and_sign(home: "Home", store: "DraftStore", code: str | None, wait: 
     from p2pfl.node.charter.draft_exchange import awaits_signatures
 
     draft = store.read()
-    must_sign = home.config.name in member_faults(draft)
+    must_sign = home.config.name in member_faults(draft)  # the members without a valid signature
     if must_sign:
         _show_and_compare(home, store, draft, code)
         _sign(home, store, draft, wait)
@@ -306,7 +332,7 @@ def _sign(home: "Home", store: "DraftStore", draft: "BaseCharter", wait: float) 
     from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.charter.signing import sign_draft, verify_terms
 
-    if store.lacking() and store.invitation is not None:
+    if store.lacking() and store.invitation is not None:  # An invited member lacks a file that the draft names.
         _await_model(home, store, wait)
     verify_terms(store.path, draft)  # takes seconds, in which others must be able to change the draft
     with store.changing():
@@ -315,7 +341,7 @@ def _sign(home: "Home", store: "DraftStore", draft: "BaseCharter", wait: float) 
             raise InvalidConfig(f"not signed: the draft has changed meanwhile; run p2pfl sign {quoted(home.path)}")
         sign_draft(home, store.path, current)
     if (change := change_at(home, store.path)) is not None:
-        Drafts(home).choose(change)
+        Drafts(home).choose(change)  # notes it in peer.toml as the next charter
     say(f"{home.config.name} has signed")
 
 
@@ -329,11 +355,13 @@ def _await_model(home: "Home", store: "DraftStore", wait: float) -> None:
 
 
 def _say_next(home: "Home", store: "DraftStore", draft: "BaseCharter") -> None:
+    """Say what the member has to do next, now that all have signed."""
     from p2pfl.core.charter import Charter
     from p2pfl.node.disk.port_lock import has_peer
     from p2pfl.node.monitoring.advice import start_step
 
     folder = quoted(home.path)
+    # A `Charter` is about one training. Any other founds a consortium, whose jobs are proposed later.
     start = start_step(draft, folder) if isinstance(draft, Charter) else f"p2pfl serve {folder}"
     if has_peer(home):
         if store.path.resolve() == home.charter_path.resolve():

@@ -1,5 +1,10 @@
 """The sections of a charter: what is trained, how, with whom it is averaged, and how it is protected.
 
+A *charter* is the TOML file that all members sign before they train together. In each *round*, every member trains on
+its own data, and then averages its model with a group of others. *Masks* are random numbers that hide each member's
+vector, and cancel in the group's sum. Keys that a later release added default to None, so that older charters keep
+their hashes. A newly drafted charter gets better values for some of them, which are constants below.
+
 Each section checks what it can check alone. `p2pfl.core.charter` checks the sections against each other. The classes
 stay in one file so that it reads like the charter's reference: one class for each TOML table.
 """
@@ -33,21 +38,24 @@ CHANGE_CLIP = 0.5
 """The default of `AveragingTerms.change_clip`. Measured on `digits` with 8 peers and the demo's settings: the largest
 change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
 WEIGHT_CLASSES = 4
-"""The `weight_classes` of new charters. They show 2 bits about a member, and change its weight by at most 12%."""
+"""The `averaging.weight_classes` of new charters. Rounding a member's weight to one of 4 values reveals 2 bits about
+its number of samples, and changes the weight by at most 12%."""
 PROTECTION: Literal[4] = 4
-"""The `protection` of new charters."""
+"""The `averaging.protection` of new charters: the highest level."""
 ABSENT = 86_400.0
-"""The `absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
+"""The `deadlines.absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
 MAX_WITH_PATIENCE = 10_000
-"""The most rounds of a charter with `patience`: 80 kB in each vector."""
+"""The most rounds of a charter with `training.patience`. Each vector that is sent then has room for the losses of all
+rounds, which take 80 kB at this limit."""
 LARGE = 16
-"""From how many members on a new charter has `averaging.combine_groups`."""
+"""A new charter with at least so many members gets `averaging.combine_groups`."""
 MAX_IN_GROUPS = 256
 """How many members a charter with `averaging.combine_groups` may have."""
 MAX_PARTS = 64
-"""The most `parts`. With more, models drift apart between two averages of a value; a guess."""
+"""The most `averaging.parts`. With more, models drift apart between two averages of a value; a guess."""
 MAX_IN_BYTES = 16
-"""The largest `group_size` with `bits = 8`. Then a sum of 31 members has room for 9 different values of each."""
+"""The largest `averaging.group_size` with `bits = 8`. A group then has up to 31 members. Their sum must fit into a
+byte, which leaves each member only 9 different values."""
 SEEDS = 2**32
 """How many seeds of an initial model there are."""
 MAX_EPSILON = 128.0
@@ -77,8 +85,9 @@ class TaskTerms(Settings):
 
     @property
     def all_member_rounds(self) -> int:
-        """How many rounds at the start have all members in one group: one if they agree on the scaling, else none."""
-        return int(self.table is not None and self.table.scaling == "session")
+        """How many rounds at the start have all members in one group: 1 if a first sum scales the columns, else 0."""
+        scales_by_sum = self.table is not None and self.table.scaling == "session"
+        return 1 if scales_by_sum else 0
 
     @property
     def is_tabular_3(self) -> bool:
@@ -309,7 +318,8 @@ class AveragingTerms(Settings):
         return "parts" if self.parts else None
 
     def _check_norm_check(self) -> None:
-        needed = {"masks": "on", "audit": "full", "protection": self.protection or PROTECTION, "weights": "equal"}
+        protection = self.protection or PROTECTION  # Any level will do. Without one, the error advises the highest.
+        needed = {"masks": "on", "audit": "full", "protection": protection, "weights": "equal"}
         for key, value in needed.items():
             if getattr(self, key) != value:
                 raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")
@@ -322,7 +332,8 @@ class AveragingTerms(Settings):
     def max_change(self) -> float | None:
         """The largest absolute change of a parameter that is represented; None if whole models are averaged.
 
-        With `bits = 8`, ranges follow the changes, and only the places of statistics depend on this value.
+        With `bits = 8`, the range of a sum adapts to the changes. This value then only scales buffers, such as those of
+        batch norm; see `p2pfl.learning.trainers.range_conversion`.
         """
         if self.bits == 32:
             return None
@@ -435,11 +446,14 @@ class Deadlines(Settings):
 
 def can_stop(values: Mapping[str, Any]) -> bool:
     """Return whether a charter with these settings can have `training.patience`."""
-    training, averaging = values.get("training", {}), values.get("averaging", {})
+    training = values.get("training", {})
+    averaging = values.get("averaging", {})
+    if training.get("algorithm", "d-psgd") != "d-psgd":
+        return False
     rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
-    return (
-        training.get("algorithm", "d-psgd") == "d-psgd"
-        and (not isinstance(rounds, int) or rounds <= MAX_WITH_PATIENCE)
-        and (averaging.get("topology", "groups"), averaging.get("bits", 32)) == ("groups", 32)
-        and not (averaging.get("defense") or values.get("privacy"))
+    if isinstance(rounds, int) and rounds > MAX_WITH_PATIENCE:
+        return False
+    averages_whole_models_in_groups = (
+        averaging.get("topology", "groups") == "groups" and averaging.get("bits", 32) == 32
     )
+    return averages_whole_models_in_groups and not averaging.get("defense") and not values.get("privacy")

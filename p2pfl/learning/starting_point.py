@@ -1,8 +1,14 @@
-"""Where a task's training starts: a checkpoint, or the initial model of a charter.
+"""Finds the checkpoint from which a task's training starts, and carries that checkpoint's small files along.
 
-A folder from `save_pretrained` has small files beside the weights: the configuration and the tokenizer. They are
-carried in the metadata of every model file that is made from it. So the charter's hash of the initial model covers
-them, they reach each member with that file, and an export can write them again.
+A *task* is the user's class with the model and its data. Its checkpoint is a safetensors file, or a folder that Hugging
+Face's `save_pretrained` has written. Such a folder has small files beside the weights: the configuration and the
+tokenizer. Members need them to build the model, but exchange only one safetensors file.
+
+So these files are *carried* in the metadata of every model file that is made from the checkpoint:
+
+    {"carried.file.config.json": "<the file, compressed with zlib, in base64>", ...}
+
+Thus the hash of the initial model, which all members sign, covers them, and an export can write them again.
 
 Importing this module does not load torch.
 """
@@ -21,19 +27,19 @@ from safetensors import SafetensorError, safe_open
 from p2pfl.core.errors import InvalidConfig
 
 CARRIED = "_p2pfl_carried"
-"""The attribute of a model with the metadata that each of its files gets."""
+"""The name of an attribute that p2pfl sets on a torch model: the metadata to write into each file of that model."""
 FILE = "carried.file."
-"""In that metadata, what stands before the name of a carried file."""
+"""The prefix of the metadata keys that hold files. The file's name follows it."""
 KINDS = "carried.kinds"
-"""The key that says which tensors are buffers, frozen or tied."""
+"""The metadata key that says which tensors are buffers, frozen or tied."""
 STARTED = "carried.checkpoint"
-"""The key that says that the model started from a checkpoint."""
+"""The metadata key that says that the model started from a checkpoint."""
 SUFFIXES = (".json", ".txt", ".model", ".jinja", ".tiktoken")
-"""Of the files that are carried. Code is not among them."""
+"""Only files with these suffixes are carried, so that no code is."""
 MAX_FILES = 64 << 20
-"""The most bytes of all carried files together. The largest tokenizers have 35 MB, and a header may have 100."""
+"""The most bytes of all carried files together. The largest tokenizers have 35 MB, and safetensors allows 100 MB."""
 _START = "_p2pfl_start"
-"""The attribute of a task with what `start_from` gave it."""
+"""The name of the attribute in which `start_from` stores the path on a task."""
 _folders: dict[int, tempfile.TemporaryDirectory[str]] = {}
 """The folders that `files_of` has made, by the hash of their contents. They are removed when the process ends."""
 
@@ -71,7 +77,7 @@ def weight_files(path: Path) -> list[Path]:
 
 
 def carried_by(task: object) -> Mapping[str, str]:
-    """Return the metadata that the models of a task carry. Empty if it has no checkpoint, or that is not here."""
+    """Return the metadata that the models of a task carry. Empty if its checkpoint is not set, or missing."""
     path = start_of(task)
     if path is None or not path.exists():
         return {}
@@ -102,7 +108,7 @@ def _read_carried(path: Path, version: object) -> dict[str, str]:
 
 
 def _is_carried(name: str) -> bool:
-    """Return whether a file of this name belongs to a model. A trainer's logs, which tell about the data, do not."""
+    """Return whether a file of this name is carried. Training logs are not: they could reveal private data."""
     is_safe_name = name == Path(name).name and name.isprintable() and not name.startswith(".")
     has_usual_name = any(
         word in name for word in ("config", "token", "vocab", "merges", "piece", "template", "normalizer")
@@ -125,14 +131,16 @@ def write_files(carried: Mapping[str, str], folder: Path) -> int:
         InvalidConfig: they are damaged or too large, or cannot be written.
     """
     files = {key.removeprefix(FILE): value for key, value in carried.items() if key.startswith(FILE)}
-    room = MAX_FILES
+    bytes_left = MAX_FILES
     for name, packed in files.items():
         try:
             unpacker = zlib.decompressobj()
-            content = unpacker.decompress(base64.b64decode(packed), room + 1)
-            room -= len(content)
-            # The author of a charter could name a path outside the folder, or code, or send a zip bomb.
-            if not _is_carried(name) or room < 0 or not unpacker.eof:
+            # Unpack one byte more than is allowed, to notice a file that is too large.
+            content = unpacker.decompress(base64.b64decode(packed), max_length=bytes_left + 1)
+            bytes_left -= len(content)
+            # The model's file comes from another member, who could name a path outside the folder, or code, or
+            # send a zip bomb.
+            if not _is_carried(name) or bytes_left < 0 or not unpacker.eof:
                 raise InvalidConfig(f"the initial model carries {name[:80]!r}, which is no small file of a model")
             (folder / name).write_bytes(content)
         except (ValueError, zlib.error, OSError) as error:

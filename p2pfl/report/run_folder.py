@@ -1,7 +1,8 @@
 """Reads the folder of a run: the charter, the peers' traces and their models. Begin with `open_run`.
 
-The folder is that of a whole federation, as `p2pfl demo` writes it, or that of one member. A member may have trained
-under several versions of its charter. Each version has a run folder of its own, and starts with the last one's model.
+A *charter* is the signed agreement on a training, and a *trace* is a peer's log of events. The folder is that of a
+whole federation, as `p2pfl demo` writes it, or that of one member (its `Home`). A member may have trained under several
+versions of its charter. Each version has a run folder of its own, and starts with the model of the version before.
 
 It never changes the folder. A peer may have ended in any way: one that was killed leaves a trace without an end, a
 short history and no model.
@@ -161,7 +162,7 @@ def open_run(path: Path) -> Run:
     if (path / CONFIG_FILE).is_file():
         return _members_run(open_home(path))
     is_in_members_folder = (path.resolve().parent / CONFIG_FILE).is_file()
-    if is_in_members_folder and owner_of(path):
+    if is_in_members_folder and owner_of(path):  # A peer has run in it.
         return _members_run(_home_for(path))
     raise InvalidConfig(_no_run(path))
 
@@ -189,20 +190,34 @@ def _home_for(run_folder: Path) -> Home:
 def _members_run(home: Home) -> Run:
     """Return one member's run, with what was trained under the earlier versions of its charter."""
     federation = open_federation(home.charter_path)
-    rounds_before = 0
-    first_model = None
-    for folder, earlier_home in runs_before(home, federation.charter):
-        # A model's file says after how many rounds it was written. The number is negative if there is no such file.
-        rounds = max(start_in(folder / name).rounds for name in (MODEL_FILE, AVERAGE_FILE))
-        if earlier_home is not None:  # The charter of that run is still here.
-            charter = load_charter(earlier_home.charter_path)
-            rounds = min(rounds, charter.rounds)  # Further rounds only settled, and trained nothing.
-            if first_model is None:
-                first_model = earlier_home.charter_path.parent / charter.model.file
-        rounds_before += max(0, rounds)
-    if not rounds_before:  # A member that came later has no earlier runs, but its start model tells.
-        rounds_before = max(0, start_in(home.run_path / START_FILE).rounds)
+    earlier_runs = list(runs_before(home, federation.charter))
+    rounds_before = sum(_rounds_trained(folder, earlier_home) for folder, earlier_home in earlier_runs)
+    if not rounds_before:  # A member that joined later has no earlier runs, but it got their model to start from.
+        rounds_before = _rounds_in(home.run_path / START_FILE)
+    first_model = _first_model([earlier_home for _, earlier_home in earlier_runs])
     return Run(home.run_path, federation, {}, (_read_peer(home, federation),), rounds_before, first_model)
+
+
+def _rounds_trained(folder: Path, home: Home | None) -> int:
+    """Return for how many rounds an earlier run has trained. `home` has that run's charter; None if that is gone."""
+    rounds = max(_rounds_in(folder / MODEL_FILE), _rounds_in(folder / AVERAGE_FILE))
+    if home is None:
+        return rounds
+    # After the charter's rounds of training, peers may have made further rounds in which they only averaged.
+    return min(rounds, load_charter(home.charter_path).rounds)
+
+
+def _rounds_in(model_file: Path) -> int:
+    """Return after how many rounds a model's file was written, as its metadata says; 0 if there is no such file."""
+    return max(0, start_in(model_file).rounds)
+
+
+def _first_model(homes: list[Home | None]) -> Path | None:
+    """Return the initial model of the oldest of these runs whose charter is still here."""
+    for home in homes:
+        if home is not None:
+            return home.charter_path.parent / load_charter(home.charter_path).model.file
+    return None
 
 
 def _no_run(path: Path) -> str:
@@ -240,7 +255,7 @@ def _read_settings(path: Path) -> Mapping[str, Any]:
 def _read_peer(home: Home, federation: Federation) -> PeerRun:
     entries = _read_entries(home.run_path / TRACE_FILE, federation.charter)
     outcome = outcome_of(entries)
-    if outcome.kind == "killed" and is_held(home.run_path):
+    if outcome.kind == "killed" and is_held(home.run_path):  # A running peer holds a lock on its folder.
         outcome = Outcome("running", outcome.rounds)
     model_path = home.run_path / MODEL_FILE
     # A peer that failed or was killed saves no model; a file there is from an earlier run.
@@ -264,6 +279,7 @@ def _read_entries(path: Path, charter: Charter) -> tuple[Entry, ...]:
         entries = read_trace(path)
     except (Malformed, UnicodeDecodeError) as error:
         raise InvalidConfig(f"{path}: {error}; remove that line") from error
+    # A peer that resumes after a restart also writes `PeerStarted`, but with the round at which it resumed.
     starts = [
         number
         for number, entry in enumerate(entries)
@@ -288,19 +304,21 @@ def outcome_of(entries: tuple[Entry, ...]) -> Outcome:
     end = starts_and_ends[-1] if starts_and_ends else None
     if not isinstance(end, PeerFinished):  # No end follows its last start.
         return Outcome("killed", rounds)
-    if end.reason == FETCHED:  # It got its model from another member, so its own rounds do not tell.
+    if end.reason == FETCHED:  # It downloaded the final model, which has more rounds than its own trace.
         rounds = end.round
     return Outcome(end.outcome, rounds, end.agreed, end.reason)
 
 
 def task_of(federation: Federation, home: Home) -> Task:
-    """Return a member's task, whose personal tensors may have shapes of their own.
+    """Return the task that builds one member's model. Tensors that are never averaged may differ in shape by member.
 
     Raises:
         InvalidConfig: the task fails.
     """
-    task, path = federation.of_member(home.data).task.task, home.run_path / MODEL_FILE
-    if isinstance(task, Script) and path.exists():  # only this file knows the script's shapes
+    task = federation.of_member(home.data).task.task
+    path = home.run_path / MODEL_FILE
+    if isinstance(task, Script) and path.exists():
+        # The member trained in a script of its own, whose code p2pfl does not have. The saved model gives the shapes.
         task = copy_of(task)
         start_from(task, path)
     return task
@@ -315,7 +333,7 @@ def _read_model(path: Path, task: Task) -> Vector:
 def read_history(path: Path, parameters: int) -> NDArray[np.float32]:
     """Read copies of a model, little-endian float32 [copies, parameters], without an incomplete one at the end.
 
-    It reads at most as many as the peers of a demo save. The file is not mapped into memory: a new run in this folder
+    It reads at most `HISTORY_BYTES`, and one copy more. The file is not mapped into memory: a new run in this folder
     truncates it, which would kill a process that has mapped it.
     """
     if not path.exists():

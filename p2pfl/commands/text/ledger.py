@@ -1,4 +1,10 @@
-"""The ledger and its audit in words. The lines hold other members' texts, so print them through `printable`."""
+"""Puts the ledger and its audit into lines of text for the command line.
+
+The *ledger* is a consortium's log of signed entries: members propose a job, approve it, start it, sign its final terms
+(its *charter*), and say how it ended. An *audit* checks a file that one member has exported and signed (*sealed*).
+
+The lines hold other members' texts, so print them through `printable`.
+"""
 
 from collections.abc import Sequence
 
@@ -17,18 +23,20 @@ def entry_lines(file: LedgerFile, entries: Sequence[Entry]) -> list[str]:
     """Return a line for each entry, in the order in which this member got them. Times are their authors' claims."""
     width = max((len(entry.author) for entry in entries), default=0)
     charter = file.charter
-    people = file.people()
+    people = file.people()  # by entry, the person at this member who decided it
     lines = []
     for entry in entries:
         job = file.ledger.job(entry.job)
-        said = _said(entry.body.content, has_rho=job is not None and is_noisy_study(job, entry.author))
-        line = f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {said}"
+        is_of_noisy_study = job is not None and is_noisy_study(job, entry.author)
+        action = _action(entry.body.content, is_of_noisy_study=is_of_noisy_study)
+        line = f"{time_text(entry.body.at)}  job {entry.job[:8]}  {entry.author:{width}}  {action}"
         lines.append(f"{line} (decided by {people[entry.id]})" if entry.id in people else line)
     last = f"{charter.name}, version {charter.version}, has the code {comparison_code(charter)}"
     return [*(lines or ["no entries yet"]), last]
 
 
-def _said(content: Content, *, has_rho: bool) -> str:
+def _action(content: Content, *, is_of_noisy_study: bool) -> str:
+    """Return what the author of an entry does with it, such as "starts it with 3 members"."""
     match content:
         case Propose():
             return f"proposes {content.kind} to {', '.join(content.invited)}: {in_quotes(content.title)}"
@@ -40,17 +48,26 @@ def _said(content: Content, *, has_rho: bool) -> str:
             return f"{verb}: {in_quotes(content.reason)}" if content.reason else verb
         case Start():
             return f"starts it with {len(content.approvals)} members"
-        case Sign() if has_rho:  # The ledger does not say whether the data set takes each row for a person.
-            cost = "".join(f", at epsilon {rounded_up(epsilon)}" for epsilon in content.cost.values())
-            return f"signs the charter {content.charter[:12]}{cost}"
         case Sign():
-            costs = content.cost.items()
-            cost = "".join(f", at epsilon {rounded_up(epsilon)} for each {unit}" for unit, epsilon in costs)
-            return f"signs the charter {content.charter[:12]}{cost}"
+            return f"signs the charter {content.charter[:12]}{_privacy_cost(content, names_unit=not is_of_noisy_study)}"
         case End():
-            if (cause := named_cause(content)) is not None:
+            if (cause := named_cause(content)) is not None:  # why the job has failed
                 return f"ends: {content.outcome}, with the cause {cause}"
             return f"ends: {content.outcome}" + (f", with the result {content.result[:12]}" if content.result else "")
+
+
+def _privacy_cost(sign: Sign, *, names_unit: bool) -> str:
+    """Return the budget of differential privacy that a job spends, such as ", at epsilon 1 for each example".
+
+    The unit is what the noise protects. For a study with noise it is left out, because it may be a row or a person, and
+    the ledger does not say which.
+    """
+    text = ""
+    for unit, epsilon in sign.cost.items():
+        text += f", at epsilon {rounded_up(epsilon)}"
+        if names_unit:
+            text += f" for each {unit}"
+    return text
 
 
 def audit_lines(audit: Audit) -> list[str]:
@@ -70,6 +87,7 @@ def audit_lines(audit: Audit) -> list[str]:
             given = " ".join(f"--consent {consent}" for consent in audit.consents)
             lines.append(f"{audit.sealed_by} says that it gave {given or 'no --consent'}")
         lines.append(datasets_text(audit.datasets))
+        # Each member ends a job with the hash of its result. `named_by` are those that have the same one.
         lines.append(f"the result {audit.job['result'][:12]} is named by {', '.join(audit.named_by)}")
         lines += [f"{name}: {text}" for name, text in audit.files.items()]
     lines += [f"note: {text}" for text in audit.notes] + [f"FINDING: {text}" for text in audit.findings]

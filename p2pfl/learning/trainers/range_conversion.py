@@ -1,13 +1,20 @@
-"""Brings a model into the range of masked sums, which hold values up to `averaging.clip` in equal steps.
+"""Brings a model's values into the range of masked sums, which are in fixed point, up to `averaging.clip`.
 
-`Conversion` converts a trainer's vector into what is sent, and an average back. `ranges.py` calls it in each round.
-
-**Statistics** in buffers, such as the running variance of batch norm, may have any size: 10^5 for one column of raw
-data, and 10^-5 for the next. So a statistic v has several *places* in the vector. Place k holds v / s_k, and only the
-place whose factor s_k suits the size of v is not 0. The average of all members is the sum of s_k times the average of
-place k, whichever places the members used. This is floating point with one word for each exponent.
+`Conversion` converts a trainer's vector into what is sent, and an average back. `ranges.py` calls it in each round. Two
+kinds of values need it.
 
 **Parameters** that start with large values are sent as the difference from the initial model.
+
+**Statistics** in buffers, such as the running variance of batch norm, may have any size: 10^5 for one column of raw
+data, and 10^-5 for the next. So a statistic v has several *places* in what is sent, each with its own factor s_k. A
+member writes v / s_k into the one place that suits the size of v, and 0 into the others. For example:
+
+    factors s_k      1/4096    1       4096
+    v = 3            0         3       0
+    v = 8192         0         0       2
+    their average    0         1.5     1        which stands for 1.5 * 1 + 1 * 4096 = (3 + 8192) / 2
+
+So the average of v is the sum of s_k times the average of place k, whichever places the members used.
 """
 
 import math
@@ -20,32 +27,42 @@ from p2pfl.core.terms import AveragingTerms
 from p2pfl.learning.vector import Vector
 
 _SMALLEST, _LARGEST = 2.0**-16, 2.0**40
-"""The sizes of statistics for which a place has a suitable step."""
+"""The range of absolute values of statistics that the places must cover."""
 ROOM = 0.25
 """The share of the range that a value takes at its place. The rest is for members whose values are larger."""
 
 
 def _largest_at_a_place(averaging: AveragingTerms) -> float:
-    """Return how large v / s_k may be. With `max_change`, sums hold changes up to that size, and not whole values."""
-    return ROOM * (averaging.clip if averaging.max_change is None else averaging.max_change)
+    """Return how large v / s_k may be."""
+    if averaging.max_change is None:  # Sums hold whole values.
+        return ROOM * averaging.clip
+    return ROOM * averaging.max_change  # Sums hold the changes since the last average.
 
 
 def places_for(averaging: AveragingTerms) -> NDArray[np.float64]:
     """Return the factors s_k of the places for statistics, the smallest first; one of them is 1.
 
-    Words of 32 bits have room for 12 bits of exponent beside 19 of precision. Words of 16 bits hold changes since the
-    last average, and what rounding leaves out is sent later, so 6 bits beside 9 are enough.
+    Neighboring factors differ by 2^bits, so a value may be that much smaller than its place allows, and lose so many
+    bits of precision. Sums of whole values have words of 32 bits, and keep 19 if they lose 12. Sums of changes have
+    16 bits, and keep 9 if they lose 6. That is enough there, because what rounding leaves out is sent in later rounds.
     """
     bits = 12 if averaging.max_change is None else 6
     top = _largest_at_a_place(averaging)
-    low = math.ceil(math.log2(_SMALLEST / top) / bits)
-    high = math.ceil(math.log2(_LARGEST / top) / bits)
-    factors: NDArray[np.float64] = np.exp2(bits * np.arange(min(low, 0), max(high, 0) + 1.0))
+    # Place k has the factor 2^(bits * k). These are the places that `_SMALLEST` and `_LARGEST` fit into.
+    lowest = math.ceil(math.log2(_SMALLEST / top) / bits)
+    highest = math.ceil(math.log2(_LARGEST / top) / bits)
+    ks = np.arange(min(lowest, 0), max(highest, 0) + 1, dtype=np.float64)
+    factors: NDArray[np.float64] = np.exp2(bits * ks)
     return factors
 
 
 class Places(NamedTuple):
-    """Where the places of s statistics are in what is sent, int64 [places, s], and their factors, float64 [places]."""
+    """Where the statistics are in what is sent.
+
+    Attributes:
+        positions: the index of each place of each statistic, int64 [places, statistics].
+        factors: s_k, float64 [places].
+    """
 
     positions: NDArray[np.int64]
     factors: NDArray[np.float64]
@@ -54,15 +71,16 @@ class Places(NamedTuple):
 class Conversion:
     """Converts vectors of a trainer into what is sent, and back.
 
-        the trainer's vector    model |              | fixed
-        what is sent            model | other places | fixed
+    A statistic's place with the factor 1 is its usual position in the model. Its other places are inserted after the
+    model, as an array [other places, statistics]. The tail is what an algorithm averages beside the model.
 
-    In the model that is sent, each statistic's position is its place for s_k = 1.
+        the trainer's vector    | model | tail |
+        what is sent            | model | other places | tail |
 
     Args:
-        averaging: the charter's terms of averaging.
-        fixed: how many values at the end of a vector do not belong to the model.
-        statistics: the positions of statistics in a vector, int64 [s].
+        averaging: the agreed settings of the sums.
+        fixed: the length of the tail.
+        statistics: the positions of statistics in a vector, int64 [statistics].
         center: what is subtracted from a vector, float32 [size]; None for nothing.
     """
 
@@ -72,7 +90,7 @@ class Conversion:
         self._factors = places_for(averaging)
         self._place_of_factor_one = int(np.flatnonzero(self._factors == 1.0)[0])
         self._top = _largest_at_a_place(averaging)
-        self._fixed = fixed
+        self._tail_length = fixed
         self._statistics = statistics
         self._center = center
 
@@ -83,9 +101,12 @@ class Conversion:
 
     def places(self, length: int) -> Places:
         """Return the places of the statistics in a sent vector of this length."""
-        end = length - self._fixed
-        others = np.arange(end - self.added_values, end).reshape(len(self._factors) - 1, len(self._statistics))
-        return Places(np.insert(others, self._place_of_factor_one, self._statistics, axis=0), self._factors)
+        tail_start = length - self._tail_length
+        model_end = tail_start - self.added_values
+        other_places = np.arange(model_end, tail_start).reshape(len(self._factors) - 1, len(self._statistics))
+        # The positions in the model are the row of the factor 1.
+        positions = np.insert(other_places, self._place_of_factor_one, self._statistics, axis=0)
+        return Places(positions, self._factors)
 
     def sent(self, vector: Vector) -> Vector:
         """Return what is sent of a trainer's vector, float32 [size + added_values]; the vector itself if unchanged."""
@@ -93,27 +114,30 @@ class Conversion:
             vector = vector - self._center
         if not len(self._statistics):
             return vector
-        values = vector[self._statistics]
-        size = np.abs(values).astype(np.float64)
-        # The first place whose range holds the value, or else the last.
-        too_small_places = (size[:, None] > self._top * self._factors).sum(1)
-        place = np.minimum(too_small_places, len(self._factors) - 1)
-        places = np.zeros((len(self._factors), len(values)), np.float32)  # [places, statistics]
-        places[place, np.arange(len(values))] = values / self._factors[place]
-        end = len(vector) - self._fixed
+        places = self._spread(vector[self._statistics])
+        model_end = len(vector) - self._tail_length
         other_places = np.delete(places, self._place_of_factor_one, axis=0).reshape(-1)
-        sent = np.concatenate((vector[:end], other_places, vector[end:]))
+        sent = np.concatenate((vector[:model_end], other_places, vector[model_end:]))
         sent[self._statistics] = places[self._place_of_factor_one]
         return sent
 
+    def _spread(self, values: Vector) -> NDArray[np.float32]:
+        """Return the places of these statistics, [places, statistics], with each value in the first place that fits."""
+        size = np.abs(values).astype(np.float64)
+        too_small_places = (size[:, None] > self._top * self._factors).sum(1)
+        place = np.minimum(too_small_places, len(self._factors) - 1)  # the last one, if none fits
+        places = np.zeros((len(self._factors), len(values)), np.float32)
+        places[place, np.arange(len(values))] = values / self._factors[place]
+        return places
+
     def received(self, sent: Vector) -> Vector:
-        """Return the trainer's vector for what was averaged; the same object if it is the same."""
+        """Return the trainer's vector for an average of sent vectors; `sent` itself if nothing is converted."""
         vector = sent
         if len(self._statistics):
-            end = len(sent) - self._fixed
-            start = end - self.added_values
+            tail_start = len(sent) - self._tail_length
+            model_end = tail_start - self.added_values
             other_factors = np.delete(self._factors, self._place_of_factor_one)
-            other_places = sent[start:end].reshape(len(other_factors), -1).astype(np.float64)
-            vector = np.concatenate((sent[:start], sent[end:]))
+            other_places = sent[model_end:tail_start].reshape(len(other_factors), -1).astype(np.float64)
+            vector = np.concatenate((sent[:model_end], sent[tail_start:]))
             vector[self._statistics] = vector[self._statistics].astype(np.float64) + other_factors @ other_places
         return vector if self._center is None else vector + self._center

@@ -1,8 +1,15 @@
 """Drafts the terms of a training from what its proposer asks for. Needs torch, to create the initial model.
 
-`job_file` reads the request. A new training then gets its noise from `draft_epsilon`, and its table's columns from
-`draft_table`. A training that continues an earlier job begins with that job's terms and its last average. The
-*sections* are the tables of a charter that a job may set, such as `[training]`.
+A member of a consortium proposes a training as a *job*, and the others approve its *terms*. These have the form of a
+`Charter`, whose TOML tables, such as `[training]`, are its *sections*. Two arguments occur throughout:
+
+    request   who proposes and who is invited. It has two folders: files that the proposer names are looked up in
+              `request.beside`, and what is written to `request.files` goes to the invited members
+    given     the settings that the proposer gave, in a file or as options (`job_file.py`)
+
+A training is new, or continues an earlier job with that job's terms and last average. *Noise* is that of differential
+privacy, with the budget *epsilon*. A draft has the *least noise* if its noise was computed as the smallest that keeps
+this budget, and not set by hand.
 """
 
 import shutil
@@ -47,16 +54,26 @@ def draft_training(request: Request) -> tuple[str, Values]:
         draft = _new_training(request, given)
     else:
         draft = continued_training(request, request.continues, given)
-    draft = draft.model_copy(update={"invited": tuple(request.invited)}).grown()
-    if "regroup" not in (given.averaging or {}):
-        draft = with_cohorts(draft, range(request.min_members, len(request.invited) + 1))
+    draft = _fitted_to_members(draft, request, given)
     # Name, members and the like are the consortium's, and no terms of the job.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
+    # The job can measure what each member contributes. That setting is false, true for the defaults, or a table.
     if given.contributions is not False:
         asked = {} if given.contributions is True else given.contributions
         terms["contributions"] = validate(ContributionTerms, asked, "the job: contributions").model_dump()
     tell_costs(request, draft)
     return given.name or title_of(draft), terms
+
+
+def _fitted_to_members(draft: Charter, request: Request, given: JobFile) -> Charter:
+    """Return the draft with the invited members, and with the settings of averaging that suit their number."""
+    draft = draft.model_copy(update={"invited": tuple(request.invited)})
+    draft = draft.grown()  # adds the settings for many members
+    if "regroup" in (given.averaging or {}):  # The proposer has chosen how groups are drawn.
+        return draft
+    # By default, members stay in fixed cohorts, if that works however many of them approve.
+    possible_sizes = range(request.min_members, len(request.invited) + 1)
+    return with_cohorts(draft, possible_sizes)
 
 
 def title_of(draft: Charter) -> str:
@@ -75,12 +92,14 @@ def tell_costs(request: Request, draft: Charter) -> None:
     others = ", ".join(name for name in request.invited if name != request.home.config.name)
     line = f"{others} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
     if request.continues is None and draft.task.source in BUILT_IN:
+        # the newest version of the task that release 0.2.0 has
         version = 2 if draft.task.source == "tabular" else 1
         line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
     request.tell(line)
 
 
 def _new_training(request: Request, given: JobFile) -> Charter:
+    """Return the draft of a training that starts anew, and write its initial model."""
     task = _task_source(request, given)
     source, version = source_and_version(task)
     sections = given.sections()
@@ -103,7 +122,8 @@ def _new_training(request: Request, given: JobFile) -> Charter:
         request.dataset.data,
         start=start,
         tell=request.tell,
-        # Whoever names a version of the task may have members with the release that brought it, which knows no seed.
+        # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain version of
+        # the task may have members with such a release.
         names_seed=version is None,
     )
     if given.task.sha256 not in (None, draft.task.sha256):
@@ -112,11 +132,12 @@ def _new_training(request: Request, given: JobFile) -> Charter:
 
 
 def _task_source(request: Request, given: JobFile) -> str:
-    """Return the task as `draft_charter` takes it, and copy the file of the proposer's own."""
+    """Return the task's name: `tabular`, `tabular@2` or `file.py:Class`. A task's file is copied into the job."""
     source = given.task.source or "tabular"
-    versions = list(BUILT_IN.get(source, ()))
-    if given.task.sha256 in versions:
-        return f"{source}@{versions.index(given.task.sha256) + 1}"
+    # A built-in task has a hash for each of its versions, which are numbered from 1.
+    for version, sha256 in enumerate(BUILT_IN.get(source, ()), start=1):
+        if sha256 == given.task.sha256:
+            return f"{source}@{version}"
     file, colon, name = source.rpartition(":")
     if not colon:
         return source
@@ -133,8 +154,8 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
     load_model(source, make_model(load_agreed_task(draft, request.files).task))  # raises unless it fits the task
     shutil.copyfile(source, path)
     copied = draft.model.model_dump() | {"sha256": sha256_of(path, "the initial model"), "seed": None}
-    changed = draft.model_dump() | {"model": {**copied, **model, "file": draft.model.file}}
-    return validate(Charter, changed, "the job")
+    model_terms = {**copied, **model, "file": draft.model.file}  # The copy keeps the draft's file name.
+    return validate(Charter, draft.model_dump() | {"model": model_terms}, "the job")
 
 
 def continued_training(request: Request, earlier: Job[Charter], given: JobFile) -> Charter:
@@ -147,7 +168,9 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     for name in files_of(before):
         shutil.copyfile(earlier.files / name, request.files / name)
     path = request.files / before.model.file
-    write_over(path, earlier.folder / "run" / AVERAGE_FILE, path, metadata_in(path))
+    last_average = earlier.folder / "run" / AVERAGE_FILE
+    # The average has only the tensors that were trained. The others stay as in the earlier initial model.
+    write_over(model=path, average=last_average, target=path, metadata=metadata_in(path))
     values = merged(values, {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}})
     draft = validate(Charter, values, "the job")
     if before.privacy is None and draft.privacy is not None:
@@ -158,7 +181,8 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
 def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     """Return an earlier job's tables with the new settings. Its noise, or lack of it, stays unless they change it."""
     asks_for_noise = given.epsilon not in (None, "none")
-    if asks_for_noise and before.task.all_member_rounds:
+    was_scaled_by_sums = before.task.all_member_rounds > 0  # Such a first round sums the columns, to standardize them.
+    if asks_for_noise and was_scaled_by_sums:
         raise InvalidConfig(
             "the job: epsilon does not apply, because the earlier model is scaled by sums that had no noise; remove "
             "it, or propose a new training without --continue or --like"
@@ -167,8 +191,8 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     for key in ("members", "signatures", "salts", "contributions"):
         values.pop(key, None)
     values = merged(values, given.sections())
-    examples = given.example_settings()
-    if "samples_min" in examples and "rate" not in examples:  # it takes the place of the earlier job's rate
+    examples = given.example_settings()  # what the proposer has set in [privacy.examples]
+    if "samples_min" in examples and "rate" not in examples:  # The two exclude each other, so drop the earlier rate.
         values = merged(values, {"privacy": {"examples": {"rate": None}}})
     noise_follows_from_terms = (asks_for_noise or has_least_noise(before)) and "noise" not in examples
     return with_least_noise(values) if noise_follows_from_terms else values
