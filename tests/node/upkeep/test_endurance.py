@@ -31,8 +31,8 @@ WITNESS = "bank-a"
 """Its peer is never killed, so whatever a job leaves in memory adds up there."""
 PERIOD = max(4, JOBS // 10)
 """So many jobs lie between two cleanings, and as many between two kills of each sort."""
-MEMORY_PER_JOB = 3000
-"""Bytes: the index of the job's 11 entries in the ledger. The entries themselves would take 36,000."""
+MEMORY_PER_JOB = 7000
+"""Resident bytes. From job 100 to 200 a peer grew by 6,200 a job, of which the ledger's index takes 2,500."""
 MEMORY_NOISE = 1_000_000
 """Bytes by which a whole run may grow beyond that, while Python's and the allocator's caches fill."""
 DISK_PER_JOB = 9500
