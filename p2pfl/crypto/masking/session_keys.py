@@ -1,7 +1,17 @@
-"""The cipher keys of one masked sum, derived with the suite's HKDF (RFC 5869).
+"""The cipher keys of one masked sum, derived with HKDF (RFC 5869).
 
-The session's id is the salt, so no key outlives its session. The info holds the purpose, the suite's name and the
-peers. The suites `sm4` and `gm` have the same hash, so only the name separates their keys.
+In a masked sum, each member adds pseudorandom *masks* to its vector before it sends it. Each mask is the stream of a
+cipher under one of these keys:
+
+- A *pair mask* is shared by two members. One adds it and the other subtracts it, so it cancels in the sum.
+- A *self mask* belongs to one member. It is removed from the sum once it is certain that the member is in it.
+
+Members also send each other secret shares, with which masks can be removed later. These travel in encrypted
+*envelopes*. Each member has two Diffie-Hellman keys: a *mask key* for pair masks, and a *wrap key* for envelopes.
+
+A *session* is one attempt at a sum. Its id is HKDF's salt, so no key outlives its session. HKDF's info holds the
+purpose, the peers, and the name of the *suite*, the charter's choice of algorithms. The suites `sm4` and `gm` have the
+same hash, so only the name separates their keys.
 """
 
 from p2pfl.core.canonical import canonical
@@ -18,7 +28,7 @@ def self_mask_key(suite: Suite, seed: bytes, session: bytes) -> bytes:
 
     Args:
         suite: the charter's suite.
-        seed: the 32-byte seed that the member drew for this attempt.
+        seed: the 32-byte seed that the member drew for this session.
         session: the session's id, 32 bytes.
 
     Raises:
@@ -46,9 +56,11 @@ def pair_mask_key(suite: Suite, shared: bytes, session: bytes, one: PeerId, othe
 
 
 def header_mask_key(suite: Suite, pair_key: bytes, session: bytes) -> bytes:
-    """Return the key that masks the headers of two members' chunks, if these may have to be opened.
+    """Return the key of a separate pair mask for headers.
 
-    It reveals nothing of the pair key from which it is derived, and so nothing of the rest of the chunks.
+    Each chunk of a vector begins with a *header* of a few numbers, such as the member's weight. If the headers' sum is
+    wrong, members may have to reveal this key, to find out who lied. It reveals nothing of the pair key from which it
+    is derived, so the vector itself stays hidden.
 
     Args:
         suite: the charter's suite.

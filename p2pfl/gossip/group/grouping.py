@@ -1,8 +1,11 @@
 """Who averages with whom in a round: in groups, or in the stars of an overlay.
 
 Every member computes the same groups from the charter alone, without a message. Whether a member is online plays no
-part, because peers can differ about that. The *beacon* is the charter's random value from which all draws follow.
-A *cohort* is a set of members that are always in the same group, if `averaging.regroup` is never.
+part, because peers can differ about that. Members are named by their place in the roster.
+
+- The *beacon* is the charter's random value from which all draws follow.
+- A *cohort* is a set of members that are always in the same group. There are cohorts if `averaging.regroup` is never.
+- An *overlay* is a fixed graph of the members. On it, a group is a *star*: a center with all its neighbors.
 """
 
 import hashlib
@@ -48,26 +51,30 @@ def cohorts(beacon: bytes, members: Sequence[int], min_size: int) -> tuple[tuple
 
 
 def groups_of_cohorts(
-    beacon: bytes, round: Round, fixed: Sequence[tuple[int, ...]], size: int
+    beacon: bytes, round: Round, all_cohorts: Sequence[tuple[int, ...]], size: int
 ) -> tuple[tuple[int, ...], ...]:
     """Combine the cohorts into the groups of a round, each with about `size` members; no cohort is ever split.
 
     So as long as all members of a cohort take part, no linear combination of the sums of several rounds reveals less
     than the sum over a whole cohort.
     """
-    order = _drawn(beacon, round, range(len(fixed)))
-    parts = _cut(order, _unions(sum(map(len, fixed)), len(fixed), size))
-    return tuple(tuple(sorted(member for number in part for member in fixed[number])) for part in parts)
+    order = _drawn(beacon, round, range(len(all_cohorts)))
+    member_count = sum(len(cohort) for cohort in all_cohorts)
+    drawn_groups = []
+    for cohort_numbers in _cut(order, _group_count_for_cohorts(member_count, len(all_cohorts), size)):
+        members = [member for number in cohort_numbers for member in all_cohorts[number]]
+        drawn_groups.append(tuple(sorted(members)))
+    return tuple(drawn_groups)
 
 
-def _unions(members: int, cohorts: int, size: int) -> int:
-    """Return how many groups to make of so many cohorts."""
-    return max(1, min(members // size, cohorts))
+def _group_count_for_cohorts(member_count: int, cohort_count: int, size: int) -> int:
+    """Return how many groups of about `size` members to make, if each needs at least one whole cohort."""
+    return max(1, min(member_count // size, cohort_count))
 
 
-def _drawn(beacon: bytes, what: Value, members: Sequence[int]) -> list[int]:
-    """Return the members in a pseudorandom order that depends on the beacon and on `what` is drawn."""
-    return sorted(members, key=lambda member: hashlib.sha256(canonical([beacon, what, member])).digest())
+def _drawn(beacon: bytes, label: Value, members: Sequence[int]) -> list[int]:
+    """Return the members in a pseudorandom order that depends on the beacon and a label, such as the round."""
+    return sorted(members, key=lambda member: hashlib.sha256(canonical([beacon, label, member])).digest())
 
 
 def _cut(order: Sequence[int], count: int) -> list[Sequence[int]]:
@@ -118,16 +125,17 @@ def max_star_colluders(graph: "nx.Graph") -> int | None:
 
 
 def stops_together(charter: Charter) -> bool:
-    """Return whether all members adopt one average in each round, and an update counts only in its own round.
+    """Return whether all members must adopt the same average in each round, so that they can stop early together.
 
-    With `training.patience`, members that have stopped contribute known models, which would not hide the update of a
-    member that has not. So under masks all must read the end, or a veto, in the same average.
+    With `training.patience`, training ends once the model no longer improves, and members read that decision from the
+    average. A member that has stopped contributes a model that others know. If only some had stopped, a masked sum
+    would not hide the updates of the rest.
     """
     return charter.training.patience is not None and charter.averaging.masks == "on"
 
 
 def combines_groups(charter: Charter) -> bool:
-    """Return whether members that all need the same average combine those of their groups, and never sum as one."""
+    """Return whether members are too many for one sum, and get a common average as the mean of all groups' averages."""
     averaging = charter.averaging
     return bool(averaging.combine_groups) and len(charter.members) >= max(LARGE, 2 * averaging.group_size)
 
@@ -138,7 +146,10 @@ def is_one_sum(charter: Charter) -> bool:
 
 
 def committee(beacon: bytes, round: Round, members: Sequence[int], size: int) -> tuple[int, ...]:
-    """Return the members that settle the last average in a round after training: a group as large as one may be."""
+    """Draw the single group that decides on the final average, in a round after training, if `combines_groups`.
+
+    It has 2 * size - 1 members, which is the most that `groups` ever puts into one group.
+    """
     return tuple(sorted(_drawn(beacon, round, members)[: 2 * size - 1]))
 
 
@@ -148,11 +159,10 @@ def group_sizes(members: int, averaging: AveragingTerms) -> tuple[int, int]:
     if averaging.regroup == "each-round":
         count = max(1, members // size)
         return members // count, ceil(members / count)
-    cohort = cohort_size(averaging)
-    cohort_count = max(1, members // cohort)
-    count = _unions(members, cohort_count, size)
+    cohort_count = max(1, members // cohort_size(averaging))
+    count = _group_count_for_cohorts(members, cohort_count, size)
     # Cohorts in a group times members in a cohort: both rounded down, and both rounded up.
-    fewest = cohort_count // count * (members // cohort_count)
+    fewest = (cohort_count // count) * (members // cohort_count)
     most = ceil(cohort_count / count) * ceil(members / cohort_count)
     return fewest, min(members, most)
 
@@ -162,9 +172,9 @@ def group_count(members: int, averaging: AveragingTerms) -> int:
     size = min(averaging.group_size, members)
     if averaging.regroup == "each-round":
         return max(1, members // size)
-    return _unions(members, max(1, members // cohort_size(averaging)), size)
+    return _group_count_for_cohorts(members, max(1, members // cohort_size(averaging)), size)
 
 
 def cohort_size(averaging: AveragingTerms) -> int:
-    """Return the fewest members of a cohort."""
+    """Return the fewest members of a cohort: as many as a masked sum needs to hide each from the colluders."""
     return min_masked(averaging.colluders)

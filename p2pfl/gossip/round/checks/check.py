@@ -1,24 +1,30 @@
 """Check: find out by checksums whether the results are the sums, before anybody adopts them.
 
-A vector is summed in chunks. Two members may sum a chunk and sign that *result*: its aggregator and its deputy, the
-chunk's *holders*. `p2pfl.gossip.round.audit` explains the checksums.
+The members whose vectors are in a sum are its *survivors*. The vectors are summed in chunks. Two members may sum a
+chunk and sign that *result*: its aggregator and its deputy, the chunk's *holders*. The signer of a result could hide a
+false sum in its own checksum, so the other holder, which has the signer's upload, computes that checksum in its place.
+`p2pfl.gossip.round.audit` has the mathematics. Deadlines are counted in *stages*, the usual wait for an answer.
 
-There are two runs. The first checks all results. If one is refuted, or a *rival* result of the same chunk is signed,
-the deputy sums the chunk again, and the second run checks what it made. A run waits until its results are here. Then:
+`summation.py` calls `Check.advance` after each input. A *run* of the check waits until its results are here. Then:
 
 1. `_challenge`: each survivor signs a nonce.
-2. `_multiply`: the nonces give random words, with which it computes its checksums.
-3. `_tell_checksums`: it signs these.
-4. `_judge`: it compares everybody's.
+2. `_multiply`: all nonces together give random words. A checksum is a chunk's inner product with these.
+3. `_tell_checksums`: each survivor signs its checksums.
+4. `_judge`: the survivors' checksums must add up to that of the result.
 
-Ordinarily all checksums fit in the first run, and there is no second. A chunk is `pending` until it leaves the run:
+Ordinarily they do, and the check ends after the first run. A chunk is `pending` until it leaves the run:
 
     with a verdict    `close`: it is in `holdings.verdicts`, and its result is decoded unless the verdict is `LOST`
-    refuted           `_refute`: it is in `holdings.refuted`, and the second run awaits another result
-    in doubt          it is in `Check.doubts`. `recount.py` compares the result with the uploads, and then calls
-                      `close` or `give_up`. That replaces refuting wherever the charter's protections allow it
+    refuted           `_refute`: it is in `holdings.refuted`. The deputy sums the chunk again, for a second run
+    in doubt          it is in `Check.doubts`. Members *recount* it: they compare the result with the uploads
+                      themselves. Then `recount.py` or `star_recount.py` calls `close` or `give_up`
 
-Whatever this peer found, a result counts once enough others have checked it (`settle`).
+If checksums are wrong or missing, the charter decides which way a chunk goes. It is put in doubt in a group that
+recounts (`context.is_recounted`), and in a *star*, where one center sums everything, if that center has to show the
+uploads (`context.are_uploads_shown`). Without either protection, a result with wrong checksums is refuted at once.
+
+A peer stores one result for each chunk, the *held* one. A signed result that differs from it is a *rival*. Whatever
+this peer found, a result counts once enough others have checked it (`settle`).
 """
 
 import hashlib
@@ -61,12 +67,14 @@ from p2pfl.gossip.round.statement_store import content_as
 MULTIPLY = Step.MULTIPLY, Step.MULTIPLY_AGAIN
 """The computations of the two runs."""
 
-
 FIRST_RUN, SECOND_RUN = 0, 1
+
+CHECKSUM_STAGES = 6
+"""Stages after which a survivor signs the checksums that it has, even if it could not compute all of them."""
 
 
 class Doubt(NamedTuple):
-    """A result that checksums did not settle: who counts as its signer, and in which run it was checked."""
+    """A result that checksums did not settle: its signer as in `_Run.signers`, and the run that checked it."""
 
     signer: int
     run: int
@@ -80,7 +88,8 @@ class _Run:
         number: `FIRST_RUN` or `SECOND_RUN`.
         began_at: when this peer began to wait for the results; None before.
         chunks: the chunks that it checks; None while their results are awaited.
-        signers: by chunk whose random words are known, who counts as the signer of its result.
+        signers: by chunk, the signer of its result, once its random words are known. Both holders may have signed the
+            same result; then the survivors' challenges decide which of them counts, so that all agree.
         checksums: by chunk, the checksums that are computed.
     """
 
@@ -94,7 +103,12 @@ class _Run:
 class Check:
     """The stage between the sums and their adoption.
 
-    A peer that only follows the session checks the results, too, but signs nothing.
+    A peer whose vector is not in the sum checks the results, too, but signs nothing.
+
+    Attributes:
+        context: what all stages of the round share: terms, signed statements and deadlines.
+        holdings: the session's uploads and results, with the verdicts on them.
+        enrolled: the session, which is one attempt at the sum: its id, its members, and the holders of each chunk.
     """
 
     def __init__(self, context: Context, holdings: Holdings, secrets: Secrets | None) -> None:
@@ -121,102 +135,6 @@ class Check:
         self._evidence: dict[int, list[Statement]] = {}
         """By chunk, the results that were refuted or contradicted, for members that hold another one."""
 
-    # Results that contradict each other
-
-    def contradicts(self, content: Result, signer: int) -> bool:
-        """Return whether a holder signed another result than the one that is held, and either may be right."""
-        chunk = content.chunk
-        is_of_session = content.session == self.enrolled.id and chunk in self.holdings.chunks
-        if not self.context.is_checked or not is_of_session or signer not in self.enrolled.holders(chunk):
-            return False
-        signed = self.context.statements.signed(Result, content.session).get(chunk)
-        if signed is None:
-            return False
-        held = content_as(Result, signed)
-        if self.context.is_recounted and signed.signer != signer:
-            # The other holder's result is kept in reserve, whatever has been decided; see `add_rival`.
-            return held.digest != content.digest
-        return self._is_rival(content, held)
-
-    def _is_rival(self, content: Result, held: Result) -> bool:
-        """Return whether a result differs from the one that is held, while nothing is decided on its chunk."""
-        chunk = content.chunk
-        is_decided = chunk in self.holdings.verdicts or chunk in self.holdings.refuted or chunk in self.doubts
-        return self._run.number == FIRST_RUN and not is_decided and held.digest != content.digest
-
-    def add_rival(self, statement: Statement) -> None:
-        """Keep a result that contradicts the one that is held; the next `advance` deals with it."""
-        chunk = content_as(Result, statement).chunk
-        held = self.context.statements.signed(Result, self.enrolled.id)[chunk]
-        if self.context.is_recounted and held.signer != statement.signer:
-            self.holdings.spare[chunk] = statement  # A signature alone casts no doubt: the check shows who lies.
-        else:
-            self._rivals[chunk] = statement
-
-    def convicts(self, content: Result, signer: int) -> bool:
-        """Return whether a result shows that the signer of a refuted result signed two."""
-        refuted = self.holdings.refuted.get(content.chunk)
-        is_open = refuted is not None and not refuted.is_proven and refuted.is_contradicted_by(content, signer)
-        return is_open and content.session == self.enrolled.id
-
-    def convict(self, chunk: int) -> None:
-        """Note that the signer of a refuted result signed two."""
-        refuted = self.holdings.refuted[chunk]
-        self.holdings.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
-
-    def results_of(self, chunk: int) -> list[Statement]:
-        """Return all signed results of a chunk that this peer knows, whether they count or not."""
-        held = self.context.statements.signed(Result, self.enrolled.id).get(chunk), self.holdings.spare.get(chunk)
-        return [*(each for each in held if each is not None), *self._evidence.get(chunk, ())]
-
-    def has_refuted(self, statement: Statement) -> bool:
-        """Return whether this very result was refuted or contradicted."""
-        return any(each.body == statement.body for evidence in self._evidence.values() for each in evidence)
-
-    def _take_rivals(self) -> list[Effect]:
-        """Give up results that are contradicted. Who is right comes out when the deputy's result is checked."""
-        context = self.context
-        session = self.enrolled.id
-        effects: list[Effect] = []
-        for chunk, rival in self._rivals.items():
-            rival_result = content_as(Result, rival)
-            held = context.statements.signed(Result, session).get(chunk)
-            if held is None or not self._is_rival(rival_result, content_as(Result, held)):
-                continue
-            aggregator, _ = self.enrolled.holders(chunk)
-            if rival.signer == aggregator and held.signer != aggregator:  # The deputy's result is here already.
-                self._note_refuted(chunk, Refuted(rival.signer, rival_result.digest, held.signer), rival)
-                continue
-            effects += self._refute(chunk, rival.signer)
-            self._evidence[chunk].append(rival)
-            if self.holdings.refuted[chunk].is_proven:
-                effects += context.pass_on([held, rival], [who for who in context.terms.group if who != rival.signer])
-            if rival.signer != held.signer:
-                context.statements.add(rival)
-        self._rivals = {}
-        return effects
-
-    def _show_rivals(self) -> list[Effect]:
-        """Send results to members whose challenge names others, so that all know of both or of none."""
-        context = self.context
-        session = self.enrolled.id
-        effects: list[Effect] = []
-        results = context.statements.signed(Result, session)
-        digests = self.holdings.result_digests()
-        for who, challenge in context.statements.of(CHALLENGES[FIRST_RUN], session).items():
-            if challenge.digests == digests and not self._evidence:
-                continue
-            signed_results = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
-            unknown_there = [
-                each for each in signed_results if not has_digest_of(challenge.digests, content_as(Result, each))
-            ]
-            now = context.deadlines.now
-            stage = context.deadlines.stage
-            # Equivocation: a holder signs different results for different members, so that their challenges differ.
-            if who != context.terms.me and unknown_there and context.traffic.may_answer((who, "rivals"), now, stage):
-                effects += context.pass_on(unknown_there, [who])
-        return effects
-
     # One run
 
     def advance(
@@ -230,10 +148,10 @@ class Check:
         """Check the results that are here, once all are; then those that replace refuted ones.
 
         Args:
-            masked: the own vector under its masks, if it is in the sum.
+            masked: this peer's vector under its masks; None if it is not in the sum, or the sum has no masks.
             decode: decodes results that passed the check.
             is_hopeless: tells whether missing results will never come.
-            is_in_sum: whether the own vector is in a sum without masks.
+            is_in_sum: for a sum without masks, whether this peer's vector is in it.
         """
         context = self.context
         holdings = self.holdings
@@ -248,7 +166,7 @@ class Check:
         if self._run.chunks is None:  # This run has not begun.
             awaited = self._awaited_chunks()
             arrived = awaited & holdings.unchecked.keys()
-            # Fitted result: a signer that knew the challenge first could make a false sum pass.
+            # Wait for all results: a holder that saw the nonces before it signed could make a false sum pass.
             if arrived != awaited and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
                 return effects
             if not arrived:
@@ -268,8 +186,9 @@ class Check:
     def _begin_run(self, chunks: set[int], waited: float) -> None:
         """Begin to check these chunks. Others may get the results as much later as this peer has `waited` for them."""
         self._run.chunks = chunks
-        for wait, stages in ((Wait.CHECKSUMS, 6), (Wait.VERDICTS, VERDICT_STAGES)):
+        for wait, stages in ((Wait.CHECKSUMS, CHECKSUM_STAGES), (Wait.VERDICTS, VERDICT_STAGES)):
             seconds = waited + stages * self.context.deadlines.stage
+            # While payloads still come in, the deadline is put off by at most the time for half a vector.
             self.context.set_for_transfer(wait, self.enrolled, seconds, vectors=0.5, run=self._run.number)
 
     @property
@@ -291,6 +210,7 @@ class Check:
         return len(self.holdings.verdicts) == len(self.holdings.chunks)
 
     def _end_run(self) -> None:
+        """Go on to the second run. That is the last one, so it stays the current run when it ends."""
         if self._run.number == FIRST_RUN:
             self._run = _Run(SECOND_RUN)
 
@@ -305,15 +225,18 @@ class Check:
         # A bit for each chunk whose result here is not signed by its aggregator.
         by_deputy = sum(1 << chunk for chunk, each in signed.items() if each.signer != self.enrolled.holders(chunk)[0])
         challenge = kind(context.terms.round, session, self.holdings.result_digests(), bytes(DIGEST_BYTES), by_deputy)
-        if context.masks is None:  # There is no source of entropy, but nobody can predict a signature that is not sent.
-            return context.publish(replace(challenge, nonce=hashlib.sha256(context.sign(challenge).signature).digest()))
-        return context.publish(replace(challenge, nonce=context.masks.entropy(DIGEST_BYTES)))
+        if context.masks is None:
+            # A sum in the clear has no source of entropy. But nobody can predict a signature that is never sent.
+            nonce = hashlib.sha256(context.sign(challenge).signature).digest()
+        else:
+            nonce = context.masks.entropy(DIGEST_BYTES)
+        return context.publish(replace(challenge, nonce=nonce))
 
     def _has_signed(self, kind: type[Content]) -> bool:
         return self.context.terms.me in self.context.statements.signed(kind, self.enrolled.id)
 
     def _multiply(self) -> list[Effect]:
-        """Multiply chunks with the random words, as soon as these are known."""
+        """Start to compute the checksums of each chunk whose random words are known. `multiplied` takes them."""
         context = self.context
         effects: list[Effect] = []
         for chunk in sorted(self.pending - self._run.signers.keys()):
@@ -326,7 +249,7 @@ class Check:
             if key_and_signer is None:
                 continue
             key, signer = key_and_signer
-            if self.holdings.awaits_center():
+            if self.holdings.awaits_center():  # This peer computes the center's checksum, and lacks its upload.
                 continue
             self._run.signers[chunk] = signer
             size = 2 * self.holdings.unchecked[chunk].nbytes
@@ -336,6 +259,7 @@ class Check:
 
     @property
     def _bits(self) -> int | None:
+        """The size of the masked words; None for a sum in the clear."""
         ring = self.enrolled.format.ring
         return None if ring is None else ring.bits
 
@@ -368,39 +292,16 @@ class Check:
         are_all_computed = self._run.checksums.keys() >= self.pending
         if not are_all_computed and not is_late:
             return []
-        made = [self._run.checksums.get(chunk, Checksums()) for chunk in chunks]
-        own = tuple(each.own for each in made)
-        vouched = tuple(each.signer for each in made)
-        return self.context.publish(kind(self.context.terms.round, self.enrolled.id, own, vouched))
+        by_chunk = [self._run.checksums.get(chunk, Checksums()) for chunk in chunks]  # empty if not computed
+        own = tuple(each.own for each in by_chunk)
+        of_signers = tuple(each.signer for each in by_chunk)  # for the chunks of which this peer is the other holder
+        return self.context.publish(kind(self.context.terms.round, self.enrolled.id, own, of_signers))
 
     def _are_silent_gone(self, wait: Wait, kind: type[Content]) -> bool:
         """Return whether all survivors that have not signed this kind of statement were gone for a stage."""
         signed = self.context.statements.signed(kind, self.enrolled.id)
         silent = [who for who in self.holdings.survivors if who not in signed and who != self.context.terms.me]
         return self.context.are_gone(silent, wait, self._run.number)
-
-    def _have_others_adopted(self) -> bool:
-        """Return whether more members than may collude signed what they adopted at least a stage ago.
-
-        Their stages may be much shorter than this peer's, and they would begin the next session without it.
-        """
-        context = self.context
-        terms = self.context.terms
-        adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
-        are_enough = context.is_recounted and terms.guards.keeps_step and len(adopters) > max(1, terms.colluders)
-        return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run.number)
-
-    def _do_others_compare(self, kind: type[Content]) -> bool:
-        """Return whether one survivor alone has not signed this kind, and another has compared results without it.
-
-        That one may have much shorter stages than this peer, and give up results for which it needs this peer's word.
-        """
-        context = self.context
-        session = self.enrolled.id
-        if not context.is_recounted or not context.terms.guards.keeps_step:
-            return False
-        silent = set(self.holdings.survivors) - context.statements.signed(kind, session).keys()
-        return len(silent) == 1 and bool(context.statements.signed(RECOUNTS[self._run.number], session).keys() - silent)
 
     # Verdicts
 
@@ -415,14 +316,44 @@ class Check:
     def _is_time_over(self) -> bool:
         """Return whether checksums that are still missing are waited for no more."""
         kind = CHECKSUMS[self._run.number]
-        has_spoken = not self._is_in_sum or self._has_signed(kind)
+        has_done_own_part = not self._is_in_sum or self._has_signed(kind)
         if self.context.deadlines.is_over(Wait.VERDICTS, self._run.number):
             return True
-        return has_spoken and (
+        return has_done_own_part and (
             self._are_silent_gone(Wait.TELLERS_GONE, kind)
             or self._have_others_adopted()
             or self._do_others_compare(kind)
         )
+
+    @property
+    def _follows_faster_members(self) -> bool:
+        """Whether the charter's protections let this peer cut its wait short when faster members have moved on."""
+        return self.context.is_recounted and self.context.terms.guards.keeps_step
+
+    def _have_others_adopted(self) -> bool:
+        """Return whether more members than may collude signed what they adopted at least a stage ago.
+
+        Their stages may be much shorter than this peer's, and they would begin the next session without it.
+        """
+        context = self.context
+        terms = self.context.terms
+        adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
+        are_enough = self._follows_faster_members and len(adopters) > max(1, terms.colluders)
+        return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self._run.number)
+
+    def _do_others_compare(self, kind: type[Content]) -> bool:
+        """Return whether only one survivor's checksums are missing, and another member has already recounted.
+
+        That member may have much shorter stages than this peer, and would give up a result that this peer is too slow
+        to confirm.
+        """
+        if not self._follows_faster_members:
+            return False
+        statements = self.context.statements
+        session = self.enrolled.id
+        silent = set(self.holdings.survivors) - statements.signed(kind, session).keys()
+        recounters = statements.signed(RECOUNTS[self._run.number], session).keys()
+        return len(silent) == 1 and bool(recounters - silent)
 
     def _judge_chunk(self, chunk: int, *, is_time_over: bool) -> list[Effect]:
         """Decide on one chunk, unless checksums are missing and the time for them is not over."""
@@ -430,30 +361,75 @@ class Check:
         session = self.enrolled.id
         signer = self._run.signers.get(chunk, context.statements.signed(Result, session)[chunk].signer)
         kind = CHECKSUMS[SECOND_RUN] if chunk in self._of_second_run else CHECKSUMS[self._run.number]
-        products: Mapping[int, Products] = context.statements.of(kind, session)
+        products: Mapping[int, Products] = context.statements.of(kind, session)  # the signed checksums, by member
         checksum = self._run.checksums[chunk].result if chunk in self._run.checksums else None
         other = self.holdings.other_holder(chunk, signer)
         finding = verdict_of(self._bits, chunk, signer, other, self.holdings.survivors, products, checksum)
         if finding is None or finding.verdict is Verdict.INCOMPLETE:
-            # The other holder may still say that it does not have the signer's upload.
+            # Checksums have not come yet (None), or a survivor has said that it cannot compute one (`INCOMPLETE`).
+            # Even then, wait for the other holder: it may still say that it does not have the signer's upload.
             awaits_other = other in self.holdings.survivors and other not in products
             if not is_time_over and (finding is None or awaits_other):
                 return []
             lacks_only_signers_part = is_own_part_missing(chunk, signer, other, self.holdings.survivors, products)
             is_signers_fault = lacks_only_signers_part and not self._is_excused(signer, other)
             return self._leave_open(chunk, is_signers_fault=is_signers_fault)
-        verdict, is_right = finding
-        if is_right and verdict is Verdict.UNBOUND and context.is_recounted:
-            # The signer could have hidden an error in its own checksum.
-            self.doubts[chunk] = Doubt(signer, self._run.number)
-        elif is_right:
-            self.close(chunk, verdict)
-        elif context.is_recounted or context.are_uploads_shown:
+        return self._decide(chunk, signer, finding)
+
+    def _decide(self, chunk: int, signer: int, finding: Finding) -> list[Effect]:
+        """Accept, doubt or refute a result for which all checksums are here."""
+        context = self.context
+        if finding.is_consistent:
+            # `UNBOUND`: the signer computed its own checksum, and could have hidden an error in it.
+            if finding.verdict is Verdict.UNBOUND and context.is_recounted:
+                self.doubts[chunk] = Doubt(signer, self._run.number)
+            else:
+                self.close(chunk, finding.verdict)
+            return []
+        if context.is_recounted or context.are_uploads_shown:
             # The uploads will show whether the sum or a checksum is false.
             self.doubts[chunk] = Doubt(signer, self._run.number)
             self.contradicted.add(chunk)
+            return []
+        return self._refute(chunk)
+
+    def _is_excused(self, signer: int, other: int | None) -> bool:
+        """Return whether a signer may be honest, although its checksum is the only one that is missing."""
+        context = self.context
+        if other is not None and is_bound(self.holdings.survivors, signer, other):
+            # The other holder had to compute that checksum, and lacks the signer's upload. The signer is excused only
+            # if that holder lacks more uploads than liars could withhold, and so has a problem of its own.
+            acknowledgement = context.statements.of(Acknowledged, self.enrolled.id).get(other)
+            received = () if acknowledgement is None else acknowledgement.uploaders
+            missing = set(self.holdings.survivors).difference(received)
+            return len(missing) > max(1, context.terms.colluders)
+        # The signer had to compute its checksum itself. It is excused if it seems to have died.
+        has_gone_on = signer in context.linked and context.is_ahead(signer)
+        return not context.is_here(signer) and not has_gone_on
+
+    def _leave_open(self, chunk: int, *, is_signers_fault: bool) -> list[Effect]:
+        """End the check of a chunk for which checksums are missing.
+
+        Where members can recount, the chunk is put in doubt. Elsewhere its result counts unchecked, because a survivor
+        may simply have died. There are two exceptions, in which it is refuted:
+
+        - The signer may have prevented the check, to hide a false sum.
+        - The result replaces a refuted one. A liar may have had the first one refuted, to get this one adopted.
+        """
+        refuted = self.holdings.refuted.get(chunk)
+        is_replacement = refuted is not None and not refuted.is_proven
+        if self.context.is_recounted:  # the ordinary case in groups
+            signed = self.context.statements.signed(Result, self.enrolled.id)[chunk]
+            self.doubts[chunk] = Doubt(self._run.signers.get(chunk, signed.signer), self._run.number)
+            if is_signers_fault or self.context.masks is None:  # In the clear, a signer can show all uploads.
+                self.withheld.add(chunk)
+        elif self.context.are_uploads_shown:  # The center of a star can make any leaf look dead to the others.
+            self.doubts[chunk] = Doubt(self.enrolled.aggregators[chunk], self._run.number)
+            self.withheld.add(chunk)
+        elif is_signers_fault or is_replacement:
+            return self._refute(chunk, is_unchecked=is_signers_fault)
         else:
-            return self._refute(chunk)
+            self.close(chunk, Verdict.INCOMPLETE)
         return []
 
     def passes_late(self, chunk: int) -> bool:
@@ -479,60 +455,19 @@ class Check:
         self.close(chunk, Verdict.LOST)
         return []
 
-    def _is_excused(self, signer: int, other: int | None) -> bool:
-        """Return whether a signer may be honest, although only its own checksum is missing.
-
-        A signer whose checksum nobody else tells may have died. If the other holder lacks its upload, its death
-        explains nothing: a liar could leave just after it signed. But a holder that lacks the uploads of more members
-        than may collude has a problem of its own.
-        """
-        context = self.context
-        if other is not None and is_bound(self.holdings.survivors, signer, other):
-            acknowledgement = context.statements.of(Acknowledged, self.enrolled.id).get(other)
-            missing = set(self.holdings.survivors).difference(
-                () if acknowledgement is None else acknowledgement.uploaders
-            )
-            return len(missing) > max(1, context.terms.colluders)
-        has_gone_on = signer in context.linked and context.is_ahead(signer)
-        return not context.is_here(signer) and not has_gone_on
-
-    def _leave_open(self, chunk: int, *, is_signers_fault: bool) -> list[Effect]:
-        """End a check that cannot be completed.
-
-        The result does not count if its signer may have prevented the check; then the chunk's deputy sums it again.
-        Neither does a result that replaces a refuted one: somebody may have refuted the first one by a lie, to get this
-        one adopted. Where another survivor's checksums are missing, it died, or it is itself the one that lies. With
-        `averaging.protection`, members compare all such results with the uploads instead; see `recount`.
-        """
-        refuted = self.holdings.refuted.get(chunk)
-        is_replacement = refuted is not None and not refuted.is_proven
-        if self.context.is_recounted:  # the ordinary case in groups
-            signed = self.context.statements.signed(Result, self.enrolled.id)[chunk]
-            self.doubts[chunk] = Doubt(self._run.signers.get(chunk, signed.signer), self._run.number)
-            if is_signers_fault or self.context.masks is None:  # In the clear, a signer can show all uploads.
-                self.withheld.add(chunk)
-        elif self.context.are_uploads_shown:  # The center of a star can make any leaf look dead to the others.
-            self.doubts[chunk] = Doubt(self.enrolled.aggregators[chunk], self._run.number)
-            self.withheld.add(chunk)
-        elif is_signers_fault or is_replacement:
-            # Escape by silence: the signer of a false sum withholds its checksum, or slanders a sum to replace it.
-            return self._refute(chunk, is_unchecked=is_signers_fault)
-        else:
-            self.close(chunk, Verdict.INCOMPLETE)
-        return []
-
     def close(self, chunk: int, verdict: Verdict) -> None:
-        """Keep a verdict, and let the result be decoded."""
+        """Record the verdict on a chunk, and hand its result on to be decoded."""
         holdings = self.holdings
         doubt = self.doubts.pop(chunk, None)
         if holdings.is_lost(chunk) and verdict is not Verdict.SETTLED:
-            return  # The sum may be right, but an update in it is too long.
-        if doubt is not None and chunk in self.contradicted:  # Somebody signed wrong checksums, which the record says.
+            return  # The sum may be right, but `lengths.py` has found an update in it that exceeds the allowed norm.
+        if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
             holdings.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
         holdings.verdicts[chunk] = verdict
         holdings.forget(chunk)
-        awaits_lengths = holdings.are_held_back and chunk not in holdings.settled  # see `lengths.py`
+        # If members prove the norms of their updates, `lengths.py` hands the results on after that check.
+        awaits_lengths = holdings.are_held_back and chunk not in holdings.settled
         if chunk in holdings.unchecked and not awaits_lengths:
             holdings.arrived[chunk] = Hashed(holdings.unchecked.pop(chunk), self.holdings.result_digests()[chunk])
 
@@ -584,7 +519,7 @@ class Check:
         self.context.await_results(self.enrolled)
 
     def settle(self, chunk: int, digest: bytes) -> None:
-        """Adopt the result that enough others have checked, whatever this peer found."""
+        """Adopt the result with this digest, which enough others have checked, whatever this peer found."""
         context = self.context
         holdings = self.holdings
         session = self.enrolled.id
@@ -592,7 +527,7 @@ class Check:
         held = context.statements.of(Result, session).get(chunk)
         if held is not None and chunk in self.doubts and chunk in self.contradicted:
             holdings.refuted.setdefault(chunk, Refuted(self.doubts[chunk].signer, held.digest))
-        if held is None or held.digest != digest:
+        if held is None or held.digest != digest:  # Drop the held result, and hold the settled one if it is known.
             context.statements.forget(Result, session, chunk)
             holdings.unchecked.pop(chunk, None)
             holdings.arrived.pop(chunk, None)
@@ -609,16 +544,120 @@ class Check:
         self._secrets = None
         self._masked = None
 
+    # Results that contradict each other
+
+    def contradicts(self, content: Result, signer: int) -> bool:
+        """Return whether a newly arrived result is a rival that still matters; the caller then calls `add_rival`."""
+        chunk = content.chunk
+        is_of_session = content.session == self.enrolled.id and chunk in self.holdings.chunks
+        if not self.context.is_checked or not is_of_session or signer not in self.enrolled.holders(chunk):
+            return False
+        signed = self.context.statements.signed(Result, content.session).get(chunk)
+        if signed is None:
+            return False
+        held = content_as(Result, signed)
+        if self.context.is_recounted and signed.signer != signer:
+            # The other holder's result can replace the held one later, so it matters even after a verdict.
+            return held.digest != content.digest
+        return self._is_rival(content, held)
+
+    def _is_rival(self, content: Result, held: Result) -> bool:
+        """Return whether a result differs from the one that is held, while nothing is decided on its chunk."""
+        chunk = content.chunk
+        is_decided = chunk in self.holdings.verdicts or chunk in self.holdings.refuted or chunk in self.doubts
+        return self._run.number == FIRST_RUN and not is_decided and held.digest != content.digest
+
+    def add_rival(self, statement: Statement) -> None:
+        """Keep a result that contradicts the one that is held; the next `advance` deals with it."""
+        chunk = content_as(Result, statement).chunk
+        held = self.context.statements.signed(Result, self.enrolled.id)[chunk]
+        if self.context.is_recounted and held.signer != statement.signer:
+            # The two holders disagree, and the check will show which of them lies. Until then the rival is a reserve.
+            self.holdings.spare[chunk] = statement
+        else:
+            self._rivals[chunk] = statement
+
+    def convicts(self, content: Result, signer: int) -> bool:
+        """Return whether a newly arrived result proves a lie: its signer also signed the refuted one of that chunk."""
+        refuted = self.holdings.refuted.get(content.chunk)
+        is_new_proof = refuted is not None and not refuted.is_proven and refuted.is_contradicted_by(content, signer)
+        return is_new_proof and content.session == self.enrolled.id
+
+    def convict(self, chunk: int) -> None:
+        """Record the proof of `convicts`: the signer of the refuted result is also the signer of its rival."""
+        refuted = self.holdings.refuted[chunk]
+        self.holdings.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
+
+    def results_of(self, chunk: int) -> list[Statement]:
+        """Return all signed results of a chunk that this peer knows, whether they count or not."""
+        held = self.context.statements.signed(Result, self.enrolled.id).get(chunk)
+        spare = self.holdings.spare.get(chunk)
+        refuted = self._evidence.get(chunk, [])
+        return [each for each in (held, spare, *refuted) if each is not None]
+
+    def has_refuted(self, statement: Statement) -> bool:
+        """Return whether this very result was refuted or contradicted."""
+        return any(each.body == statement.body for evidence in self._evidence.values() for each in evidence)
+
+    def _take_rivals(self) -> list[Effect]:
+        """Refute each result that has a rival. Who is right comes out when the deputy's result is checked."""
+        context = self.context
+        session = self.enrolled.id
+        effects: list[Effect] = []
+        for chunk, rival in self._rivals.items():
+            rival_result = content_as(Result, rival)
+            held = context.statements.signed(Result, session).get(chunk)
+            if held is None or not self._is_rival(rival_result, content_as(Result, held)):
+                continue
+            aggregator, _ = self.enrolled.holders(chunk)
+            if rival.signer == aggregator and held.signer != aggregator:
+                # The deputy's result is here already. It stays, and only the aggregator's is refuted.
+                self._note_refuted(chunk, Refuted(rival.signer, rival_result.digest, held.signer), rival)
+                continue
+            effects += self._refute(chunk, rival.signer)
+            self._evidence[chunk].append(rival)
+            if self.holdings.refuted[chunk].is_proven:  # One member signed both results: show that to all others.
+                effects += context.pass_on([held, rival], [who for who in context.terms.group if who != rival.signer])
+            if rival.signer != held.signer:
+                context.statements.add(rival)  # The other holder's result becomes the held one.
+        self._rivals = {}
+        return effects
+
+    def _show_rivals(self) -> list[Effect]:
+        """Send each member the signed results that its challenge does not list.
+
+        A challenge lists the digests of the results that its signer holds. If a holder signs different results for
+        different members, their challenges differ, and this lets all of them see both signatures.
+        """
+        context = self.context
+        session = self.enrolled.id
+        effects: list[Effect] = []
+        results = context.statements.signed(Result, session)
+        digests = self.holdings.result_digests()
+        for who, challenge in context.statements.of(CHALLENGES[FIRST_RUN], session).items():
+            if challenge.digests == digests and not self._evidence:
+                continue
+            signed_results = [*results.values(), *(each for evidence in self._evidence.values() for each in evidence)]
+            unknown_there = [
+                each for each in signed_results if not has_digest_of(challenge.digests, content_as(Result, each))
+            ]
+            now = context.deadlines.now
+            stage = context.deadlines.stage
+            # `may_answer` limits how often one member gets these.
+            if who != context.terms.me and unknown_there and context.traffic.may_answer((who, "rivals"), now, stage):
+                effects += context.pass_on(unknown_there, [who])
+        return effects
+
     # The record
 
     @property
     def summary(self) -> str:
-        """The worst verdict, after `refuted` if a result was refuted."""
+        """The worst verdict of all chunks, for the trace: "passed", or "refuted, passed" if a result was refuted."""
         verdicts = set(self.holdings.verdicts.values())
         if not self.is_over:
             is_replaced = self.holdings.refuted.keys() <= self.holdings.verdicts.keys()
             verdicts.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
-        worst = next(each for each in reversed(Verdict) if each in verdicts)
+        worst = next(each for each in reversed(Verdict) if each in verdicts)  # `Verdict` goes from best to worst.
         is_refuted = any(not each.is_unchecked for each in self.holdings.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)
 

@@ -1,14 +1,15 @@
-"""After training: find out whether the members have one base already. Then that is the last average, and needs no sum.
+"""After training, members need one final model. If they already have the same one, this stage proves it without a sum.
 
-A member's *base* is the last average that it adopted. Its advert, with which it enters the round, names that by its
-digest. If three quarters of the group (T) name the same base, those that have it sign that they adopt it. So does who
-sees that more members than may collude have signed. T such signatures *release* the base: they prove it to everybody.
+A member's *base* is the last average that it adopted. Each member enters a round with a signed *advert*, which has the
+digest of its base. Let T be three quarters of the group. `session.py` calls `advance` after each input:
+
+1. The peer looks for a *common base*: one that T adverts have, or that more members have adopted than may collude.
+2. It signs that it adopts this base (`Adopted`).
+3. T such signatures *release* the base: they prove it to everybody. If they do not come within three *stages* (the unit
+   of deadlines), the peer gives up, and the round makes a sum after all.
 
 Any two sets of T members share more members than may collude, so at most one base is released, whatever liars say. No
 leader is needed.
-
-A peer looks for such a base until it finds one. It then has three stages to sign and to see the release. If that does
-not come, it gives up for this round, which makes a sum after all.
 """
 
 from collections import Counter
@@ -20,6 +21,9 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.release import NO_RESULTS, Released, adopters, released_base
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.statement_store import content_as
+
+RELEASE_STAGES = 3
+"""For how many stages after finding a common base a peer waits for its release."""
 
 
 class CommonBase:
@@ -41,10 +45,8 @@ class CommonBase:
         """Look for a common base, and sign that this peer adopts it.
 
         Args:
-            expected: members of the group that are linked and keep step.
+            expected: the members whose adverts are worth waiting for: they are connected, and do not lag behind.
         """
-        context = self.context
-        terms = self.context.terms
         deadlines = self.context.deadlines
         if self._is_given_up:
             return []
@@ -53,41 +55,58 @@ class CommonBase:
             self.digest = self._find(bases)
         if self.digest is None:
             return []
-        deadlines.set(Wait.ADOPTED, 3 * deadlines.stage)
+
+        deadlines.set(Wait.ADOPTED, RELEASE_STAGES * deadlines.stage)  # Only the first call sets a deadline.
         if deadlines.is_due(Wait.ADOPTED) and not self.is_released:
             self.digest = None
             self._is_given_up = True
             deadlines.cancel(Wait.ADOPTED)
             return []
+
         # Wait up to a stage for the remaining adverts, so that the record of the round names those members, too.
-        has_waited_for_all = expected <= bases.keys() or deadlines.lasts(Wait.BASES, True, deadlines.stage)
-        # If only those that have it signed, the last signature could be a liar's, which it shows to a single member.
-        is_backed = terms.checks_all and len(self._adoptions(self.digest)) > terms.colluders
-        may_sign = has_waited_for_all and (self.is_own or is_backed)
-        if self._is_signed or not may_sign:
+        if not expected <= bases.keys():
+            deadlines.set(Wait.BASES, deadlines.stage)
+            if not deadlines.is_due(Wait.BASES):
+                return []
+        if self._is_signed or not self._may_sign(self.digest):
             return []
         self._is_signed = True
-        return context.publish(Adopted(terms.round, self.digest, NO_RESULTS, unchecked=0))
+        # Nothing was summed, so the statement has no results, and none that are unchecked.
+        return self.context.publish(Adopted(self.context.terms.round, self.digest, NO_RESULTS, unchecked=0))
+
+    def _may_sign(self, base: bytes) -> bool:
+        """Return whether this peer may sign that it adopts the common base.
+
+        It may if the base is its own. Where the charter expects liars (`checks_all`), it also follows an honest member
+        that has signed. Otherwise the T-th signature could be a liar's, which the liar shows to a single member only.
+        """
+        terms = self.context.terms
+        return self.is_own or (terms.checks_all and len(self._adoptions(base)) > terms.colluders)
 
     def _find(self, bases: dict[int, bytes]) -> bytes | None:
-        """Return a base that T members name, or that an honest member has adopted; None if there is none."""
+        """Return a base that T members advertise, or that an honest member has adopted; None if there is none."""
         for base, count in Counter(bases.values()).items():
-            # False last model: colluders alone cannot name the base that all end with.
+            # Colluders alone reach neither number, so they cannot choose the final model.
             if count >= self._needed or len(self._adoptions(base)) > self.context.terms.colluders:
                 return base
         return None
 
     @property
     def _needed(self) -> int:
+        """T, the number of signatures that release a base."""
         return threshold(len(self.context.terms.group))
 
     def _bases(self) -> dict[int, bytes]:
-        """Return the base that each member names."""
-        adverts = (self.context.statements.of(Advert, attempt) for attempt in range(MAX_ATTEMPTS))
-        return {who: advert.base for each in adverts for who, advert in each.items() if advert.base}
+        """Return the digest of each member's base. A member signs an advert in each attempt; its latest base counts."""
+        bases = {}
+        for attempt in range(MAX_ATTEMPTS):
+            for member, advert in self.context.statements.of(Advert, attempt).items():
+                if advert.base:
+                    bases[member] = advert.base
+        return bases
 
     def _adoptions(self, base: bytes) -> tuple[Statement, ...]:
-        """Return the statements of the members that have adopted a base."""
+        """Return the statements of the members that have adopted a base, and marked nothing in it as unchecked."""
         signed = adopters(self.context.statements, base, NO_RESULTS)
         return tuple(each for each in signed if not content_as(Adopted, each).unchecked)
 
@@ -108,7 +127,7 @@ class CommonBase:
         return self._is_signed and self.is_own and bool(self.release().proof)
 
     def release(self) -> Released:
-        """Return the base as signed statements describe it."""
+        """Return the common base with its proof: T signatures, or none while there are fewer."""
         base = self.digest or b""
         proof = self._adoptions(base)[: self._needed]
         return released_base(self.context.terms, base, self.holders, proof if len(proof) >= self._needed else ())
