@@ -1,8 +1,10 @@
 """`p2pfl invite`: a member writes a draft of the charter, and invites others to join it.
 
-Without a charter in force, that is the first draft (`_first_draft`); with one, it is a change that lets members in
-(`_next_draft`). The command may be run again, so both may find an *earlier* draft of this member, and go on with it.
-`agreeing.py` has the steps that follow: joining, comparing the code, signing.
+The charter is the signed agreement of all members. Without one in force, the command writes the first draft
+(`_first_draft`); with one, it drafts a change that lets members in (`_next_draft`). The command may be run again, so
+both may find an *earlier* draft of this member, and go on with it. A `DraftStore` is the folder of one draft, and a
+`Home` is this member's folder with its settings. `agreeing.py` has the steps that follow: joining, comparing a short
+code that identifies the draft, and signing.
 """
 
 import os
@@ -36,7 +38,9 @@ from p2pfl.core.text import quoted
 if TYPE_CHECKING:
     from p2pfl.core.charter import BaseCharter
     from p2pfl.core.invitation import Invitation
+    from p2pfl.node.charter.change_record import Change
     from p2pfl.node.charter.draft_store import DraftStore
+    from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.charter.noise_terms import Epsilon
     from p2pfl.node.disk.home import Home
 
@@ -76,7 +80,7 @@ def invite(
     free: Annotated[
         str | None, typer.Option(metavar="NAME", help="Free a name under which somebody has joined by mistake.")
     ] = None,
-    given: MemberOptions,
+    given: MemberOptions,  # `with_member_options` turns this into the options for a new member, such as --data
     code: Code = None,
     wait: Wait = DAY,
 ) -> None:
@@ -87,21 +91,10 @@ def invite(
     again with other options.
     """
     from p2pfl.node.charter.noise_terms import epsilon_from
-    from p2pfl.node.disk.home import CONFIG_FILE, open_home
 
     options = _DraftOptions(member or (), charter, target, name, changes or (), epsilon_from(epsilon))
-    if charter and target:
-        raise InvalidConfig("--target does not apply to --charter, which has its task already; leave one of them out")
-    existing = open_home(folder) if (folder / CONFIG_FILE).exists() else None
-    if not (member or existing):
-        raise InvalidConfig("--member is missing; name each member to invite")
-    if existing is not None and is_in_force(existing):
-        verify_key(existing)
-        if charter or target or name or epsilon:
-            raise InvalidConfig(
-                f"{existing.charter_path}: is in force, so --target, --epsilon, --name and --charter do not apply; to "
-                f"begin a second task with the same members, run p2pfl propose {quoted(folder)}"
-            )
+    _verify_options(folder, options)
+    # A next charter may have been signed since the peer last ran. Then the member changes to it first.
     home = under_present_charter(open_member(folder, given))
     if is_in_force(home):
         store = _next_draft(home, options, free)
@@ -118,6 +111,24 @@ def invite(
     agree(home, store, code, wait)
 
 
+def _verify_options(folder: Path, options: _DraftOptions) -> None:
+    """Refuse options that do not fit each other or the member's state, before anything is written."""
+    from p2pfl.node.disk.home import CONFIG_FILE, open_home
+
+    if options.charter and options.target:
+        raise InvalidConfig("--target does not apply to --charter, which has its task already; leave one of them out")
+    existing = open_home(folder) if (folder / CONFIG_FILE).exists() else None
+    if not (options.members or existing):
+        raise InvalidConfig("--member is missing; name each member to invite")
+    if existing is not None and is_in_force(existing):
+        verify_key(existing)
+        if options.charter or options.target or options.name or options.epsilon:
+            raise InvalidConfig(
+                f"{existing.charter_path}: is in force, so --target, --epsilon, --name and --charter do not apply; to "
+                f"begin a second task with the same members, run p2pfl propose {quoted(folder)}"
+            )
+
+
 def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "DraftStore":
     """Return the draft of a change that lets members in.
 
@@ -127,21 +138,10 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
-    own_name = drafts.name
-    earlier = next((each for each in drafts.open() if own_name in each.proposers and each.store.invitation), None)
-    if own_name in options.members:
-        raise InvalidConfig(f"--member {own_name}: is this member; another one must invite it with a new key")
-    invited = options.members
-    if earlier and not invited:
-        # Invite the same names again: all but the `kept` members, who stay with their present keys.
-        invited = sorted(earlier.members - {*earlier.record.kept})
-    if not invited:
-        raise InvalidConfig("--member is missing; name each member to invite")
+    earlier = _own_inviting_draft(drafts)
+    invited = _names_to_invite(drafts.name, options, earlier)
     if free is not None:
-        if earlier is None or free in earlier.record.kept or earlier.charter.member(free) is None:
-            raise InvalidConfig(f"--free {free}: nobody has joined under this name with your invitation")
-        drafts.say(earlier, home.identity(), "withdraw")
-        say(_JOIN_AGAIN)
+        _withdraw_to_free(free, home, drafts, earlier)
     for name in sorted({*invited} & {*drafts.present.names()}):
         say(f"{name} is a member already: it has to join again, and its present key is void then")
     asks_for_other_draft = bool(options.members or options.changes or free)
@@ -151,8 +151,34 @@ def _next_draft(home: "Home", options: _DraftOptions, free: str | None) -> "Draf
     if earlier is not None and store.invitation is None:
         sent_invitation = earlier.store.invitation
         if sent_invitation is not None:
-            store.keep(sent_invitation)  # so the line that was sent stays valid
+            store.keep(sent_invitation)  # Saving it with the new draft keeps the line valid that was already sent.
     return store
+
+
+def _own_inviting_draft(drafts: "Drafts") -> "Change | None":
+    """Return the open draft that this member has proposed with an invitation; None if there is none."""
+    return next((each for each in drafts.open() if drafts.name in each.proposers and each.store.invitation), None)
+
+
+def _names_to_invite(own_name: str, options: _DraftOptions, earlier: "Change | None") -> Sequence[str]:
+    """Return the names given with `--member`, or else those that the earlier draft invited."""
+    if own_name in options.members:
+        raise InvalidConfig(f"--member {own_name}: is this member; another one must invite it with a new key")
+    invited = options.members
+    if earlier and not invited:
+        # A draft's `kept` members stay with their present keys. All its other members were invited.
+        invited = sorted(earlier.members - {*earlier.record.kept})
+    if not invited:
+        raise InvalidConfig("--member is missing; name each member to invite")
+    return invited
+
+
+def _withdraw_to_free(name: str, home: "Home", drafts: "Drafts", earlier: "Change | None") -> None:
+    """Withdraw the earlier draft, because the wrong person has joined it under `name`."""
+    if earlier is None or name in earlier.record.kept or earlier.charter.member(name) is None:
+        raise InvalidConfig(f"--free {name}: nobody has joined under this name with your invitation")
+    drafts.say(earlier, home.identity(), "withdraw")  # signs the withdrawal, for the other members to see
+    say(_JOIN_AGAIN)
 
 
 def _first_draft(home: "Home", options: _DraftOptions, free: str | None) -> "tuple[Home, DraftStore]":
@@ -171,7 +197,7 @@ def _first_draft(home: "Home", options: _DraftOptions, free: str | None) -> "tup
             raise InvalidConfig("nobody is invited yet; name each member to invite with --member, and leave out --free")
         options = _with_asked_target(options)
     if options.target:
-        home = with_table(home)
+        home = with_table(home)  # asks for the member's table, if its settings name none
     store.path.parent.mkdir(exist_ok=True)
     # The files are made in a temporary folder: if the new draft is refused, the earlier one keeps its initial model.
     with tempfile.TemporaryDirectory(prefix=".draft-", dir=store.path.parent) as temporary:
@@ -294,6 +320,7 @@ def _save(store: "DraftStore", folder: Path, draft: "BaseCharter") -> None:
 
 
 def _patience_of(draft: "BaseCharter") -> int | None:
+    """Return the draft's setting for stopping a training early; None without it, or without a training."""
     from p2pfl.core.charter import Charter
 
     return draft.training.patience if isinstance(draft, Charter) else None
@@ -316,8 +343,8 @@ def _invitation(home: "Home", store: "DraftStore") -> "Invitation":
             stored = replace(stored, federation=draft.name, addresses=addresses, suite=draft.security.suite)
             store.keep(stored)
         return stored
-    # Both ends of a connection must name the same channel. Peers that run accept only the hash of their charter, which
-    # a change has as `continues`. For a first draft no peer runs, and a random value serves.
+    # A connection succeeds only if both ends give the same *channel* id. Running peers use the hash of their charter,
+    # which the draft of a change has in `continues`. For a first draft no peer runs, and a random value serves.
     channel = os.urandom(CHANNEL_BYTES) if draft.continues is None else bytes.fromhex(draft.continues)
     invitation = Invitation(
         draft.name, home.identity().peer_id, addresses, draft.security.suite, channel, os.urandom(SECRET_BYTES)

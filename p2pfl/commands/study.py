@@ -1,4 +1,8 @@
-"""`p2pfl study KIND`: a command for each kind of study, which proposes it as a job or rehearses it on files.
+"""`p2pfl study KIND`: a command for each kind of study, such as a regression over all members' rows.
+
+The command proposes the study to the other members as a job. With `--rehearse` it instead runs the study here, on one
+file for each member. So its positional arguments are this member's folder, or those files; and a formula, if the study
+has one.
 
 A kind of study is a pydantic model, and its fields are its *terms*. `_command` makes an option of each term. `_run`
 has the options that all kinds share, and does the work.
@@ -75,6 +79,7 @@ def _command(study: "type[Study]") -> Callable[..., None]:
     has_formula = "formula" in study.model_fields
 
     def command(places: list[str], **given: Any) -> None:
+        # `places` are the positional arguments. Once the terms are popped, `given` has only the options of `_run`.
         terms = {name: _value(name, field, given.pop(name)) for name, field in fields.items()}
         if has_formula:
             terms["formula"] = _formula_among(places)
@@ -89,6 +94,7 @@ def _command(study: "type[Study]") -> Callable[..., None]:
 
 
 def _formula_among(arguments: list[str]) -> str:
+    """Return the one positional argument that is a formula: it has a tilde, and is no file."""
     formulas = [each for each in arguments if "~" in each and not Path(each).exists()]
     if len(formulas) != 1 or len(arguments) < 2:
         raise InvalidConfig('give a folder or files, and one formula in quotes, such as "y ~ age + job"')
@@ -149,31 +155,42 @@ def _option(name: str, field: "FieldInfo", *, is_hidden: bool) -> Any:
 
 
 def _value(name: str, field: "FieldInfo", given: Any) -> Any:
-    """Return an option as its term takes it. Items are separated by commas, and one with a comma is in quotes."""
-
-    def items(text: str) -> list[Any]:
-        line = " ".join(text.splitlines())
-        words = [word.strip() for word in next(csv.reader([line], skipinitialspace=True), [])]
-        try:
-            return [*map(float, words)] if "float" in str(field.annotation) else words
-        except ValueError:
-            raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
-
+    """Convert an option, as typer has parsed it, to the value of its term; None if it was not given."""
     if given and get_origin(_type_of(field)) is dict:
-        pairs = [each.partition("=") for each in given]
-        repeats_column = len({key for key, *_ in pairs}) < len(pairs)
-        if repeats_column or not all(equals_sign for _, equals_sign, _ in pairs):
-            raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
-        return {key.strip(): items(values) for key, _, values in pairs}
-    if isinstance(given, list):
-        return [item for each in given for item in items(each)] or None
+        return _lists_by_column(name, field, given)
+    if isinstance(given, list):  # The option may be repeated, and each time have several items.
+        return [item for text in given for item in _items(name, field, text)] or None
     return given
 
 
+def _lists_by_column(name: str, field: "FieldInfo", texts: list[str]) -> dict[str, list[Any]]:
+    """Return `{"job": ["a", "b"]}` for `["job=a,b"]`."""
+    values_by_column: dict[str, str] = {}
+    for text in texts:
+        column, equals_sign, values = text.partition("=")
+        if not equals_sign or column in values_by_column:
+            raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
+        values_by_column[column] = values
+    return {column.strip(): _items(name, field, values) for column, values in values_by_column.items()}
+
+
+def _items(name: str, field: "FieldInfo", text: str) -> list[Any]:
+    """Split a text at its commas, as a line of CSV: an item with a comma is in quotes. Convert numbers if needed."""
+    line = " ".join(text.splitlines())
+    words = [word.strip() for word in next(csv.reader([line], skipinitialspace=True), [])]
+    holds_numbers = "float" in str(field.annotation)  # at any depth of the type, as in dict[str, tuple[float, ...]]
+    if not holds_numbers:
+        return words
+    try:
+        return [float(word) for word in words]
+    except ValueError:
+        raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
+
+
 def _run(
-    kind: "type[Study]",
+    study_type: "type[Study]",
     terms: dict[str, Any],
-    places: list[Path],
+    paths: list[Path],
     *,
     rehearse: Annotated[
         bool, typer.Option("--rehearse", help="Run it here on files, one for each member, under the same rules.")
@@ -199,10 +216,11 @@ def _run(
     ] = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Only propose it; p2pfl jobs shows the answer.")] = False,
 ) -> None:
-    """Check that the options go together, and rehearse the study on the files in `places`, or propose it."""
-    from p2pfl.node.jobs.study import save_answer
+    """Check that the options go together, and rehearse the study or propose it.
+
+    `paths` are the files of a rehearsal, or else only this member's folder.
+    """
     from p2pfl.node.jobs.study_columns import ANSWER_FOLDER
-    from p2pfl.studies.verdict import judge_study
     from p2pfl.tables.read_options import with_derived
 
     proposal_options = {
@@ -218,25 +236,22 @@ def _run(
         raise InvalidConfig("--derive is for a rehearsal; each member declares it in peer.toml, as reading.derive")
     if person and not rehearse:
         raise InvalidConfig("--person is for a rehearsal; each member declares it for its data set in peer.toml")
-    if not rehearse and (config or read or _are_tables(places)):
+    if not rehearse and (config or read or _are_tables(paths)):
         raise InvalidConfig("name only this member's folder; or add --rehearse to run the study on files")
     if output is not None and no_wait:
         raise InvalidConfig("--output needs the answer, and --no-wait does not wait for it; remove one of them")
     verify_new_folder(output)
-    study = kind(**terms)
+    study = study_type(**terms)
     if rehearse:
-        answer = _rehearsed(study, places, with_derived(answers_of(config, read), derive or ()), person)
-        folder = output or _new_folder(kind.kind)
-        judgment = judge_study(study, len(places))
-        save_answer(answer, folder)
-        _show(answer, folder, judgment, as_json=as_json)
+        reading = with_derived(answers_of(config, read), derive or ())  # how to read the files
+        _rehearse_and_show(study, paths, reading, person, output, as_json=as_json)
         return
 
     from p2pfl.node.consortium.client import Consortium
 
-    consortium = Consortium(places[0])
+    consortium = Consortium(paths[0])
     model = terms.get("model")
-    if model and not Path(model).exists():  # then it is the id of a job
+    if model and not Path(model).exists():  # Then --model is the id of the job that fitted the model.
         study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
     options = {"consent": consent} if consent else {}
     job = consortium.propose(
@@ -248,6 +263,20 @@ def _run(
         _await_answer(job, output, as_json=as_json)
     elif as_json:
         emit(job.view().to_json())
+
+
+def _rehearse_and_show(
+    study: "Study", files: list[Path], reading: "ReadOptions", person: str | None, output: Path | None, *, as_json: bool
+) -> None:
+    """Run a study on local files, save its answer in `output` or a new folder, and show it."""
+    from p2pfl.node.jobs.study import save_answer
+    from p2pfl.studies.verdict import judge_study
+
+    answer = _rehearsed(study, files, reading, person)
+    folder = output or _new_folder(study.kind)
+    judgment = judge_study(study, len(files))
+    save_answer(answer, folder)
+    _show(answer, folder, judgment, as_json=as_json)
 
 
 def _await_answer(job: "JobHandle", output: Path | None, *, as_json: bool) -> None:
@@ -263,12 +292,13 @@ def _await_answer(job: "JobHandle", output: Path | None, *, as_json: bool) -> No
     _show(answer, folder, judgment, as_json=as_json)
 
 
-def _are_tables(places: list[Path]) -> bool:
+def _are_tables(paths: list[Path]) -> bool:
     """Return whether the arguments name tables, and not one member's folder or its `peer.toml`."""
-    return len(places) > 1 or (places[0].is_file() and places[0].suffix != ".toml")
+    return len(paths) > 1 or (paths[0].is_file() and paths[0].suffix != ".toml")
 
 
 def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool) -> None:
+    """Print an answer. As JSON it includes the `judgment`: what the study can reveal about one person."""
     lines = [f"the answer's files are in {folder}"]
     if "model.json" in answer.models:
         lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
@@ -279,7 +309,7 @@ def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool
 
 
 def verify_new_folder(output: Path | None) -> None:
-    """Check that an answer's files can go there."""
+    """Check that the folder for an answer is empty, or does not exist yet."""
     if output is not None and output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise InvalidConfig(f"{output}: is not empty, and files of two answers would mix; name a new folder")
 
@@ -306,4 +336,5 @@ def _new_folder(kind: str) -> Path:
 
 
 def _aside(line: str) -> None:
+    """Print progress to standard error, so that it does not mix with the answer."""
     typer.echo(printable(line), err=True)

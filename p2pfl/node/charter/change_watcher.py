@@ -1,8 +1,13 @@
-"""How a running peer takes part in a change of its charter.
+"""How a running peer takes part in a change of its charter, the signed agreement of all members.
 
-It passes the drafts of the next version on, and commits this member to a new salt in each; signing stays with people.
-When a version binds this member, the peer stops at the end of its round, and goes on under it. See
-`p2pfl.node.disk.next_charter` for what *binds*, and `membership` for salts and commitments.
+A member proposes the next version as a *draft*. Every few seconds, the watcher does three things:
+
+1. It exchanges the drafts and their signatures with all connected members.
+2. It puts this member's *commitment* into each open draft. That is the hash of a secret random *salt*, from which
+   groups are drawn later. The watcher never signs: a person does that, with `p2pfl sign`.
+3. If a draft *binds* this member, it lets the peer stop at the end of its round, to go on under the new version or to
+   leave. A draft binds once all its members have signed it, and it keeps this member or has rightly removed it; see
+   `p2pfl.node.disk.next_charter.is_binding`.
 """
 
 from collections.abc import Callable, Collection
@@ -34,7 +39,7 @@ MAX_NOTED = 1000
 
 
 class _Settings(NamedTuple):
-    """The content of `peer.toml` as it was last read, and what was made from it."""
+    """A cache: the bytes of `peer.toml` as last read, the member that they describe, and its store of drafts."""
 
     content: bytes
     home: Home
@@ -55,7 +60,7 @@ class NextCharterWatcher:
 
     Attributes:
         has_next_charter: whether the peer was stopped to go on under the next charter.
-        absent: who was away then.
+        absent: the names of the members that were not connected when it stopped.
     """
 
     def __init__(
@@ -84,7 +89,8 @@ class NextCharterWatcher:
         self.absent: frozenset[str] = frozenset()
 
     async def keep(self) -> None:
-        """Look after the next charter until cancelled, or until the peer was stopped for it."""
+        """Answer other members, and look at the drafts periodically, until a draft binds this member."""
+        # If the charter has a training, members also ask for this peer's last average, to begin the next version.
         averages = Averages(self._home, self._charter) if isinstance(self._charter, Charter) else None
         server = DraftServer(self._exchange, averages, self._charter)
         self._transport.set_stream_handler(PROTOCOL, server.serve, to_guests=True)
@@ -97,10 +103,10 @@ class NextCharterWatcher:
             await trio.sleep(PERIOD)
 
     def _current(self) -> _Settings:
-        """Return the member and its drafts as `peer.toml` has them now; while that is wrong, as it last had them."""
+        """Return the settings, read anew if `peer.toml` has changed. While the file is invalid, the last ones stay."""
         path = self._home.path / self._home.file
         try:
-            # Each visit needs this at both ends, and checking the settings takes far longer than reading them.
+            # Every exchange of drafts calls this, and parsing the file takes far longer than comparing its bytes.
             content = read_bytes(path, "this peer's settings")
             if content != self._settings.content:
                 home = open_home(path)
@@ -119,10 +125,10 @@ class NextCharterWatcher:
         for change in self._drafts().all():
             with suppress(InvalidConfig):  # one member's draft must not keep this peer from looking after the others
                 await self._do_own_part(change, away)
-        guests = self._exchange.guests()
+        guests = self._exchange.guests()  # those whom an open draft invites: they may connect in order to join it
         self._transport.guests.clear()
         self._transport.guests.update(guests)
-        binding = self._drafts().settle()
+        binding = self._drafts().settle()  # the highest version that binds this member
         if binding is None:
             self._warn_of_unbinding_versions()
         else:
@@ -132,7 +138,7 @@ class NextCharterWatcher:
         return [peer for peer in self._sought if not self._transport.is_connected(peer)]
 
     def _warn_of_unbinding_versions(self) -> None:
-        """Note each version that all its members have signed, although it does not bind this one."""
+        """Warn of each version that has all its signatures (the state "in force"), but removes this member unduly."""
         name = self._home.config.name
         for change in self._drafts().all():
             if change.state == "in force":
@@ -157,20 +163,28 @@ class NextCharterWatcher:
         home = self._current().home
         identity = self._signer.identity
         draft = change.charter
-        which = f"version {draft.version} of the charter ({change.id[:SHORT_ID]})"
+        label = f"version {draft.version} of the charter ({change.id[:SHORT_ID]})"
         if change.state in ("withdrawn", "refused"):
-            self._note_once(f"{which} is {change.state}")
-        if home.config.name in change.signed and identity.peer_id in draft.roster():
+            self._note_once(f"{label} is {change.state}")
+
+        has_signed = home.config.name in change.signed and identity.peer_id in draft.roster()
+        if has_signed:
+            # Members that seem to be away may already run under the draft, and refuse connections of the old charter.
             missed = self._missed_signatures.setdefault(change.id, MissedSignatures(home, identity))
             await missed.fetch(change.store, away)
-        elif change.state == "open" and (own := draft.member(home.config.name)) and own.peer_id == identity.peer_id:
-            entry = home.entry(draft, identity, self._signer.sm2_key)
-            if own.salt_commitment != entry.salt_commitment:  # it has none yet, or somebody has made one up
-                with change.store.changing():
-                    save_charter(change.store.path, join_charter(change.store.read(), entry))
-            self._note_once(f"{which} waits for signatures: p2pfl sign")
+            return
+
+        drafted_entry = draft.member(home.config.name)
+        if change.state != "open" or drafted_entry is None or drafted_entry.peer_id != identity.peer_id:
+            return
+        true_entry = home.entry(draft, identity, self._signer.sm2_key)
+        if drafted_entry.salt_commitment != true_entry.salt_commitment:  # It is missing, or somebody has made one up.
+            with change.store.changing():
+                save_charter(change.store.path, join_charter(change.store.read(), true_entry))
+        self._note_once(f"{label} waits for signatures: p2pfl sign")
 
     async def _visit_all(self) -> None:
+        """Exchange drafts with all connected members at once."""
         async with trio.open_nursery() as nursery:
             for peer in self._charter.roster():
                 if peer != self._signer.identity.peer_id and self._transport.is_connected(peer):

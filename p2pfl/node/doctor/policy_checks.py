@@ -1,4 +1,8 @@
-"""The doctor's checks of data sets and policies: whether they protect what their operator will think."""
+"""The checks of `p2pfl doctor` for data sets and policies: whether they protect what their operator expects.
+
+Both are set in a member's `peer.toml`. A *data set* is data that jobs may use, with limits such as the privacy budget
+`epsilon`. A *policy* is a rule by which the peer approves jobs without asking a person.
+"""
 
 from collections.abc import Iterator
 
@@ -13,23 +17,23 @@ from p2pfl.node.doctor.findings import Finding, Level, failed
 
 
 def policy_findings(home: Home) -> Iterator[Finding]:
-    """Yield a failure for a wrong data set or policy; or else a line for each policy, and for each doubtful limit."""
+    """Yield what each policy approves, and warnings about risky settings; only a failure if one is invalid."""
     try:
         verify_policies(home)
     except InvalidConfig as error:
         yield failed("settings", error)
         return
     yield from _scope_findings(home)
-    for warning in (*_of_policies(home), *_of_datasets(home)):
-        what, todo = problem_and_advice(warning)
-        yield Finding("settings", Level.WARN, what, todo)
+    for warning in (*_policy_warnings(home), *_dataset_warnings(home), *_budget_warnings(home)):
+        problem, advice = problem_and_advice(warning)  # Each warning has the form "PROBLEM; ADVICE".
+        yield Finding("settings", Level.WARN, problem, advice)
 
 
 def _scope_findings(home: Home) -> Iterator[Finding]:
     """Say what each policy approves, or why it never will."""
     try:
         members = {*load_any_charter(home.charter_path).names()}
-    except InvalidConfig:  # other checks tell
+    except InvalidConfig:  # Another check reports an unreadable charter.
         return
     for number, policy in enumerate(home.config.approve, 1):
         strangers = ", ".join(sorted({*policy.proposers, *policy.members} - members))
@@ -46,7 +50,8 @@ def _scope_findings(home: Home) -> Iterator[Finding]:
             yield Finding("policy", Level.OK, f"{what}, at most {policy.per_day} a day")
 
 
-def _of_policies(home: Home) -> Iterator[str]:
+def _policy_warnings(home: Home) -> Iterator[str]:
+    """Warn of policies that approve trainings without noise. Listing code under `tasks` does that, too."""
     for number, policy in enumerate(home.config.approve, 1):
         if "training" not in policy.kinds:
             continue
@@ -57,20 +62,27 @@ def _of_policies(home: Home) -> Iterator[str]:
             yield f"policy {number} approves its tasks without noise too, {risk}; remove tasks to prevent that"
 
 
-def _of_datasets(home: Home) -> Iterator[str]:
+def _dataset_warnings(home: Home) -> Iterator[str]:
+    """Warn of settings that look like limits on a data set, and limit less than they seem to."""
     if "epsilon" in home.config.data and DEFAULT_DATASET not in home.config.datasets:
         yield "epsilon under [data] limits jobs, but not the charter's own training; move it to [datasets.default]"
     for name in home.config.datasets:
+        # p2pfl passes keys that it does not know on to the code of a training. So a misspelled limit has no effect.
         if keys := home.dataset(name).task_keys():
             yield (
                 f"the data set {name} has {', '.join(keys)}, which limits nothing, and only a task's code can read; "
                 "its limits are epsilon and min_rows"
             )
+
+
+def _budget_warnings(home: Home) -> Iterator[str]:
+    """Yield the warnings about each data set's privacy budget. The ledger records which jobs have spent it."""
     try:
-        file = LedgerFile(home)
-    except InvalidConfig:  # the charter is not in force, which other checks tell
+        ledger = LedgerFile(home)
+    except InvalidConfig:  # The charter is not in force, which another check reports.
         return
     try:
-        yield from (warning for budget in dataset_budgets(file) for warning in budget["warnings"])
+        for budget in dataset_budgets(ledger):
+            yield from budget["warnings"]
     except InvalidConfig as error:
         yield str(error)

@@ -1,5 +1,12 @@
 """The contract for a kind of job. A new kind is one file with a subclass of `Kind`, and a line in `KINDS`.
 
+A *job* is one training, study or vertical job in a consortium. A member proposes it, and each invited member approves
+it: a person does that, or a *policy*, the member's rule for approving without a person. The *start* then fixes who
+takes part, and each of these members signs the job and runs it in a process of its own.
+
+A job's *terms* are the settings that members approve. With the list of members they form the job's own *charter*. Each
+member's *standing peer* is the process that always runs. It keeps the *ledger*, the shared record of all these steps.
+
 | who calls | what |
 |---|---|
 | the proposer's command | `draft`, or `draft_again` |
@@ -37,7 +44,7 @@ Values = Mapping[str, Any]
 
 
 class JobFailed(P2pflError):
-    """The job cannot succeed, so its process is not started again. After any other error it is, three times.
+    """The job cannot succeed, so its process is not restarted. Any other error restarts it, up to three times.
 
     The message stays with this member, because it may hold data.
     """
@@ -68,7 +75,8 @@ class Scope:
         expressions: its filters, groupings and cuts, word for word.
         needs_person: why no policy may approve it, whatever its verdict; empty if one may.
         rounds, steps, parameters: a training's rounds, its local steps in all of them, and the size of its model.
-        epsilon: that of a study with noise, which reads its table strictly; None for any other job.
+        epsilon: the privacy budget of a study with noise; None for any other job. Such a study reads its table by
+            stricter rules.
     """
 
     columns: tuple[str, ...] | None = None
@@ -124,7 +132,7 @@ class EarlierJob:
         datasets: its members, each with its own name for the data set that it gave.
         is_own: whether this member has signed it. If not, its folder may not exist.
         folder: its folder at this member.
-        result: the digest that this member has named, or else most others; None if nobody has.
+        result: its `Result.digest` as this member has reported it, or else as most others have; None if nobody has.
         is_forgotten: whether this member has signed it, and its folder was deleted or is from a backup made before the
             job ran. A guard that counts on that folder must then assume the worst.
         is_noisy_study: whether this member has approved it as a study with noise.
@@ -175,7 +183,7 @@ class Job(Generic[AnyCharter]):
         return kind_named(self.kind).judge(self.charter, self.min_members)
 
     def who(self) -> str:
-        """Return the usual sixth line of a summary."""
+        """Return who takes part, for `Summary.members`: "at least 2 of bank (proposes), shop, clinic"."""
         names = self.charter.names()
         listed = ", ".join(f"{name} (proposes)" if name == self.proposer else name for name in names)
         return listed if self.min_members == len(names) else f"at least {self.min_members} of {listed}"
@@ -190,7 +198,7 @@ class OwnJob(Job[AnyCharter]):
         dataset: the data set that the approver chose.
         options: what else the approver gave, as an instance of `Kind.options`. It stays with this member.
         earlier: returns the other jobs that somebody has signed, in the order in which this member learned of them.
-        is_open: returns whether the job with an id may still run or runs, for this member.
+        is_open: given a job's id, returns whether that job runs at this member, or may still start.
         ask: `async with job.ask("shop") as stream` reaches that member's `Kind.answerer` after the job has ended. Both
             members' peers must be up; else it raises `Unreachable`.
         first_version: the version of the consortium's charter with which this member's ledger begins. `earlier` knows
@@ -233,7 +241,8 @@ class Request:
         continues: the job with whose model this one begins; None for none.
         tell: prints a line for the proposer.
         min_members: the fewest members with which the job may start.
-        maybe_0_2: those of the invited that may run release 0.2, because no later peer of theirs has reached this one.
+        maybe_0_2: the invited members that may still run release 0.2 of p2pfl, and so lack newer features. A member
+            counts as such until its peer has contacted this one with a later release.
     """
 
     kind: str
@@ -262,10 +271,11 @@ class Runtime:
     """What a job's process gets from the standing peer.
 
     Attributes:
-        transport: lanes and streams to the job's members. Give `run` no addresses: the standing peer listens.
+        transport: connections to the job's members. They go through the standing peer, which listens for the job, so
+            call `transport.run` without addresses.
         signer: the member's keys.
         progress: see `Progress`.
-        second_transport: the same on other lanes, for a job that runs two protocols in a row.
+        second_transport: a separate set of such connections, for a job that runs two protocols in a row.
         dropped_out: reads the ledger, and returns the members whose part in the job has ended without a result.
     """
 
@@ -302,7 +312,7 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return a title, and the terms: the keys that `charter_type` adds to `BaseCharter`, with all defaults."""
 
     def draft_again(self, request: Request, earlier: Job[AnyCharter]) -> tuple[str, Values]:
-        """Return what `draft` does, for a job like an earlier one. `request.values` has what is to differ."""
+        """Return what `draft` does, for a job like an earlier one. `request.values` has only the changes."""
         raise InvalidConfig(f"job {earlier.id[:8]}: a job of the kind {request.kind} cannot be proposed again")
 
     def charter(self, values: Values, proposer: str, conditions: Mapping[str, Values]) -> AnyCharter:  # noqa: ARG002
@@ -332,9 +342,10 @@ class Kind(ABC, Generic[AnyCharter]):
         return Scope(needs_person="no policy approves this kind of job")
 
     def cost(self, charter: AnyCharter) -> Mapping[str, float]:  # noqa: ARG002
-        """Return the epsilon for each unit that the noise protects, `member` or `example`; empty without noise.
+        """Return the job's privacy cost, such as `{"example": 2.0}`; empty without noise.
 
-        A noisy study adds two keys; see `gossip/consortium/costs.py`.
+        A key is the unit that the noise protects, `member` or `example`, and its value is the epsilon. A study with
+        noise adds two more keys; see `gossip/consortium/costs.py`.
         """
         return {}
 
@@ -343,7 +354,10 @@ class Kind(ABC, Generic[AnyCharter]):
         return {}
 
     def gives_settings_to_task(self, charter: AnyCharter) -> bool:  # noqa: ARG002
-        """Return whether a task gets the data set's keys. Otherwise any key but those of a table is an error."""
+        """Return whether the job's code gets the data set's settings from `peer.toml`, and may define its own.
+
+        Otherwise the data set may have only the settings for reading a table.
+        """
         return False
 
     def check_terms(self, job: OwnJob[AnyCharter]) -> Checked:  # noqa: ARG002
@@ -361,22 +375,26 @@ class Kind(ABC, Generic[AnyCharter]):
     def verify_rows(self, job: OwnJob[AnyCharter]) -> None:
         """Apply the guards that need the rows, to a job that a policy has approved. Called before each `run`.
 
-        After an `InvalidConfig` the job has failed, and the data set's policies wait until a person has approved one.
+        If this raises `InvalidConfig`, the job fails. No policy then approves a job on this data set, until a person
+        has approved one.
         """
 
     def verify_members(self, job: OwnJob[AnyCharter]) -> None:
-        """Check the members that the start names, also against `job.earlier()`. Must be quick.
+        """Check the final list of members before signing, also against `job.earlier()`. Must be quick.
 
         After an error the peer does not sign, and `p2pfl jobs` shows the message. The operator can refuse the job, or
         approve it again with other options. After `CannotStart` the peer refuses the job.
         """
 
     def consents(self, job: OwnJob[AnyCharter]) -> tuple[str, ...] | None:  # noqa: ARG002
-        """Return what this member gave with `--consent`, for its passport; None if that says nothing about it."""
+        """Return this member's `--consent` options, to be recorded in its passport; None to record nothing.
+
+        A passport is the file that proves who approved which terms of a job.
+        """
         return None
 
     def can_finish(self, job: OwnJob[AnyCharter], remaining: Collection[str]) -> bool:
-        """Return whether the job may still give this member a result, if only these go on or are done. Is quick."""
+        """Return whether this member can still get a result, after all but `remaining` dropped out. Must be quick."""
         return len(remaining) == len(job.charter.members)
 
     @abstractmethod
@@ -397,13 +415,15 @@ class Kind(ABC, Generic[AnyCharter]):
         return type(self).answerer is not Kind.answerer
 
     def colluders(self, charter: AnyCharter) -> int:  # noqa: ARG002
-        """Return how many members may lie together. A shared result is fetched only if more of them name it."""
+        """Return how many members may lie together. `shared_result` is fetched only if more report its digest."""
         return 1
 
     def fetched(
         self, job: OwnJob[AnyCharter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
     ) -> Result | None:
-        """Complete the job's folder after the standing peer has fetched `shared_result`; may add to the result.
+        """Complete the job's folder after the standing peer has fetched `shared_result` from another member.
+
+        Return `result` with additions, such as this member's own figures, or None to leave it as it is.
 
         A process of the job calls this, with the member's keys. If that fails, the standing peer calls it again without
         `reads_data`, and then it must load neither data nor torch.

@@ -1,13 +1,20 @@
 """A peer finds the model to begin with under a charter that continues an earlier one.
 
-Members may have stopped in different rounds, so each asks the others for their last average. A member *names* an
-average by its rounds and its hash (a `Start`). Ordinarily all have stopped in the same round, and
-each begins with its own. One member's word never decides. The peer begins with the first of these that it has:
+Ordinarily all members have stopped in the same round, and each begins with its own last average. But some may have
+stopped earlier, and new members have no average. So each peer asks the others for their last one. A member *names* an
+average: it answers with a `Start`, which has the number of rounds and the file's hash. Members may lie, so the peer
+believes an answer only if more members give it than may collude, or with a *proof*: the signatures of the group that
+computed the average. The peer begins with the first of these that it has:
 
-- its own last average, unless there is a later one that more members name than may collude, or that has a proof;
-- if it has none, as a new member, the one that enough members name. It cannot check a proof;
-- if no average is named by enough, the median of several members' averages;
-- else the model that it has brought along, or the initial one; see `_Handover._may_begin_without_average`.
+- the latest average that is its own, or that it believes. A new member cannot check proofs;
+- the median of several members' averages;
+- its own last model, or else the initial one; see `_Handover._may_begin_without_average`.
+
+Three files in the run folder play a part:
+
+    OFFERED_FILE   the latest average that this peer has, which others may fetch
+    CARRIED_FILE   this member's own last model under the earlier charter, which never leaves it
+    START_FILE     the outcome: the model to begin with. Members also ask for an offered average under this name
 """
 
 import tempfile
@@ -44,7 +51,7 @@ change to the new charter at the end of the same round."""
 LINGER = 5.0
 """How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
 PROOF_BYTES = 1 << 20
-"""What a proof may have beside twice the model's bytes."""
+"""The bytes that a received file may have beyond its tensors, for signatures and metadata."""
 NO_AVERAGE = Start()
 """What a member names that has no average. It sorts before all averages."""
 
@@ -64,7 +71,7 @@ def agreed_start(
         charter: that charter.
         identity: the member's key.
         veterans: the members of the earlier charter, whose peers change to this one now; empty if that is not known.
-        absent: those of them who were away when this peer changed. Nobody waits for them if others have a model.
+        absent: those of them who were away when this peer changed. A peer with an average does not wait for them.
         tell: called with a line when others are missing.
 
     Raises:
@@ -168,13 +175,10 @@ class _Handover:
                 await self._take_proven()
 
             waited = trio.current_time() - began
-            is_past_deadline = waited > self._charter.deadlines.start
             missing = self._missing()
-            expects_news = bool(missing) or self._others_may_still_agree()
-            has_waited_enough = not expects_news or waited > PATIENCE or is_past_deadline
-            if is_up_to_date and has_waited_enough and await self._has_model_to_begin_with(missing):
+            if is_up_to_date and self._has_waited_enough(waited) and await self._has_model_to_begin_with(missing):
                 return
-            if is_past_deadline:
+            if waited > self._charter.deadlines.start:
                 if self._has_average:  # a later one was named and never sent, so this one has to do
                     return
                 raise self._too_few_answer()
@@ -183,6 +187,11 @@ class _Handover:
                 self._tell_waiting_for(missing)
             await trio.sleep(RETRY)
 
+    def _has_waited_enough(self, seconds: float) -> bool:
+        """Return whether no further answers are expected, or the time for them is over."""
+        expects_answers = bool(self._missing()) or self._others_may_still_agree()
+        return not expects_answers or seconds > min(PATIENCE, self._charter.deadlines.start)
+
     async def _has_model_to_begin_with(self, missing: Collection[PeerId]) -> bool:
         """Return whether there is one, by the rules at the top of this file. Takes the median if that is needed."""
         if self._has_average or await self._take_median():
@@ -190,14 +199,15 @@ class _Handover:
         return not missing and self._may_begin_without_average()
 
     def _missing(self) -> set[PeerId]:
-        """Return whose answer this peer still waits for. Once it has an average, it does without the absent."""
+        """Return the members whose answer is awaited. A peer with an average does not wait for absent ones."""
         silent = self._awaited - self._answers.keys()
         return silent - self._absent if self._has_average else silent
 
     def _others_may_still_agree(self) -> bool:
         """Return whether a peer without an average should wait until the others name the same one.
 
-        Members that stopped in different rounds do so once they have checked its proof. On a graph all averages differ.
+        Members that stopped in different rounds will agree once they have checked the proof of the latest average.
+        But if members average with their neighbors on a graph, and not in groups, their averages always differ.
         """
         if self._has_average or self._charter.averaging.topology != "groups":
             return False
@@ -228,7 +238,7 @@ class _Handover:
                     self._answers[peer] = await fetch_start(stream)
 
     async def _take_named(self) -> bool:
-        """Take a later average that enough members name; return False if there is one that nobody has sent."""
+        """Fetch a later average that enough members name, if any; return whether this peer is up to date now."""
         agreed = named_by_enough(self._charter, self._latest, self._answers)
         if agreed.rounds <= self._latest.rounds:
             return True
@@ -238,7 +248,7 @@ class _Handover:
                 async with stream_to(self._transport, self._others[peer]) as stream:
                     await fetch_file(stream, START_FILE, self._offered, agreed.sha256, largest)
             except (RemoteError, TransportError, InvalidConfig):
-                # It may be starting its peer, which closes its connections for a moment, or have a later one by now.
+                # Ask this member anew. It may be starting its peer, or have a later average by now.
                 del self._answers[peer]
             else:
                 self._latest = agreed
@@ -250,10 +260,11 @@ class _Handover:
         return {peer: start for peer, start in self._answers.items() if start != NO_AVERAGE}
 
     def _may_begin_without_average(self) -> bool:
-        """Return whether this peer may begin without an average: with its own trained model, or if nobody has one.
+        """Return whether this peer may begin with its own last model, or with the initial one.
 
-        Beside trained models, the initial one would spoil the first sum, and a table's statistics would be alone in it.
-        So a peer without a model waits while others offer one, unless these offers could all be lies.
+        Its own trained model is always good enough. The initial model is not, if others have trained ones: it would
+        spoil the first sum. And for a table, this peer alone would add its column statistics to that sum, which would
+        reveal them. So a peer without a model waits while others offer one, unless these offers could all be lies.
         """
         has_own_trained_model = start_in(self._home.run_path / CARRIED_FILE).rounds > 0
         if has_own_trained_model:
@@ -281,7 +292,8 @@ class _Handover:
                     path = Path(folder, peer)
                     async with stream_to(self._transport, self._others[peer]) as stream:
                         await fetch_file(stream, START_FILE, path, start.sha256, largest)
-                    write_over(self._initial, path, path, {})  # refuses other tensors
+                    # Rewriting the file in the form of the initial model fails if its tensors do not fit that model.
+                    write_over(model=self._initial, average=path, target=path, metadata={})
                     rounds_of_file[path] = start.rounds
                 if len(rounds_of_file) == needed:
                     await self._begin_with_median(rounds_of_file, Path(folder, "median"))
@@ -293,7 +305,8 @@ class _Handover:
         from p2pfl.node.jobs.training.last_average import write_median  # noqa: PLC0415 - loads torch
 
         await trio.to_thread.run_sync(write_median, self._initial, list(rounds_of_file), median)
-        write_over(self._initial, median, median, {"rounds": str(min(rounds_of_file.values()))})
+        metadata = {"rounds": str(min(rounds_of_file.values()))}
+        write_over(model=self._initial, average=median, target=median, metadata=metadata)
         write_start(self._charter, median, self._home.run_path)
         self._tell(f"no two members have the same average; this peer begins with the median of {len(rounds_of_file)}")
 
@@ -306,10 +319,12 @@ class _Handover:
                 await self._fetch_proof(peer)
 
     async def _fetch_proof(self, peer: PeerId) -> None:
+        """Fetch a member's proof, which contains its average, and take that average if the proof is valid."""
         proof = self._offered.with_name("received.proof")
         try:
             with trio.fail_after(self._charter.deadlines.start):
                 async with stream_to(self._transport, self._others[peer]) as stream:
+                    # A generous limit: as it was summed, the average can take more bytes than the model's file.
                     largest = 2 * max(self._initial.stat().st_size, 16 * self._charter.model.parameters)
                     await fetch_file(stream, PROOF_FILE, proof, None, largest + PROOF_BYTES)
             await trio.to_thread.run_sync(self._take_if_proven, proof)
@@ -325,12 +340,13 @@ class _Handover:
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
 
         runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]
-        before = home_of_run(self._home, runs[0]) if runs else None
-        if before is None:
+        earlier_home = home_of_run(self._home, runs[0]) if runs else None
+        if earlier_home is None:
             raise InvalidConfig("this member has not run under the earlier charter")
-        rounds = write_proven(Peer.prepare(before, trains=False), proof.read_bytes(), proof)
+        # This overwrites the file `proof` with the average that it proves.
+        rounds = write_proven(Peer.prepare(earlier_home, trains=False), proof.read_bytes(), proof)
         if rounds > self._latest.rounds:
-            write_over(self._initial, proof, self._offered, {"rounds": str(rounds)})
+            write_over(model=self._initial, average=proof, target=self._offered, metadata={"rounds": str(rounds)})
             self._latest = start_in(self._offered)
 
     def _write_start(self) -> None:
@@ -352,7 +368,7 @@ class _Handover:
             all_are_served = False  # all have asked, and those who are behind have fetched this peer's average
             while not all_are_served:
                 behind = {peer for peer, start in self._answers.items() if start.rounds < self._latest.rounds}
-                all_have_asked = self._answers.keys() <= server.know_start
+                all_have_asked = self._answers.keys() <= server.know_start  # who has got this peer's `Start`
                 all_are_served = all_have_asked and behind <= server.were_sent
                 await trio.sleep(RETRY)  # also for the last answer to arrive
 
