@@ -1,4 +1,9 @@
-"""Estimates the bytes and seconds of simulated rounds, by the model that a scenario's `Cost` describes."""
+"""Estimates the bytes and seconds of simulated rounds, by the model that a scenario's `Cost` describes.
+
+A round has local steps, and then one or more *exchanges*, in which peers average their vectors by a mixing matrix.
+Usually a peer sends its whole vector to each peer that needs it. But a group of m peers that only needs the sum does an
+all-reduce, in which each member sends just 2 (m - 1) / m times its vector.
+"""
 
 from dataclasses import dataclass
 
@@ -11,7 +16,7 @@ from p2pfl.lab.settings.scenario import Cost
 
 @dataclass(frozen=True)
 class Load:
-    """How much peers send in a round, as a multiple of what a peer sends to one other peer.
+    """How much peers send in one exchange, counted in vectors.
 
     Attributes:
         mean: the mean over all peers.
@@ -23,26 +28,28 @@ class Load:
 
 
 def load_of(rows: Rows, *, summed: bool, announced: bool = False) -> Load:
-    """Return the load of a round's matrix.
+    """Return the load of one exchange.
 
     Args:
-        rows: the mixing matrix.
-        summed: whether peers average in groups that only need sums, which takes fewer bytes; see `Cost`.
-        announced: whether each group's average is also sent to the members of all other groups.
+        rows: the sparse mixing matrix. `indices` [n, k] has the peers whose vectors each peer averages, and `weights`
+            [n, k] their weights. Padding has the weight 0.
+        summed: whether peers average in groups that do an all-reduce.
+        announced: with `summed`, whether each group's average is also sent to the members of all other groups.
     """
     n = len(rows.indices)
-    is_from_other = (rows.weights != 0) & (rows.indices != np.arange(n)[:, None])
-    received = is_from_other.sum(1)
-    if summed:
-        # A member of a group of m hears m - 1 others, and sends 2 (m - 1) / m times its vector.
-        each = 2 * received / (received + 1)
-        if announced:  # That adds a vector for every other group.
-            is_in_group = received > 0
-            groups = (1 / (received[is_in_group] + 1)).sum()  # Each member counts as 1 / m of a group.
-            each = each + np.where(is_in_group, groups - 1, 0.0)
-        return Load(float(each.mean()), float(each.max()))
-    sent = np.bincount(rows.indices[is_from_other], minlength=n)
-    return Load(float(sent.mean()), float(max(sent.max(), received.max())))
+    is_from_other = (rows.weights != 0) & (rows.indices != np.arange(n)[:, None])  # [n, k]
+    received = is_from_other.sum(1)  # [n]
+    if not summed:
+        sent = np.bincount(rows.indices[is_from_other], minlength=n)
+        return Load(float(sent.mean()), float(max(sent.max(), received.max())))
+
+    group_size = received + 1  # [n]; 1 for a peer that stays alone
+    load_by_peer = 2 * (group_size - 1) / group_size
+    if announced:  # That adds a vector for every other group.
+        is_in_group = group_size > 1
+        group_count = (1 / group_size[is_in_group]).sum()  # Each member counts as 1 / m of a group.
+        load_by_peer = load_by_peer + np.where(is_in_group, group_count - 1, 0.0)
+    return Load(float(load_by_peer.mean()), float(load_by_peer.max()))
 
 
 class Bill:
@@ -50,7 +57,7 @@ class Bill:
 
     Args:
         cost: the scenario's model of the network.
-        schedule: the mixing matrices of the peers that are present.
+        schedule: gives the mixing matrix of each exchange, without the peers that are offline.
         summed, announced: see `load_of`.
         steps: the number of local steps in a round.
         global_every: after how many rounds all peers get the mean of all; 0 for never.
@@ -74,7 +81,7 @@ class Bill:
         self.seconds = 0.0
 
     def add(self, round: int, size: int) -> None:
-        """Add a round in which a peer sends `size` bytes to each peer that it sends to."""
+        """Add a round in which a vector has `size` bytes."""
         slowness = self._cost.slowness if self._cost.slow else 1.0  # All wait for the slowest.
         self.seconds += self._local_steps * self._cost.step_seconds * slowness
         for load in self._loads_of(round):
@@ -85,12 +92,17 @@ class Bill:
     def _loads_of(self, round: int) -> list[Load]:
         """Return the load of each exchange of a round."""
         if self._global_every and (round + 1) % self._global_every == 0:
-            presence = self._schedule.presence
-            sizes = [len(group) for group in presence.parts(round)]
-            # As in the sum of one group; see `Cost`.
-            return [Load(sum(2 * (m - 1) for m in sizes) / presence.peers, max(2 * (m - 1) / m for m in sizes))]
-        per_round = self._schedule.steps
-        return [self._cached_load(exchange) for exchange in range(round * per_round, (round + 1) * per_round)]
+            return [self._global_load(round)]
+        exchanges_per_round = self._schedule.steps
+        first = round * exchanges_per_round
+        return [self._cached_load(exchange) for exchange in range(first, first + exchanges_per_round)]
+
+    def _global_load(self, round: int) -> Load:
+        """Return the load of a round in which all peers that can reach each other do one all-reduce."""
+        presence = self._schedule.presence
+        sizes = [len(group) for group in presence.parts(round)]  # An offline peer is a group of its own.
+        total = sum(2 * (m - 1) for m in sizes)
+        return Load(mean=total / presence.peers, largest=max(2 * (m - 1) / m for m in sizes))
 
     def _cached_load(self, exchange: int) -> Load:
         """Return the load of an exchange, given its number in the run. It is cached if the matrices repeat."""

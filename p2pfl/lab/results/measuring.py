@@ -1,6 +1,10 @@
-"""Measures the peers' models for the engine simnet and for AD-PSGD, and for all engines how often a backdoor succeeds.
+"""Evaluates the peers' models during a simulation.
 
-Models are vectors of P values here, one in each row. `ModelEvaluator` turns them into the numbers of one round.
+`ModelEvaluator` gives the test metrics of one round, for the engine "simnet" and the asynchronous algorithm AD-PSGD.
+`Backdoor` measures how often a backdoor attack succeeds, for all engines.
+
+A model is a flat vector of P values here, and m models are the rows of a tensor [m, P]. A list of `Block`s says which
+values of the vector form which tensor of the model.
 """
 
 import math
@@ -43,16 +47,16 @@ class Backdoor:
         self._evaluator = Evaluator(setup.task, blocks, patched)
         self._targets = test.targets
 
-    def measure(self, mean: Tensor, rows: Tensor) -> dict[str, float]:
-        """Return the backdoor's success by column of `Run.frame`.
+    def measure(self, mean: Tensor, models: Tensor) -> dict[str, float]:
+        """Return the backdoor's success rate for the mean model, and its mean over the peers' models.
 
         Args:
             mean: the mean model, [P].
-            rows: the models of the evaluated peers, [m, P].
+            models: the models of the evaluated peers, [m, P].
         """
         measured = {BACKDOOR: self._success_of(mean)}
-        if len(rows):
-            measured[f"peer_{BACKDOOR}"] = float(np.mean([self._success_of(model) for model in rows]))
+        if len(models):
+            measured[f"peer_{BACKDOOR}"] = float(np.mean([self._success_of(model) for model in models]))
         return measured
 
     def _success_of(self, model: Tensor) -> float:
@@ -67,7 +71,7 @@ def backdoor_of(setup: Setup, blocks: Sequence[Block], device: torch.device) -> 
 
 
 class _OneByOne:
-    """Evaluates models as a real peer does, which works for every task."""
+    """Stands in for `Evaluator`, which computes many models at once, with a loop that works for every task."""
 
     def __init__(self, scenario: Scenario, setup: Setup) -> None:
         steps = setup.steps
@@ -75,14 +79,14 @@ class _OneByOne:
         task = copy_of(setup.task_with_optimizer())
         self._trainer = Trainer(task, setup.data, local_steps=steps, batch_size=size, clip_norm=0.0, seed=0)
 
-    def rows(self, rows: Tensor) -> dict[str, Tensor]:
-        """See `Evaluator.rows`."""
-        measured = [self._trainer.evaluate(row.numpy()) for row in rows]
-        return {name: torch.tensor([one[name] for one in measured], dtype=torch.float64) for name in measured[0]}
+    def rows(self, models: Tensor) -> dict[str, Tensor]:
+        """Return each metric of the models [m, P] by its name, as a tensor [m]."""
+        metrics = [self._trainer.evaluate(model.numpy()) for model in models]
+        return {name: torch.tensor([one[name] for one in metrics], dtype=torch.float64) for name in metrics[0]}
 
 
 class ModelEvaluator:
-    """Measures the models of honest peers. These are the first ones.
+    """Measures the models of the honest peers. These have the lowest numbers; attackers come last.
 
     Attributes:
         honest: the number of honest peers.
@@ -90,7 +94,7 @@ class ModelEvaluator:
 
     def __init__(self, scenario: Scenario, setup: Setup) -> None:
         order = layout(make_model(setup.task))
-        blocks = [Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)]
+        blocks = [Block(name, shape, stored=shape) for name, shape in zip(order.names, order.shapes, strict=True)]
         self.honest = scenario.peers - setup.attackers
         can_be_stacked = is_built_in(setup.task)
         self._evaluator = (
@@ -104,30 +108,44 @@ class ModelEvaluator:
     def measure(
         self, models: NDArray[np.float32], losses: NDArray[np.float64], curve: Curve, complete: int
     ) -> dict[str, float]:
-        """Measure models, and add a table of the peers to a curve.
+        """Return the metrics of a round, and append a table with each peer's metrics to `curve.peers`.
 
         Args:
             models: the models of all peers, [n, P].
             losses: each peer's mean minibatch loss, [n]; nan if it has none.
-            curve: the curve of the seed.
+            curve: the results of this seed's run so far.
             complete: the number of completed rounds.
 
         Returns:
-            the values for the row of the round, by column of `Run.frame`.
+            by column of `Run.frame`: the distance from consensus, the metrics of the mean model, and as `peer_NAME`
+            each metric's mean over the sampled peers.
         """
-        n = len(models)
         honest = models[: self.honest]
-        mean = torch.from_numpy(honest.mean(axis=0, dtype=np.float64).astype(np.float32))
-        rows = torch.from_numpy(models[self._sample])
-        measured = {name: values.numpy() for name, values in self._evaluator.rows(rows).items()} if len(rows) else {}
-        columns: dict[str, Any] = {"seed": curve.seed, "round": complete, "peer": np.arange(n), "train_loss": losses}
-        for name, values in measured.items():
+        mean_model = torch.from_numpy(honest.mean(axis=0, dtype=np.float64).astype(np.float32))
+        sampled_models = torch.from_numpy(models[self._sample])
+        peer_metrics = self._metrics(sampled_models)
+        curve.peers.append(self._peer_table(curve.seed, complete, losses, peer_metrics))
+
+        summary = {"consensus": consensus_distance(honest)}
+        summary |= {name: float(values[0]) for name, values in self._metrics(mean_model[None]).items()}
+        summary |= {f"peer_{name}": float(values.mean()) for name, values in peer_metrics.items()}
+        if self._backdoor is not None:
+            summary |= self._backdoor.measure(mean_model, sampled_models)
+        return summary
+
+    def _metrics(self, models: Tensor) -> dict[str, NDArray[Any]]:
+        """Return each metric of the models [m, P] by its name, as an array [m]."""
+        if not len(models):
+            return {}
+        return {name: values.numpy() for name, values in self._evaluator.rows(models).items()}
+
+    def _peer_table(
+        self, seed: int, round: int, losses: NDArray[np.float64], peer_metrics: dict[str, NDArray[Any]]
+    ) -> pd.DataFrame:
+        """Return a table with a row for each peer. The metrics of peers outside the sample are nan."""
+        n = len(losses)
+        columns: dict[str, Any] = {"seed": seed, "round": round, "peer": np.arange(n), "train_loss": losses}
+        for name, values in peer_metrics.items():
             columns[name] = np.full(n, math.nan)
             columns[name][self._sample] = values
-        curve.peers.append(pd.DataFrame(columns))
-        row = {"consensus": consensus_distance(honest)}
-        row |= {name: float(values[0]) for name, values in self._evaluator.rows(mean[None]).items()}
-        row |= {f"peer_{name}": float(values.mean()) for name, values in measured.items()}
-        if self._backdoor is not None:
-            row |= self._backdoor.measure(mean, rows)
-        return row
+        return pd.DataFrame(columns)

@@ -1,5 +1,9 @@
 """Topologies that are drawn again for each round.
 
+Each builder returns a `RandomSchedule` for n peers, which draws the mixing matrix of any round from the seed. Row i of
+that matrix has the weights with which peer i averages the vectors that it *hears*, or receives. The schedule also says
+how its matrices are stochastic: each "row" sums to 1, each "column", or both ("doubly").
+
 The first line of each builder's docstring is what the command line prints about the topology.
 """
 
@@ -11,7 +15,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ids import Round as Number
+from p2pfl.core.ids import Round
 from p2pfl.gossip.group.grouping import groups, stars
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.theory.base_graph import Links
@@ -30,10 +34,11 @@ def el_oracle(n: int, seed: int, *, sends: int | None = None) -> Schedule:
 
     def draw(round: int) -> MixingMatrix:
         random = round_generator(seed, "el-oracle", round)
-        ring = random.permutation(n)
-        offsets = 1 + random.choice(n - 1, count, replace=False)
-        heard = np.empty((n, count + 1), np.int64)
-        heard[ring] = ring[(np.arange(n)[:, None] + np.append(0, offsets)) % n]
+        peer_at = random.permutation(n)  # the peer at each position of the ring
+        offsets = np.append(0, 1 + random.choice(n - 1, count, replace=False))  # With 0, each peer hears itself.
+        heard_positions = (np.arange(n)[:, None] + offsets) % n  # [position, offset]
+        heard = np.empty((n, count + 1), np.int64)  # [peer, offset]
+        heard[peer_at] = peer_at[heard_positions]
         return MixingMatrix(np.sort(heard, axis=1), np.full(heard.shape, 1.0 / (count + 1)))
 
     return RandomSchedule("el-oracle", n, "doubly", draw)
@@ -48,9 +53,11 @@ def el_local(n: int, seed: int, *, sends: int | None = None) -> Schedule:
 
     def draw(round: int) -> MixingMatrix:
         recipients, senders = _pushes(round_generator(seed, "el-local", round), n, count)
-        shares = 1.0 / (1 + np.bincount(recipients, minlength=n))
+        shares = 1.0 / (1 + np.bincount(recipients, minlength=n))  # [n]: equal for a peer's own vector and all it hears
         everybody = np.arange(n, dtype=np.int64)
-        return from_links(n, [Links(recipients, senders, shares[recipients]), Links(everybody, everybody, shares)])
+        from_others = Links(recipients, senders, shares[recipients])
+        from_self = Links(everybody, everybody, shares)
+        return from_links(n, [from_others, from_self])
 
     return RandomSchedule("el-local", n, "row", draw)
 
@@ -67,10 +74,9 @@ def random_push(n: int, seed: int, *, sends: int = 1) -> Schedule:
         recipients, senders = _pushes(round_generator(seed, "random-push", round), n, count)
         share = 1.0 / (count + 1)
         everybody = np.arange(n, dtype=np.int64)
-        return from_links(
-            n,
-            [Links(recipients, senders, np.full(n * count, share)), Links(everybody, everybody, np.full(n, share))],
-        )
+        from_others = Links(recipients, senders, np.full(n * count, share))
+        from_self = Links(everybody, everybody, np.full(n, share))
+        return from_links(n, [from_others, from_self])
 
     return RandomSchedule("random-push", n, "column", draw)
 
@@ -79,9 +85,10 @@ def random_matching(n: int, seed: int) -> Schedule:
     """Random pairs average, drawn in each round; one peer of an odd number stays alone (Boyd et al. 2006)."""
 
     def draw(round: int) -> MixingMatrix:
-        labels = np.empty(n, np.int64)
-        labels[round_generator(seed, "random-matching", round).permutation(n)] = np.arange(n) // 2
-        return from_groups(labels)
+        shuffled = round_generator(seed, "random-matching", round).permutation(n)
+        group_of = np.empty(n, np.int64)
+        group_of[shuffled] = np.arange(n) // 2  # The first two shuffled peers are pair 0, the next two pair 1, ...
+        return from_groups(group_of)
 
     return RandomSchedule("random-matching", n, "doubly", draw)
 
@@ -97,14 +104,15 @@ def random_groups(n: int, seed: int, *, size: int = 8, beacon: bytes | None = No
         raise InvalidConfig(f"averaging.options.size: 1 to {n}, not {size}")
 
     def draw(round: int) -> MixingMatrix:
-        labels = np.empty(n, np.int64)
+        group_of = np.empty(n, np.int64)
         if beacon is None:
-            count = n // size
-            labels[round_generator(seed, "groups", round).permutation(n)] = np.arange(n) % count
+            shuffled = round_generator(seed, "groups", round).permutation(n)
+            group_count = n // size
+            group_of[shuffled] = np.arange(n) % group_count  # The peers are dealt out to the groups like cards.
         else:
-            for label, members in enumerate(groups(beacon, Number(round), range(n), size)):
-                labels[list(members)] = label
-        return from_groups(labels)
+            for number, members in enumerate(groups(beacon, Round(round), range(n), size)):
+                group_of[list(members)] = number
+        return from_groups(group_of)
 
     return RandomSchedule("groups", n, "doubly", draw)
 
@@ -123,15 +131,16 @@ def random_stars(
     randomness = beacon if beacon is not None else _beacon(seed)
 
     def draw(round: int) -> MixingMatrix:
-        labels = np.arange(n, dtype=np.int64)
-        for center, members in stars(randomness, Number(round), graph, colluders):
-            labels[list(members)] = center
-        return from_groups(labels)
+        group_of = np.arange(n, dtype=np.int64)  # Each peer is a group of its own, unless it is in a star.
+        for center, members in stars(randomness, Round(round), graph, colluders):
+            group_of[list(members)] = center
+        return from_groups(group_of)
 
     return RandomSchedule("stars", n, "doubly", draw, graph)
 
 
 def _sends(n: int, sends: int | None) -> int:
+    """Return the option `sends`, checked; by default log2 n rounded up."""
     count = (n - 1).bit_length() if sends is None else sends
     if not 1 <= count < n:
         raise InvalidConfig(f"averaging.options.sends: 1 to {n - 1}, not {count}")
@@ -141,7 +150,8 @@ def _sends(n: int, sends: int | None) -> int:
 def _pushes(random: np.random.RandomState, n: int, sends: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Draw for each peer a uniformly random set of others; return receivers and senders, int64 [n * sends] each.
 
-    This is Floyd's algorithm (Bentley and Floyd 1987, "A sample of brilliance") for all peers at once.
+    This is Floyd's algorithm (Bentley and Floyd 1987, "A sample of brilliance") for all peers at once. Each step
+    picks a number up to a growing `last`. If a peer has that number already, it takes `last` itself.
     """
     chosen = np.empty((n, sends), np.int64)
     for place, last in enumerate(range(n - 1 - sends, n - 1)):

@@ -1,10 +1,15 @@
-"""The interface of the tiers of local training, and what they share: chunks of peers, and the update of a step.
+"""`Kernel`, the base class that makes the local training steps of all simulated peers at once, for the engine "dense".
 
-A chunk of peers makes all its steps before the next chunk begins, so that its numbers stay in the cache of a processor
-core. A *tier* is one implementation of `Kernel`. It computes the gradient, and may combine this with a plain SGD step.
+A subclass, called a *tier*, computes the gradients for some kind of model. This file has what all tiers share: it
+divides the peers into *chunks*, spreads these over threads, and applies the SGD update. A chunk makes all its steps
+before the next chunk begins, so that its numbers stay in the cache of a processor core.
 
-In shapes, n is the number of all peers, m that of a chunk, H the number of steps and B the size of a minibatch. A flat
-tensor holds the models of all peers, in blocks: one for each tensor of the model (`p2pfl.learning.space`).
+Several seeds or settings of one experiment may run side by side. Each is a *variant*, with an equal number of
+consecutive peers.
+
+In shapes, n is the number of all peers, m that of a chunk, H the number of steps and B the size of a minibatch. A
+*flat* tensor holds the models of all peers, and a `Space` describes its layout. It has a *block* for each tensor of the
+model, of shape [n, *stored], where `stored` is that tensor's shape as the tier stores it, perhaps padded or transposed.
 """
 
 import math
@@ -42,7 +47,17 @@ milliseconds. Measured for steps of 1e8: when other programs run, two threads ta
 
 @dataclass(frozen=True)
 class Pulls:
-    """What changes a step besides the gradient; see `p2pfl.learning.algorithms.engine.LocalWork.steps`."""
+    """What an algorithm adds to plain SGD. All tensors are flat.
+
+    A step from the models x goes along g = gradient + correction + prox * (x - anchor).
+
+    Attributes:
+        correction: is added to every gradient, as in SCAFFOLD.
+        prox: the strength of the pull towards the models `anchor`, as in FedProx.
+        momentum: the momentum buffer, which each step sets to beta * momentum + g; None for no momentum.
+        nesterov: whether the momentum is Nesterov's.
+        own: the task's own optimizer, which makes the steps in place of SGD. Then `momentum` must be None.
+    """
 
     correction: Tensor | None = None
     prox: float = 0.0
@@ -51,7 +66,6 @@ class Pulls:
     beta: float = 0.0
     nesterov: bool = False
     own: OwnOptimizer | None = None
-    """Makes the steps in place of SGD. Then `momentum` must be None."""
 
     @property
     def plain(self) -> bool:
@@ -71,8 +85,8 @@ class Kernel(ABC):
         default_chunk: the default of `chunk` on a CPU.
         threaded: whether chunks may run in parallel. They may not if they draw from torch's global generator.
         draws: whether the model or the loss draws random numbers, as dropout does.
-        seeds: for these numbers in the next call: one for each variant, so that it does not depend on the others.
-            Empty: all peers draw from the global generator as it is.
+        seeds: if it does, the caller sets one seed for each variant before each call, so that a variant's numbers do
+            not depend on the others. If empty, all peers draw from the global generator as it is.
     """
 
     tier: str
@@ -91,27 +105,27 @@ class Kernel(ABC):
         """A kernel for each thread, because each needs its own buffers."""
 
     @abstractmethod
-    def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
+    def _gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
         """Write the gradient of each of m peers over its minibatch to `out`.
 
         Args:
             params: the models, [m, *stored] for each block.
-            chosen: the minibatches, int64 [m, B].
+            batches: the minibatches, int64 [m, B].
             out: like `params`.
 
         Returns:
             The losses, [m].
         """
 
-    def _descend(self, params: Sequence[Tensor], chosen: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
-        """Make a plain SGD step on `params`, in place, for each minibatch of `chosen`, int64 [m, H, B].
+    def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
+        """Make a plain SGD step on `params`, in place, for each minibatch of `batches`, int64 [m, H, B].
 
         Returns:
             The sum over the steps of each peer's loss before the step, [m].
         """
-        losses = torch.zeros(len(chosen), dtype=params[0].dtype, device=chosen.device)
-        for step in range(chosen.shape[1]):
-            losses += self._gradients(params, chosen[:, step], scratch)
+        losses = torch.zeros(len(batches), dtype=params[0].dtype, device=batches.device)
+        for step in range(batches.shape[1]):
+            losses += self._gradients(params, batches[:, step], scratch)
             torch._foreach_add_(list(params), list(scratch), alpha=-lr)
         return losses
 
@@ -121,20 +135,25 @@ class Kernel(ABC):
         twin._scratch = None
         return twin
 
-    def gradient(self, space: Space, x: Tensor, chosen: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the gradients at `x` over the minibatches `chosen`, int64 [n, B] (flat), and the losses, [n]."""
+    def gradient(self, space: Space, x: Tensor, batches: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the flat gradients at the flat models `x` over `batches`, int64 [n, B], and the losses, [n]."""
         result = space.zeros()
         losses = torch.empty(space.n, dtype=space.dtype, device=space.device)
 
         def work(worker: int, part: slice) -> None:
             kernel = self._workers[worker]
-            losses[part] = kernel._gradients(_cut(space, x, part), chosen[part], _cut(space, result, part))
+            losses[part] = kernel._gradients(_cut(space, x, part), batches[part], _cut(space, result, part))
 
-        self._for_each_chunk(space, 1, chosen.shape[1], work)
+        self._for_each_chunk(space, steps=1, batch=batches.shape[1], work=work)
         return result, losses
 
-    def steps(self, space: Space, x: Tensor, chosen: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
-        """Make a step for each minibatch of `chosen`, int64 [n, H, B]; see `LocalWork.steps`.
+    def steps(self, space: Space, x: Tensor, batches: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
+        """Make H steps from the flat models `x`, one for each minibatch of `batches`, int64 [n, H, B].
+
+        The new models are written to `out`, which may be `x` itself, or to a new tensor if it is None.
+
+        Returns:
+            The new models, each peer's mean loss, and the momentum.
 
         Raises:
             ValueError: `pulls.prox` has no anchor, or one that would be overwritten.
@@ -148,34 +167,35 @@ class Kernel(ABC):
             params = _cut(space, result, part)
             if result is not x:
                 torch._foreach_copy_(params, _cut(space, x, part))
-            losses[part] = self._workers[worker]._train_chunk(space, params, chosen[part], lr, pulls, part)
+            losses[part] = self._workers[worker]._train_chunk(space, params, batches[part], lr, pulls, part)
 
-        self._for_each_chunk(space, chosen.shape[1], chosen.shape[2], work)
-        return Steps(result, losses / max(1, chosen.shape[1]), pulls.momentum)
+        _, steps, batch = batches.shape
+        self._for_each_chunk(space, steps, batch, work)
+        return Steps(result, losses / max(1, steps), pulls.momentum)
 
     def _train_chunk(
-        self, space: Space, params: list[Tensor], chosen: Tensor, lr: float, pulls: Pulls, part: slice
+        self, space: Space, params: list[Tensor], batches: Tensor, lr: float, pulls: Pulls, part: slice
     ) -> Tensor:
         """Make all steps of the peers of `part` on `params`, in place; return the sum of their losses, [m]."""
         scratch = self._scratch_for(space, part.stop - part.start)
         if pulls.plain:
-            return self._descend(params, chosen, lr, scratch)
+            return self._descend(params, batches, lr, scratch)
         correction, anchor, momentum = (
             None if flat is None else _cut(space, flat, part)
             for flat in (pulls.correction, pulls.anchor, pulls.momentum)
         )
-        losses = torch.zeros(len(chosen), dtype=space.dtype, device=space.device)
-        for step in range(chosen.shape[1]):
-            losses += self._gradients(params, chosen[:, step], scratch)
-            _pull(params, scratch, correction, pulls.prox, anchor)
+        losses = torch.zeros(len(batches), dtype=space.dtype, device=space.device)
+        for step in range(batches.shape[1]):
+            losses += self._gradients(params, batches[:, step], scratch)
+            _add_pulls(params, scratch, correction, pulls.prox, anchor)
             if pulls.own is None:
-                _move(params, scratch, lr, momentum, pulls.beta, pulls.nesterov)
+                _sgd_step(params, scratch, lr, momentum, pulls.beta, pulls.nesterov)
             else:
                 pulls.own.step(part, params, scratch)
         return losses
 
     def _for_each_chunk(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
-        """Call `work(worker, part)` for each chunk of peers, which makes this number of steps."""
+        """Call `work(worker, part)` for each chunk. The number of steps and the batch size say how dear that is."""
         if self.draws and self.seeds:
             self._variant_by_variant(space, batch, work)
         else:
@@ -206,13 +226,13 @@ class Kernel(ABC):
     def _scratch_for(self, space: Space, peers: int) -> list[Tensor]:
         """Return buffers for the gradients of a chunk, [m, *stored] for each block."""
         if self._scratch is None or len(self._scratch[0]) < peers:
-            own = space.of(peers)
-            self._scratch = own.views(own.zeros())
+            chunk_space = space.of(peers)  # the same layout, for this many peers
+            self._scratch = chunk_space.views(chunk_space.zeros())
         return [view[:peers] for view in self._scratch]
 
 
 def _threads_for(step_work: float) -> AbstractContextManager[None]:
-    """Leave the operations of a step to torch's threads only if it has very many multiply-adds."""
+    """Return a context that limits torch to one thread for each operation, unless a step is very large."""
     return nullcontext() if step_work >= SPLIT_WORK else one_thread_each()
 
 
@@ -227,8 +247,8 @@ def has_hooks(model: nn.Module) -> bool:
 def work_of(blocks: Sequence[Block], inputs: Tensor) -> float:
     """Estimate how many multiply-adds a training step needs for one example of `inputs`, [n, ...].
 
-    A weight is used once forward and twice backward. Weights of convolutions are used for each pixel, and all weights
-    for each token, which are integers.
+    A weight is used once forward and twice backward. Integer inputs are tokens, and all weights are used for each
+    token. For images, the weights of convolutions are used for each pixel.
     """
     values = inputs[0].numel()
     if not inputs.is_floating_point():
@@ -243,7 +263,7 @@ def _cut(space: Space, flat: Tensor, part: slice) -> list[Tensor]:
     return [view[part] for view in space.views(flat)]
 
 
-def _pull(
+def _add_pulls(
     params: list[Tensor], gradients: list[Tensor], correction: list[Tensor] | None, prox: float,
     anchor: list[Tensor] | None,
 ) -> None:  # fmt: skip
@@ -255,7 +275,7 @@ def _pull(
         torch._foreach_sub_(gradients, anchor, alpha=prox)
 
 
-def _move(
+def _sgd_step(
     params: list[Tensor], gradients: list[Tensor], lr: float, momentum: list[Tensor] | None, beta: float, nesterov: bool
 ) -> None:
     """Make the step, in place; the gradients are overwritten."""

@@ -1,6 +1,7 @@
-"""The kernel that makes the local steps of many peers for any module, with `torch.func`; see `base.py`.
+"""The `Kernel` that trains many simulated peers at once with any torch module, by `torch.func`; see `base.py`.
 
-`vmap` turns the function for one peer's model into one for stacked models. The faster tiers are tested against this.
+`vmap` turns the function for one peer's model into one for stacked models. Faster kernels exist for certain models, and
+are tested against this one. Some models cannot be stacked. They need the engine "simnet", which runs each peer alone.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +17,7 @@ from p2pfl.learning.space import Block
 from p2pfl.learning.task import Examples, Task, blame, make_model
 from p2pfl.learning.vector import layout
 
-UNMAPPED = "Batching rule not implemented"
+UNSUPPORTED_LAYER = "Batching rule not implemented"
 """How torch's error begins for a layer that `vmap` does not support, such as `nn.LSTM`."""
 
 
@@ -27,10 +28,16 @@ class NeedsSimnet(InvalidConfig):
 class VmapKernel(Kernel):
     """`vmap(grad(functional_call))` of the task's model and loss, in training mode.
 
-    Each peer gets its own dropout masks from torch's global generator. They depend on the number of peers in a variant.
+    Each peer gets its own dropout masks from torch's global generator. They are drawn for many peers at once, so they
+    depend on the number of peers.
+
+    Args:
+        task: gives the model and the loss.
+        pool: the examples of all peers. A minibatch is a list of indices into these.
+        chunk: the most peers that are computed at once.
 
     Raises:
-        InvalidConfig: the model tracks running statistics, so its forward pass is not a pure function.
+        NeedsSimnet: the model tracks running statistics, or has a layer that `vmap` does not support.
     """
 
     tier = "vmap"
@@ -40,17 +47,19 @@ class VmapKernel(Kernel):
         super().__init__(pool, chunk)
         model = make_model(task).to(pool.inputs.device).train()
         verify_pure(task, model)
-        verify_mapped(task, pool)
-        self.draws = _draws(task, pool)
+        verify_vmap_works(task, pool)
+        self.draws = _draws_random_numbers(task, pool)
         if pool.inputs.is_floating_point():
             model = model.to(pool.inputs.dtype)
         order = layout(model)
         self.blocks = tuple(
-            Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)
-        )  # fmt: skip
+            Block(name, shape, stored=shape) for name, shape in zip(order.names, order.shapes, strict=True)
+        )
+
+        # Gradients are taken only of trained tensors, so the loss gets the frozen ones as a separate argument.
+        # Both lists hold positions in `blocks`.
         trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
         self._trained = [i for i, name in enumerate(order.names) if name in trainable]
-        # Gradients are taken only of trained tensors, so the loss gets the others as a separate argument.
         self._frozen = [i for i, name in enumerate(order.names) if name not in trainable]
         names = [order.names[i] for i in (*self._trained, *self._frozen)]
 
@@ -59,13 +68,15 @@ class VmapKernel(Kernel):
             return task.loss(functional_call(model, tensors, (inputs,)), targets)
 
         self._task = task
-        self._function = vmap(grad_and_value(loss), randomness="different")
+        self._gradients_and_losses = vmap(grad_and_value(loss), randomness="different")
 
-    def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
+    def _gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
         trained = tuple(params[i] for i in self._trained)
         frozen = tuple(params[i] for i in self._frozen)
-        with blame(self._task, "model"):
-            gradients, losses = self._function(trained, frozen, self._pool.inputs[chosen], self._pool.targets[chosen])
+        with blame(self._task, "model"):  # reports an exception as a fault of the task's model
+            inputs = self._pool.inputs[batches]
+            targets = self._pool.targets[batches]
+            gradients, losses = self._gradients_and_losses(trained, frozen, inputs, targets)
         for i, gradient in zip(self._trained, gradients, strict=True):
             out[i].copy_(gradient)
         for i in self._frozen:
@@ -87,9 +98,9 @@ def verify_pure(task: Task, model: nn.Module) -> None:
             )
 
 
-def _draws(task: Task, pool: Examples) -> bool:
-    """Return whether a training step takes numbers from torch's global generator."""
-    with torch.random.fork_rng([]), torch.no_grad(), suppress(Exception):  # the steps will say what is wrong
+def _draws_random_numbers(task: Task, pool: Examples) -> bool:
+    """Return whether a training step takes numbers from torch's global generator, by a trial on two examples."""
+    with torch.random.fork_rng([]), torch.no_grad(), suppress(Exception):  # Training reports errors later.
         model = make_model(task).train()
         inputs = pool.inputs[:2].cpu().clone()
         model = model.to(inputs.dtype) if inputs.is_floating_point() else model
@@ -99,8 +110,8 @@ def _draws(task: Task, pool: Examples) -> bool:
     return True  # The trial failed, so assume that it does.
 
 
-def verify_mapped(task: Task, pool: Examples) -> None:
-    """Check that torch can compute the model for several peers at once.
+def verify_vmap_works(task: Task, pool: Examples) -> None:
+    """Check that `vmap` supports all layers, by a trial with a stack of one model. Other errors are left to training.
 
     Raises:
         InvalidConfig: it cannot, as for recurrent layers.
@@ -114,7 +125,7 @@ def verify_mapped(task: Task, pool: Examples) -> None:
         with torch.no_grad(), torch.random.fork_rng([]):
             vmap(lambda of_peer: functional_call(model, of_peer, (inputs,)), randomness="different")(tensors)
     except RuntimeError as error:
-        if UNMAPPED in str(error):
+        if UNSUPPORTED_LAYER in str(error):
             raise NeedsSimnet(
                 f"{type(task).__name__}.model: torch cannot compute one of its layers for many peers at once, as the "
                 'engine "dense" does; use the engine "simnet"'
@@ -124,7 +135,8 @@ def verify_mapped(task: Task, pool: Examples) -> None:
 def stacked_outputs(model: nn.Module, blocks: Sequence[Block]) -> Callable[[Tensor, Tensor], Tensor]:
     """Return a function that computes the outputs, [m, t, ...], of the models [m, P] for the inputs [t, ...].
 
-    It runs the model in evaluation mode, without gradients.
+    Each of the m models is a flat vector of P values, and there are t examples. The function runs the model in
+    evaluation mode, without gradients. If `vmap` does not support a layer, it loops over the models.
     """
     model = model.eval()
 
@@ -140,7 +152,7 @@ def stacked_outputs(model: nn.Module, blocks: Sequence[Block]) -> Callable[[Tens
             try:
                 return mapped(rows, inputs)
             except RuntimeError as error:
-                if UNMAPPED not in str(error):
+                if UNSUPPORTED_LAYER not in str(error):
                     raise
                 return torch.stack([outputs(row, inputs) for row in rows])
 
