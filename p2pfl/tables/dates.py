@@ -1,6 +1,13 @@
-"""Reads dates as years with a fraction, so that a year alone means the same.
+"""Reads dates as years with a fraction: 2 July 2024 is 2024.5. So a date and a plain year are on the same scale.
 
-A date is a text in any usual notation; 20240702, as databases write it; or 45475, as spreadsheets count days.
+A table can hold a date in three ways:
+
+- as a text in any usual notation, which `read_dates` reads;
+- as digits, 20240702, as databases write it;
+- as a count of days, 45475, as spreadsheets do. `are_dates` recognizes both kinds of numbers, and `as_years` converts.
+
+A `span` is the range (low, high) that all members have agreed on for a column, in their charter. A span such as
+(1950, 2025) is a sign that the column holds dates.
 """
 
 import calendar
@@ -14,20 +21,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 FIRST_YEAR, LAST_YEAR = 1900, 2100
-FEWEST = 10
-"""So many numbers that are all possible dates are dates. A guess; for fewer, the charter's range decides."""
+MIN_DIGIT_DATES = 10
+"""A column with this many numbers that all look like 20240702 holds dates, even without a span of years. A guess."""
 _EPOCH = np.datetime64("1899-12-30")
 """Day 0 of Excel, for dates from March 1900 on (ECMA-376, part 1, 18.17.4.1)."""
 _LAST_DAY = float((np.datetime64(f"{LAST_YEAR}-01-01") - _EPOCH).astype(int))
 LARGEST_YEAR = 2200
 """In a column of dates, larger numbers count days. As days, smaller ones would be before 1907."""
 _TIME = r"(?:[T :]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?)?"
+# 2024-07, 2024/07 or 2024年7月. Groups: the year; the month after a sign; the month in Chinese notation.
 _MONTH_ALONE = re.compile(r"((?:19|20)\d\d)(?:[-/](\d\d)|年(\d{1,2})月)")
 # Either the year comes first, as in 2024-02-01; or last, as in 01/02/2024, where day and month may have either order.
 _DATE = re.compile(
     r"(?:(?P<year>\d{4})(?P<s>[-/.年])(?P<month>\d{1,2})(?:(?P=s)|月)(?P<day>\d{1,2})日?"
     r"|(?P<first>\d{1,2})(?P<mark>[-/.])(?P<second>\d{1,2})(?P=mark)(?P<last_year>\d{4}))" + _TIME
 )
+# 14 Mar 2021, March 14, 2021 or March 2021. Groups: a day before the month; its name; a day after it; the year.
 _NAMED_MONTH = re.compile(r"(?:(\d{1,2})[ .-]*)?([^\W\d_]{3,9})[ .-]*(?:(\d{1,2})(?:, ?| ))?(\d{4})" + _TIME)
 _MONTH_NAMES = (
     "january jänner", "february", "march märz mrz", "april", "may mai", "june juni", "july juli", "august", "september",
@@ -39,7 +48,7 @@ _MONTHS = {
     for name in names.split()
     for length in range(3, len(name) + 1)
 }
-"""English and German months, and their first letters."""
+"""The number of each month by its English or German name, and by each abbreviation of three letters or more."""
 
 
 @dataclass(frozen=True)
@@ -61,11 +70,12 @@ class Dates:
     proves_month_first: NDArray[np.bool_]
 
     def years(self, order: str | None) -> NDArray[np.float64]:
-        """Return the years in an order; without one, only of the dates that have a single reading."""
+        """Return the years for the order "day-first" or "month-first"; for None, with nan for each ambiguous date."""
         if order is not None:
             return self.month_first if order == "month-first" else self.day_first
-        has_two = np.abs(self.day_first - self.month_first) > 0
-        return np.where(has_two, np.nan, np.fmax(self.day_first, self.month_first))
+        # If only one reading is a valid date, the other is nan. Then the comparison is false, and `fmax` skips the nan.
+        is_ambiguous = np.abs(self.day_first - self.month_first) > 0
+        return np.where(is_ambiguous, np.nan, np.fmax(self.day_first, self.month_first))
 
 
 def read_dates(texts: Sequence[str]) -> Dates:
@@ -76,20 +86,22 @@ def read_dates(texts: Sequence[str]) -> Dates:
     proves_day_first = np.zeros(len(texts), np.bool_)
     proves_month_first = np.zeros(len(texts), np.bool_)
     for place, text in enumerate(texts):
-        date = _DATE.fullmatch(_with_number_of_month(text))
+        date = _DATE.fullmatch(_in_numbers(text))
         if date is None:
             continue
-        if date["year"]:
-            day_first[place] = _year(int(date["year"]), int(date["month"]), int(date["day"]))
-        else:
-            day_first[place] = _year(int(date["last_year"]), int(date["second"]), int(date["first"]))
-        if date["year"] or date["mark"] == ".":
+        if date["year"]:  # The year comes first, so there is only one reading.
+            day_first[place] = _fractional_year(int(date["year"]), int(date["month"]), int(date["day"]))
+            month_first[place] = day_first[place]
+            continue
+        first, second, year = map(int, date.group("first", "second", "last_year"))
+        day_first[place] = _fractional_year(year, month=second, day=first)
+        if date["mark"] == ".":
             month_first[place] = day_first[place]
         else:
-            month_first[place] = _year(int(date["last_year"]), int(date["first"]), int(date["second"]))
+            month_first[place] = _fractional_year(year, month=first, day=second)
             needs_order[place] = True
-            proves_day_first[place] = int(date["first"]) > 12
-            proves_month_first[place] = int(date["second"]) > 12
+            proves_day_first[place] = first > 12
+            proves_month_first[place] = second > 12
     return Dates(day_first, month_first, needs_order, proves_day_first, proves_month_first)
 
 
@@ -102,25 +114,28 @@ def iso_date(years: float) -> str:
 
 def is_date(text: str) -> bool:
     """Return whether a cell holds a date in any notation."""
-    return _DATE.fullmatch(_with_number_of_month(text.strip())) is not None
+    return _DATE.fullmatch(_in_numbers(text.strip())) is not None
 
 
 def may_hold_years(span: tuple[float, float]) -> bool:
-    """Return whether a charter's range can be one of years. Drafts of years of birth begin before 1900."""
+    """Return whether a span can be one of years. Its low end is ignored: for births, it may be before 1900."""
     _, high = span
     return FIRST_YEAR <= high <= 3000
 
 
 def is_of_years(span: tuple[float, float] | None) -> bool:
-    """Return whether a charter's range holds nothing but years."""
+    """Return whether a span lies wholly between 1900 and 2100."""
     if span is None:
         return False
     low, high = span
     return low >= FIRST_YEAR and high <= LAST_YEAR
 
 
-def _with_number_of_month(text: str) -> str:
-    """Return 14.3.2021 for 14 Mar 2021 or March 14, 2021, and a month's first day for it; other texts as they are."""
+def _in_numbers(text: str) -> str:
+    """Rewrite a date that names its month, or lacks a day, so that `_DATE` matches it. Other texts stay as they are.
+
+    "14 Mar 2021" and "March 14, 2021" become "14.3.2021". "March 2021" becomes the month's first day, "1.3.2021".
+    """
     if alone := _MONTH_ALONE.fullmatch(text):
         year, month_digits, chinese_month = alone.groups()
         return f"1.{month_digits or chinese_month}.{year}"
@@ -132,13 +147,15 @@ def _with_number_of_month(text: str) -> str:
         return text
     day = day_before or day_after
     name = name.lower()
-    month = _MONTHS.get(name[:3] if day else name)  # "Market 2021" is no date
+    # With a day, the first three letters suffice. Without one the whole word must fit: "Market 2021" is no date.
+    month = _MONTHS.get(name[:3] if day else name)
     if month is None:
         return text
     return f"{day or 1}.{month}.{year}"
 
 
-def _year(year: int, month: int, day: int) -> float:
+def _fractional_year(year: int, month: int, day: int) -> float:
+    """Return a date as a year with a fraction; nan if there is no such day."""
     try:
         date = datetime.date(year, month, day)
     except ValueError:
@@ -161,32 +178,36 @@ def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> 
         return False
     are_like_20240702 = present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000
     if are_like_20240702:
-        return (has_years or len(present) >= FEWEST) and not np.isnan(_from_digits(present)).any()
+        return (has_years or len(present) >= MIN_DIGIT_DATES) and not np.isnan(_from_digits(present)).any()
     return has_years and present.max() < _LAST_DAY
 
 
 def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return each number of a column of dates as a year with its fraction, or nan. A year stays as it is."""
     is_year = (values <= LARGEST_YEAR) | (np.floor(values) == 9999)  # the usual year of "never"
+    is_day_count = ~is_year & (values < _LAST_DAY)
+    has_eight_digits = (values >= 10**7) & (values < 10**8)
     years = np.where(is_year, values, np.nan)
-    days = ~is_year & (values < _LAST_DAY)
-    digits = (values >= 10**7) & (values < 10**8)
-    years[days] = _years(_EPOCH + np.floor(values[days]).astype("timedelta64[D]"))
-    years[digits] = _from_digits(values[digits])
+    years[is_day_count] = _fractional_years(_EPOCH + np.floor(values[is_day_count]).astype("timedelta64[D]"))
+    years[has_eight_digits] = _from_digits(values[has_eight_digits])
     return years
 
 
 def _from_digits(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return numbers such as 20240702 as years with a fraction; nan where there is no such day."""
     digits = values.astype(np.int64)
-    month, day = digits // 100 % 100, digits % 100
-    months = ((digits // 10_000 - 1970) * 12 + month - 1).astype("datetime64[M]")
+    year = digits // 10_000
+    month = digits // 100 % 100
+    day = digits % 100
+    months = ((year - 1970) * 12 + month - 1).astype("datetime64[M]")  # numpy counts months from January 1970
     days = months.astype("datetime64[D]") + (day - 1).astype("timedelta64[D]")
-    is_valid = (digits == values) & (month >= 1) & (month <= 12) & (days.astype("datetime64[M]") == months)
-    return np.where(is_valid, _years(days), np.nan)
+    is_day_in_month = days.astype("datetime64[M]") == months  # 30 February would fall into March
+    is_valid = (digits == values) & (month >= 1) & (month <= 12) & is_day_in_month
+    return np.where(is_valid, _fractional_years(days), np.nan)
 
 
-def _years(days: NDArray[np.datetime64]) -> NDArray[np.float64]:
+def _fractional_years(days: NDArray[np.datetime64]) -> NDArray[np.float64]:
+    """Return numpy's dates as years with a fraction. numpy counts years from 1970."""
     years = days.astype("datetime64[Y]")
     start, end = years.astype("datetime64[D]"), (years + 1).astype("datetime64[D]")
     part: NDArray[np.float64] = (days - start).astype(np.float64) / (end - start).astype(np.float64)

@@ -1,7 +1,12 @@
-"""What calamine does not tell of the sheets of an .xlsx file, from a quick look at their XML (ECMA-376, part 1, 18.3).
+"""Searches the XML of an .xlsx file for three things that calamine, the library that reads its cells, does not report.
 
-It keeps a sheet as one rectangle in memory, and aborts the process if that is too large. And it gives a formula that
-was never calculated as an empty cell or as 0, and does not tell that 0.12 is shown as 12%.
+1. Stray cells far from the table. calamine keeps a sheet as one rectangle in memory, and aborts the process if that is
+   too large. `without_far_cells` makes a copy that it can read.
+2. Formulas that were never calculated. calamine gives them as empty cells, or as 0.
+3. Numbers that are shown in percent. calamine gives 0.12 for a cell that shows 12%.
+
+An .xlsx file is a zip archive with one XML file, or *part*, for each sheet (ECMA-376, part 1, 18.3). Sheets can be
+huge, so they are searched with regular expressions, and not parsed. `spreadsheet.py` calls `scan_sheets` first.
 """
 
 import io
@@ -15,21 +20,32 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 MAX_SPARSE = 5_000_000
-"""The cells of a sheet's rectangle, unless its XML has at least one byte for each. A cell takes 32 bytes of memory."""
+"""The most cells that a sheet's rectangle may have, at 32 bytes of memory each. A sheet whose XML has more bytes than
+this is really large, and may have one cell for each byte."""
 CHUNK = 1 << 22
+"""The bytes of XML that are searched at a time."""
+
 # A cell with a value is written <c r="B7" s="3"><v>0.12</v></c>: column B, row 7, style 3. A formula adds <f>...</f>.
-# Groups: the column's letters and the row's number, of a cell with a value; of a formula without a result, or with 0.
+# A tag may have a prefix, as in <x:c>. In the next four patterns, the groups are the column's letters and the row.
 _FILLED = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>(?!</)')
+"""The opening tag of a cell that is not empty."""
 _FORMULA = rb'<c r="([A-Z]{1,3})(\d{1,9})"(?![^>]* t="str")[^>]*><f\b[^>]*(?:/>|>[^<]*</f>)'
-_EMPTY = re.compile(_FORMULA + rb"(?:<v ?/>|<v></v>)?</c>")
-_ZERO = re.compile(_FORMULA + rb"<v>0</v>")
+"""A cell up to the end of its formula, unless the result is a text."""
+_FORMULA_WITHOUT_RESULT = re.compile(_FORMULA + rb"(?:<v ?/>|<v></v>)?</c>")
+_FORMULA_WITH_ZERO = re.compile(_FORMULA + rb"<v>0</v>")
+
 _COLUMN_BEYOND_Z = re.compile(rb' r="([A-Z]{2,3})\d')
 _ROW_NUMBER = re.compile(rb' r="[A-Z]{0,3}(\d{1,9})"')
-# Whole elements, and the address of an element or of a merged area.
+
 _ROW_XML = re.compile(rb'<((?:\w+:)?row) [^>]*?\br="(?P<row>\d{1,9})"[^>]*(?:/>|(?<!/)>(?P<cells>.*?)</\1>)', re.S)
+"""A whole row: <row r="7">cells</row>, or <row r="7"/>."""
 _CELL_XML = re.compile(rb'<((?:\w+:)?c) [^>]*?\br="(?P<column>[A-Z]{1,3})\d{1,9}"[^>]*(?:/>|(?<!/)>.*?</\1>)', re.S)
+"""A whole cell: <c r="B7">...</c>, or <c r="B7"/>."""
 _ADDRESS = re.compile(rb'(?P<up_to_row><[\w:]+ [^>]*?\br="[A-Z]*)\d+')
+"""The tag of a row or a cell, as far as its row number: <c r="B7."""
 _MERGED_XML = re.compile(rb'(mergeCell ref="[A-Z]{1,3})(\d{1,9})(:[A-Z]{1,3})(\d{1,9})')
+"""A merged area, mergeCell ref="A1:C2, in four pieces. The second and the fourth are row numbers."""
+
 _PERCENT_FORMATS = {"9", "10"}
 """The built-in formats 0% and 0.00% (18.8.30)."""
 Cell = tuple[int, int]
@@ -43,7 +59,7 @@ class Scan:
     Attributes:
         part: the name of its file in the workbook.
         size: its bytes.
-        far: the last row and column, as XFD1048576, if the sheet is nearly empty and too large to read; else empty.
+        far: if stray cells make the sheet too large to read, its bottom right corner, such as "XFD1048576"; else empty.
         without_result: the formulas that have no result.
         zeros: the formulas whose result is 0, in a workbook that asks to be calculated when it is opened.
         formulas: the number of all formulas.
@@ -60,7 +76,7 @@ class Scan:
 
     @property
     def is_uncalculated(self) -> bool:
-        """Whether the zeros stand for results that were never calculated."""
+        """Whether all formulas have the result 0, which then only stands for results that were never calculated."""
         return 0 < len(self.zeros) == self.formulas
 
 
@@ -71,15 +87,17 @@ def scan_sheets(path: Path | io.BytesIO) -> dict[str, Scan]:
     with zipfile.ZipFile(path) as archive:
         if not {"xl/workbook.xml", "xl/_rels/workbook.xml.rels"} <= set(archive.namelist()):
             return {}
-        book, links = (_parsed(archive, name) for name in ("xl/workbook.xml", "xl/_rels/workbook.xml.rels"))
-        targets = {link.get("Id"): "xl/" + link.get("Target", "").removeprefix("/xl/") for link in links}
+        # The workbook lists the sheets, each with the id of a link. The link gives the sheet's part.
+        book = _parsed(archive, "xl/workbook.xml")
+        links = _parsed(archive, "xl/_rels/workbook.xml.rels")
+        part_by_link = {link.get("Id"): "xl/" + link.get("Target", "").removeprefix("/xl/") for link in links}
         # XlsxWriter stores 0 as each result, and asks the spreadsheet to calculate all when it opens the file.
         is_stale = any(each.get("fullCalcOnLoad") in {"1", "true"} for each in book.iterfind(".//{*}calcPr"))
         styles = _percent_styles(archive)
         scans = {}
         for sheet in book.iterfind(".//{*}sheet"):
             link_id = next((value for key, value in sheet.attrib.items() if key.endswith("}id")), None)
-            part = targets.get(link_id)
+            part = part_by_link.get(link_id)
             if part in archive.namelist():
                 scans[sheet.get("name", "")] = _scan(archive, part, is_stale, styles)
         return scans
@@ -102,7 +120,7 @@ def without_far_cells(path: Path, scan: Scan, header: int) -> io.BytesIO:
 def _compact(sheet: bytes, header: int) -> bytes:
     """Return a sheet's XML for `without_far_cells`: the filled rows below the header get consecutive numbers."""
     rows = {int(row["row"]): row["cells"] or b"" for row in _ROW_XML.finditer(sheet)}
-    width = max((_number(letters) for letters, _ in _FILLED.findall(rows.get(header, b""))), default=0)
+    width = max((_column_number(letters) for letters, _ in _FILLED.findall(rows.get(header, b""))), default=0)
     filled_below = sorted(number for number, cells in rows.items() if number > header and _FILLED.search(cells))
 
     def new_number(row: bytes) -> bytes:
@@ -112,7 +130,7 @@ def _compact(sheet: bytes, header: int) -> bytes:
         return b"%d" % number
 
     def cell_if_near(cell: re.Match[bytes]) -> bytes:
-        return cell.group() if _number(cell["column"]) <= width else b""
+        return cell.group() if _column_number(cell["column"]) <= width else b""
 
     def compact_row(row: re.Match[bytes]) -> bytes:
         if not _FILLED.search(row.group()):
@@ -130,17 +148,22 @@ def _compact(sheet: bytes, header: int) -> bytes:
 
 
 def _percent_styles(archive: zipfile.ZipFile) -> list[bytes]:
-    """Return the numbers of the styles that show 0.12 as 12%. A quoted sign only follows the number."""
+    """Return the numbers of the cell styles that show 0.12 as 12%."""
     if "xl/styles.xml" not in archive.namelist():
         return []
     try:
         styles = _parsed(archive, "xl/styles.xml")
-    except ElementTree.ParseError:  # longer than what is read; the cells can be read without it
+    except ElementTree.ParseError:  # `_parsed` cuts a huge file off. The cells can be read without styles.
         return []
     codes = {each.get("numFmtId"): each.get("formatCode", "") for each in styles.iterfind("{*}numFmts/{*}numFmt")}
-    formats = _PERCENT_FORMATS | {key for key, code in codes.items() if "%" in re.sub(r'"[^"]*"|[\\_].', "", code)}
+    formats = _PERCENT_FORMATS | {format_id for format_id, code in codes.items() if _shows_percent(code)}
     cell_styles = enumerate(styles.iterfind("{*}cellXfs/{*}xf"))
     return [b"%d" % number for number, style in cell_styles if style.get("numFmtId") in formats]
+
+
+def _shows_percent(format_code: str) -> bool:
+    """Return whether a number format multiplies by 100. A quoted or escaped percent sign is only text, and does not."""
+    return "%" in re.sub(r'"[^"]*"|[\\_].', "", format_code)
 
 
 def _parsed(archive: zipfile.ZipFile, name: str) -> ElementTree.Element:
@@ -149,34 +172,50 @@ def _parsed(archive: zipfile.ZipFile, name: str) -> ElementTree.Element:
 
 
 def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: list[bytes]) -> Scan:
+    """Search one sheet in a single pass. `is_stale` says that the workbook's stored results may be placeholders."""
     size = archive.getinfo(part).file_size
-    rows, columns = 0, 26  # Only columns beyond Z are searched for.
+    # Upper bounds of the sheet's extent. To save time, the columns A to Z are assumed, and only later ones searched.
+    rows = 0
+    columns = 26
+    # A number or a formula in one of the percent styles. The group is the column's letters.
     percent_cell = re.compile(rb'<c r="([A-Z]{1,3})\d+" s="(?:%b)"(?: t="n")?><[vf]' % b"|".join(percent_styles))
     in_percent = Counter[bytes]()
     empty: list[tuple[bytes, bytes]] = []
     zeros: list[tuple[bytes, bytes]] = []
     formulas = 0
     for chunk in _chunks(archive, part):
-        columns = max([columns, *map(_number, set(_COLUMN_BEYOND_Z.findall(chunk)))])
-        last_address = max(0, chunk.rfind(b' r="'))  # Rows ascend, so the last one is enough.
-        rows = max([rows, *map(int, _ROW_NUMBER.findall(chunk, last_address))])
+        columns = max(columns, _last_column_beyond_z(chunk))
+        rows = max(rows, _last_row(chunk))
         if percent_styles:
             in_percent.update(percent_cell.findall(chunk))
         if b"<f" in chunk:
             formulas += chunk.count(b"<f>") + chunk.count(b"<f ")
-            empty += _EMPTY.findall(chunk)
-            zeros += _ZERO.findall(chunk) if is_stale else []
+            empty += _FORMULA_WITHOUT_RESULT.findall(chunk)
+            zeros += _FORMULA_WITH_ZERO.findall(chunk) if is_stale else []
     limit = max(MAX_SPARSE, size)
-    far = _far(archive, part, limit) if rows * columns > limit else ""
-    percent_columns = {_number(letters) - 1: count for letters, count in in_percent.items()}
+    # The bounds include cells without a value. If they are too large, a second, slower pass looks at filled cells only.
+    far = _far_corner(archive, part, limit) if rows * columns > limit else ""
+    percent_columns = {_column_number(letters) - 1: count for letters, count in in_percent.items()}
     return Scan(part, size, far, _places(empty), _places(zeros), formulas, percent_columns)
 
 
+def _last_column_beyond_z(chunk: bytes) -> int:
+    """Return the number of the last column in some XML; 0 if it has none beyond Z."""
+    return max(map(_column_number, set(_COLUMN_BEYOND_Z.findall(chunk))), default=0)
+
+
+def _last_row(chunk: bytes) -> int:
+    """Return the number of the last row in some XML; 0 if it has none."""
+    last_address = max(0, chunk.rfind(b' r="'))  # Rows ascend, so the last address is enough.
+    return max(map(int, _ROW_NUMBER.findall(chunk, last_address)), default=0)
+
+
 def _places(cells: list[tuple[bytes, bytes]]) -> tuple[Cell, ...]:
-    return tuple((int(row) - 1, _number(letters) - 1) for letters, row in cells)
+    """Return the positions of cells that are given as column letters and row number: (6, 1) for B7."""
+    return tuple((int(row) - 1, _column_number(letters) - 1) for letters, row in cells)
 
 
-def _far(archive: zipfile.ZipFile, part: str, limit: int) -> str:
+def _far_corner(archive: zipfile.ZipFile, part: str, limit: int) -> str:
     """Return the far corner of the cells with a value if they span more than `limit` cells, else nothing.
 
     Cells without a value do not count: many sheets have formats down to the last row.
@@ -191,22 +230,23 @@ def _far(archive: zipfile.ZipFile, part: str, limit: int) -> str:
             rows += [int(first_row), int(last_row)]
     if not rows:
         return ""
-    right = max(letters, key=_number)
+    right = max(letters, key=_column_number)
     height = max(rows) - min(rows) + 1
-    width = _number(right) - min(map(_number, letters)) + 1
+    width = _column_number(right) - min(map(_column_number, letters)) + 1
     return f"{right.decode()}{max(rows)}" if height * width > limit else ""
 
 
 def _chunks(archive: zipfile.ZipFile, part: str) -> Iterator[bytes]:
-    """Yield the XML in pieces that end after a cell."""
+    """Yield a part's XML in pieces that end with a cell's closing tag, so that no pattern is cut in two."""
     rest = b""
     with archive.open(part) as file:
         while chunk := file.read(CHUNK):
+            # What follows the last closing tag goes into the next piece, but never more than a chunk of it.
             whole, end, rest = (rest[-CHUNK:] + chunk).rpartition(b"c>")
             yield whole + end
     yield rest
 
 
-def _number(letters: bytes) -> int:
+def _column_number(letters: bytes) -> int:
     """Return 1 for the column A, and 27 for AA."""
     return sum((letter - ord("@")) * 26**place for place, letter in enumerate(reversed(letters)))

@@ -1,7 +1,11 @@
 """Reads files of SAS, Stata and SPSS with pyreadstat, and decodes their texts and times itself.
 
 pyreadstat knows only a list of formats of dates, wraps durations at 24 hours, and fails for the whole file if one date
-is too late or one text is not in the encoding. So it is asked for bare numbers, and for texts byte by byte.
+is too late or one text is not in the encoding. So it is asked for bare numbers, and for *raw* texts, in which each
+character stands for one byte of the file.
+
+These programs store a date as a number since some epoch. Only the column's display format, such as DATE9, says so.
+They store a category as codes, which may have *labels*: 1 for "male", 2 for "female".
 """
 
 import codecs
@@ -25,7 +29,7 @@ READERS = {"SAS": "read_sas7bdat", "SAS transport": "read_xport", "Stata": "read
 NO_DATE = "#NO DATE"
 """Stands for a date outside the years 1 to 9999. It is neither a number nor missing."""
 _BYTES = "iso-8859-1"
-"""Gives each byte the character with its number."""
+"""The encoding of raw texts: it gives each byte the character with its number, and so never fails."""
 _DAY, _YEAR = 86_400, 365 * 86_400
 _EPOCH_1960, _EPOCH_SPSS = datetime.datetime(1960, 1, 1), datetime.datetime(1582, 10, 14)
 
@@ -49,6 +53,7 @@ _STATA_TIME_ONLY = re.compile(r"(?:H[Hh]|h[Hh]|MM|mm|SS|ss|\.s+|[aA]\.?[mM]\.?|!
 _STATA_MONTHS = {"m": 1, "q": 3, "h": 6}
 """The months in each of these units."""
 Convert = Callable[[float], Any]
+"""Turns a stored number into a date, or into seconds."""
 
 
 @dataclass(frozen=True)
@@ -70,14 +75,16 @@ class StatisticsFile:
     notes: tuple[Note, ...]
 
 
-def read_statistics(path: Path, kind: str, member_encoding: str | None, kept: str | None = None) -> StatisticsFile:
-    """Read a file whose format is one of `READERS`. Its missing values are missing.
+def read_statistics(
+    path: Path, kind: str, member_encoding: str | None, fixed_encoding: str | None = None
+) -> StatisticsFile:
+    """Read a file whose format is one of `READERS`. The format's own missing values become missing cells.
 
     Args:
         path: the file.
         kind: its format.
         member_encoding: the member's encoding for files that are not UTF-8.
-        kept: the encoding to use whatever the texts are.
+        fixed_encoding: the encoding to use whatever the file says, to read it as an earlier file was read.
 
     Raises:
         InvalidConfig: pyreadstat is not installed, or the file is damaged.
@@ -85,41 +92,66 @@ def read_statistics(path: Path, kind: str, member_encoding: str | None, kept: st
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     columns, metadata = _read(path, kind, encoding=_BYTES)
-    labels = metadata.variable_value_labels
-    # Texts are in the names, the cells, the codes that have labels, and the labels.
-    all_texts = [columns, *columns.values(), *labels.values(), *(each.values() for each in labels.values())]
-    bytes_of = _beyond_ascii(all_texts)
-    encoding, notes = (kept, []) if kept else _encoding(path, kind, bytes_of.values(), member_encoding)
-    # A text that was cut off at its column's width may end within a letter, which this decoder leaves out.
-    decoded_texts = {
-        text: codecs.getincrementaldecoder(encoding)("replace").decode(data) for text, data in bytes_of.items()
-    }
-
-    def decoded(cell: Any) -> Any:
-        return decoded_texts.get(cell, cell) if isinstance(cell, str) else cell
+    labels = metadata.variable_value_labels  # by column, the label of each code
+    bytes_by_text = _beyond_ascii(_all_texts(columns, labels))
+    notes: list[Note] = []
+    if fixed_encoding:
+        encoding = fixed_encoding
+    else:
+        encoding, notes = _encoding(path, kind, bytes_by_text.values(), member_encoding)
+    decoder = _Decoder(bytes_by_text, encoding)
 
     table = {}
-    labelled = {}
-    for written, column in columns.items():
-        name = decoded(written)
-        convert = _conversion(kind, metadata.original_variable_types.get(written) or "")
-        cells = [None if isinstance(cell, float) and math.isnan(cell) else decoded(cell) for cell in column]
+    decoded_labels = {}
+    for raw_name, column in columns.items():
+        name = decoder.decoded(raw_name)
+        display_format = metadata.original_variable_types.get(raw_name) or ""
+        convert = _conversion(kind, display_format)
+        cells = [None if isinstance(cell, float) and math.isnan(cell) else decoder.decoded(cell) for cell in column]
         if convert is not None:
             cells = [_converted(cell, convert) for cell in cells]
-        elif written in labels:
-            pairs = ((cell_text(decoded(code)), decoded(label)) for code, label in labels[written].items())
-            labelled[name] = {code.strip(): label.strip() for code, label in pairs if label.strip()}
+        elif raw_name in labels:
+            decoded_labels[name] = decoder.labels(labels[raw_name])
         if convert in {_duration, _clock, _stata_clock}:
             notes.append(Note("dates", "times are read as seconds", name))
         table[name] = column_part(cells)
-    # The decoder writes U+FFFD for what it cannot read. But the file may have had that character before.
-    is_garbled = any(
-        "\ufffd" in text and "\ufffd".encode() not in bytes_of[written] for written, text in decoded_texts.items()
-    )
-    return StatisticsFile(pa.table(table), labelled, encoding, is_garbled, tuple(notes))
+    return StatisticsFile(pa.table(table), decoded_labels, encoding, decoder.is_garbled, tuple(notes))
+
+
+class _Decoder:
+    """Decodes a file's raw texts, each different one only once.
+
+    Args:
+        bytes_by_text: the bytes of each raw text that is not ASCII. All other texts need no decoding.
+        encoding: the file's encoding.
+
+    Attributes:
+        is_garbled: whether some text is not valid in that encoding.
+    """
+
+    def __init__(self, bytes_by_text: Mapping[str, bytes], encoding: str) -> None:
+        self._texts: dict[str, str] = {}
+        self.is_garbled = False
+        for raw_text, data in bytes_by_text.items():
+            # A text that was cut off at its column's width may end within a letter, which this decoder leaves out.
+            text = codecs.getincrementaldecoder(encoding)("replace").decode(data)
+            self._texts[raw_text] = text
+            # The decoder writes U+FFFD for what it cannot read. But the file may have had that character before.
+            if "\ufffd" in text and "\ufffd".encode() not in data:
+                self.is_garbled = True
+
+    def decoded(self, cell: Any) -> Any:
+        """Return a raw text decoded, and any other value as it is."""
+        return self._texts.get(cell, cell) if isinstance(cell, str) else cell
+
+    def labels(self, raw_labels: Mapping[Any, Any]) -> dict[str, str]:
+        """Return a column's labels that are not empty, by their codes as text."""
+        pairs = ((cell_text(self.decoded(code)), self.decoded(label)) for code, label in raw_labels.items())
+        return {code.strip(): label.strip() for code, label in pairs if label.strip()}
 
 
 def _read(path: Path, kind: str, **options: Any) -> tuple[dict[str, Any], Any]:
+    """Return the cells by the name of their column, and pyreadstat's metadata."""
     try:
         import pyreadstat  # noqa: PLC0415 - only needed here
     except ImportError as error:
@@ -133,6 +165,13 @@ def _read(path: Path, kind: str, **options: Any) -> tuple[dict[str, Any], Any]:
     return columns, metadata
 
 
+def _all_texts(columns: Mapping[str, Any], labels: Mapping[str, Any]) -> list[Iterable[Any]]:
+    """Return all groups of values that can have texts: the columns' names, the cells, the codes, and their labels."""
+    codes = [each.keys() for each in labels.values()]
+    label_texts = [each.values() for each in labels.values()]
+    return [columns.keys(), *columns.values(), *codes, *label_texts]
+
+
 def _beyond_ascii(groups: Iterable[Iterable[Any]]) -> dict[str, bytes]:
     """Return the bytes of each different text that is not ASCII."""
     texts = (cell for group in groups for cell in group if isinstance(cell, str) and not cell.isascii())
@@ -140,7 +179,7 @@ def _beyond_ascii(groups: Iterable[Iterable[Any]]) -> dict[str, bytes]:
 
 
 def _encoding(path: Path, kind: str, texts: Iterable[bytes], member_encoding: str | None) -> tuple[str, list[Note]]:
-    """Return the encoding that the file declares, unless the member names one or it declares none."""
+    """Return the file's encoding, with notes: the declared one if the member names none, or else one that fits."""
     if member_encoding is not None and not is_like_ascii(member_encoding):
         member_encoding = None  # it is meant for the member's text files; these formats cannot hold UTF-16
     if member_encoding is None and (declared := _declared(path, kind)):
@@ -149,6 +188,7 @@ def _encoding(path: Path, kind: str, texts: Iterable[bytes], member_encoding: st
 
 
 def _declared(path: Path, kind: str) -> str | None:
+    """Return the encoding that a file declares, as Python names it; None if there is none that Python knows."""
     if kind == "Stata":  # Unicode came with Stata 14, whose format is 118
         with path.open("rb") as file:
             release = re.search(rb"<release>(\d{3})<", file.read(64))
@@ -161,7 +201,7 @@ def _declared(path: Path, kind: str) -> str | None:
 
 
 def _conversion(kind: str, form: str) -> Convert | None:
-    """Return what makes a date or seconds of the numbers that have a display format; None for plain numbers."""
+    """Return the conversion for a column with the display format `form`; None if it holds no dates or times."""
     if kind == "Stata":
         return _stata_conversion(form)
     name = form.upper().rstrip("0123456789.")
@@ -222,6 +262,7 @@ def _month_since_1960(months: int) -> datetime.date:
 
 
 def _duration(seconds: float) -> float:
+    """Durations are stored in seconds already. This conversion only marks the column as one of times."""
     return seconds
 
 

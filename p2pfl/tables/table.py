@@ -1,5 +1,13 @@
 """A member's table as numbers and category codes, checked against the terms that all members share.
 
+A column's *terms* say whether it holds numbers or a category, and give its range or its values. `columns.py` reads a
+file's raw cells (`Columns`), and `read_table` converts them by the terms. It has two modes:
+
+- Ordinarily, any row that does not fit is an error.
+- For scoring (`every_row`), the table has a row for each row of the file, and `Table.problems` says which are unusable.
+  `Columns` lacks some rows, such as *ragged* ones, which have more or fewer cells than the header. These *absent* rows
+  are put back, with missing values.
+
 Messages quote values of categories and targets, never numbers. They are shown only to the owner of the file.
 """
 
@@ -90,8 +98,8 @@ class Table:
         places = np.arange(self.rows)[rows]
         columns = {name: Column(c.terms, c.values[rows], c.missing[rows]) for name, c in self.columns.items()}
         texts = {name: cells_at(cells, places) for name, cells in self.texts.items()}
-        with_problem = np.flatnonzero(np.isin(places, list(self.problems))).tolist()
-        problems = {new: self.problems[int(places[new])] for new in with_problem}
+        new_places_with_problem = np.flatnonzero(np.isin(places, list(self.problems))).tolist()
+        problems = {new_place: self.problems[int(places[new_place])] for new_place in new_places_with_problem}
         return Table(len(places), columns, texts, self.notes, problems)
 
 
@@ -124,35 +132,56 @@ def read_table(
     Raises:
         InvalidConfig: the file cannot be read or lacks a column; without `every_row`, also if a row does not fit.
     """
-    wanted = None if texts is None else {*terms, *texts}
+    file = _raw_columns(path, terms, options, texts, given, every_row=every_row)
+    # In rows to score, a ragged row is no fault of the file. It comes back below, as a row with a problem.
+    columns = replace(file, ragged=()) if every_row and len(file) else file
+    read = read_each(columns, terms, lambda column: column)
+    faults = list(shape_faults(columns, sorted(terms)))
+    for column in read:
+        faults += column.faults
+    _refuse_faults(path, faults, every_row=every_row)
+    if texts is None:
+        texts = [name for name in file.names if name not in terms and name not in file.twice]
+
+    absent = _absent(file) if every_row else {}
+    # Where to put each absent row back. If rows 2, 3 and 5 of the file were read, row 4 has its gap at position 2.
+    gaps = np.searchsorted(file.numbers_of_rows, list(absent))
+    cells = {name: _texts(path, file, name, gaps) for name in texts}
+    return Table(
+        rows=len(file) + len(gaps),
+        columns={each.name: _with_gaps(each.column, gaps) for each in read},
+        texts=cells if compact else {name: list(each) for name, each in cells.items()},
+        notes=notes_of(columns, read),
+        problems=_problems(file, faults, absent),
+    )
+
+
+def _raw_columns(
+    path: Path,
+    terms: Mapping[str, ColumnTerms],
+    options: ReadOptions,
+    texts: Sequence[str] | None,
+    given: Records | None,
+    *,
+    every_row: bool,
+) -> Columns:
+    """Return the unconverted cells that `read_table` needs, from the file or from the `given` rows."""
+    wanted = None if texts is None else {*terms, *texts}  # None reads all columns of the file.
     if given is None:
         file = read_columns(path, wanted, options, every_row=every_row)
     else:
         file = given_columns(path, arrow_table_of(given, terms), wanted, options)
-    if wanted is None:
-        file = with_derived_columns(path, file, terms)
-    # In rows to score, a ragged row is no fault of the file. It comes back below, as a row with a problem.
-    columns = replace(file, ragged=()) if every_row and len(file) else file
-    read = read_each(columns, terms, lambda column: column)
-    faults = [*shape_faults(columns, sorted(terms)), *(fault for each in read for fault in each.faults)]
+    if wanted is None:  # The terms may also name columns that the member computes from others.
+        return with_derived_columns(path, file, terms)
+    return file
+
+
+def _refuse_faults(path: Path, faults: Sequence[Fault], *, every_row: bool) -> None:
+    """Raise the first fault. For scoring, only a fault of the whole file is an error, and not one of some rows."""
     refused = [fault for fault in faults if fault.rows is None] if every_row else faults
     if refused:
         more = f" (and {len(refused) - 1} more)" if len(refused) > 1 else ""
         raise InvalidConfig(f"{path}: {refused[0].line}{more}")
-    if texts is None:
-        texts = [name for name in file.names if name not in terms and name not in file.twice]
-
-    # Scoring returns a row for each line of the file. So ragged and left-out lines are put back, without values.
-    absent = _absent(file) if every_row else {}
-    gaps = np.searchsorted(file.numbers_of_rows, list(absent))  # for each, the position of the next row that was read
-    cells = {name: _texts(path, file, name, gaps) for name in texts}
-    return Table(
-        len(file) + len(gaps),
-        {each.name: _with_gaps(each.column, gaps) for each in read},
-        cells if compact else {name: list(each) for name, each in cells.items()},
-        notes_of(columns, read),
-        _problems(file, faults, absent),
-    )
 
 
 def target_column(target: TargetTerms) -> ColumnTerms:
@@ -193,7 +222,8 @@ def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: b
     if terms.kind == "category":
         codes, missing, faults, notes = read_codes(columns, name, declared, is_target=is_target)
         return ReadColumn(name, Column(terms, codes, missing), faults, notes)
-    number = columns.numbers(name, (terms.low or 0.0, terms.high or 0.0), declared)
+    agreed_range = (terms.low or 0.0, terms.high or 0.0)
+    number = columns.numbers(name, agreed_range, declared)
     faults, notes = number_faults(columns, name, number, terms, is_target=is_target)
     return ReadColumn(name, Column(terms, number.values, number.empty), faults, (*number.notes, *notes))
 
@@ -201,7 +231,10 @@ def read_column(columns: Columns, name: str, terms: ColumnTerms, *, is_target: b
 def read_each(
     columns: Columns, terms: Mapping[str, ColumnTerms], use: Callable[[ReadColumn], Result], target: str | None = None
 ) -> list[Result]:
-    """Return what `use` makes of each column of `terms` that the file has exactly once. It runs in several threads."""
+    """Read each column of `terms` that the file has exactly once, and return what `use` makes of each.
+
+    `use` may be called from several threads. `target` names the column that is read as the target, if any.
+    """
     if columns.ragged:  # `shape_faults` reports that first.
         return []
     names = [name for name in terms if name in columns.names and name not in columns.twice]
@@ -237,9 +270,15 @@ def name_faults(names: Sequence[str], wanted: Iterable[str]) -> Iterator[Fault]:
         if counts[name] > 1:
             yield Fault(f"column {name!r} occurs twice", "rename one")
         elif not counts[name]:
-            close = get_close_matches(name.lower(), [each.lower() for each in names], 1)
-            near = next((each for each in names if [each.lower()] == close), None)
-            yield Fault(f"there is no column {name!r}", "add it" if near is None else f"is it {quoted(near)}?")
+            similar = _similar_name(name, names)
+            yield Fault(f"there is no column {name!r}", "add it" if similar is None else f"is it {quoted(similar)}?")
+
+
+def _similar_name(name: str, names: Sequence[str]) -> str | None:
+    """Return the one of `names` that is most like `name`, whatever the letter case; None if none is close."""
+    lowered = [each.lower() for each in names]
+    matches = get_close_matches(name.lower(), lowered, n=1)
+    return names[lowered.index(matches[0])] if matches else None
 
 
 def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:
@@ -251,7 +290,8 @@ def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:
 
 
 def _texts(path: Path, file: Columns, name: str, gaps: NDArray[np.intp]) -> CompactList[str]:
-    columns = file.named_as([name])
+    """Return a column's cells as text, with an empty one before each of the positions `gaps`."""
+    columns = file.named_as([name])  # finds the column also in another letter case
     if name not in columns.names:
         raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
     if name in columns.twice:
@@ -266,7 +306,7 @@ def _texts(path: Path, file: Columns, name: str, gaps: NDArray[np.intp]) -> Comp
 
 
 def _absent(file: Columns) -> dict[int, str]:
-    """Return why rows of the file are not among the columns' rows, by their numbers in order."""
+    """Return the reason for each absent row, by its row number in the file, in ascending order."""
     reasons = dict.fromkeys(file.ragged, "more or fewer cells than the header; quotes may be missing")
     reasons |= file.left_out
     return {row: f"the row has {reasons[row]}" for row in sorted(reasons)}
@@ -274,6 +314,7 @@ def _absent(file: Columns) -> dict[int, str]:
 
 def _problems(file: Columns, faults: Iterable[Fault], absent: Mapping[int, str]) -> dict[int, str]:
     """Return what is wrong with each row, by its position once the absent rows are put back between the others."""
+    # This merges two sorted lists: a row moves down by the number of rows of the other list that are above it.
     absent_above = np.searchsorted(list(absent), file.numbers_of_rows)  # for each row that was read
     read_above = np.searchsorted(file.numbers_of_rows, list(absent))  # for each absent row
     places = np.arange(len(file)) + absent_above

@@ -1,4 +1,12 @@
-"""Columns as one byte for each cell, and histograms of gradients over these bytes."""
+"""Bins the columns for gradient-boosted trees, and sums the rows' gradients by bin.
+
+A tree does not try every value of a column as a split, but only a few *cuts* near its quantiles. The cuts divide the
+column into *bins*, so each cell becomes one byte (`Binned`). A *histogram* has the sums of gradients and hessians in
+each bin of each column, from which the best split follows.
+
+If a column is spread over several members, they find the values at `cut_ranks` together, and call `cuts_from`. If one
+member has the whole column, `cuts_of` does both steps.
+"""
 
 from collections.abc import Sequence
 from importlib import import_module
@@ -13,17 +21,20 @@ MAX_BINS = 255
 """The most bins or levels of a column. The last value of a byte is left for missing values."""
 BLOCK = 1 << 16
 """Cells that numpy counts at a time: they stay in the cache, and their sums are exact in float64."""
+COUNTS = 2
+"""The column of a histogram that counts rows. Columns 0 and 1 sum their gradients and hessians."""
 
-try:
+try:  # An optional extension in C makes histograms faster.
     compiled: Any = import_module("p2pfl.studies.boosting._histogram")
 except ImportError:
     compiled = None
 
 
 def cut_ranks(rows: Array, bins: int) -> Array:
-    """Return the ranks, int64 [columns, bins + 1], whose values `cuts_from` needs for columns of `rows` values each.
+    """Return the positions in each sorted column whose values `cuts_from` needs, int64 [columns, bins + 1].
 
-    They are those between the bins, and at each end the middle of the outermost bin.
+    `rows` [columns] is each column's number of values. The inner ranks are the borders of equally large bins. The first
+    and the last are the middles of the outermost bins. For 100 values in 4 bins, they are 12, 25, 50, 75 and 87.
     """
     ranks = rows[:, None] * np.arange(bins + 1) // bins
     half_bin = rows // (2 * bins)
@@ -38,16 +49,25 @@ def cuts_from(quantiles: Array) -> Array:
     values, repeats = np.unique(present, return_counts=True)
     # A frequent value gets a cut on each side. Otherwise it would share its bin with rare values above or below it.
     frequent = values[repeats > 1]
-    cuts = np.unique(np.r_[present[1:-1], frequent, np.nextafter(frequent, np.inf)])
-    most_cuts = max(len(quantiles) - 2, 2)  # A flag needs two, since either of its values may be the rare one.
+    borders = present[1:-1]  # The first and the last quantile only help to find frequent values.
+    cuts = np.unique(np.r_[borders, frequent, np.nextafter(frequent, np.inf)])
+
+    # If there are too many cuts now, drop equally many at both ends.
+    bins = len(quantiles) - 1
+    most_cuts = max(bins - 1, 2)  # A column of 0 and 1 needs two, since either of its values may be the rare one.
     excess = max(len(cuts) - most_cuts, 0)
-    return cuts[(excess + 1) // 2 : len(cuts) - excess // 2]
+    dropped_above = excess // 2
+    dropped_below = excess - dropped_above
+    return cuts[dropped_below : len(cuts) - dropped_above]
 
 
 def cuts_of(values: Array, bins: int) -> Array:
     """Return float32 cuts for at most `bins` bins of about equal size, if all `values` are here; NaN is missing."""
     present = np.sort(values[~np.isnan(values)].astype(np.float32))
-    return cuts_from(present[cut_ranks(np.array([len(present)]), bins)[0]] if len(present) else present)
+    if not len(present):
+        return cuts_from(present)
+    (ranks,) = cut_ranks(np.array([len(present)]), bins)
+    return cuts_from(present[ranks])
 
 
 def slots_of(values: Array, cuts: Array) -> Array:
@@ -56,11 +76,18 @@ def slots_of(values: Array, cuts: Array) -> Array:
 
 
 class Layout:
-    """Where each column's bins are in a histogram. A column's last bin holds its missing values.
+    """Where each column's bins are in a histogram, which has the bins of all columns one after the other.
+
+    A column's last bin holds its missing values.
 
     Args:
         sizes: each column's number of bins, with that for missing values.
         categories: for each column, whether its bins are levels without an order.
+
+    Attributes:
+        starts: each column's first bin, and then the number of all bins, [columns + 1].
+        column_of, is_category, is_missing: for each bin its column, whether that is a category, and whether the bin is
+            the one for missing values; [bins] each.
     """
 
     def __init__(self, sizes: Sequence[int], categories: Sequence[bool]) -> None:
@@ -69,6 +96,12 @@ class Layout:
         self.is_category = np.repeat(categories, sizes)
         self.has_categories = any(categories)
         self.is_missing = np.isin(np.arange(self.starts[-1]), self.starts[1:] - 1)
+
+
+def _bin_count(cuts: Array | int) -> int:
+    """Return a column's number of bins, given its cuts or its number of levels. One more is for missing values."""
+    bins_of_values = cuts if isinstance(cuts, int) else len(cuts) + 1
+    return bins_of_values + 1
 
 
 class Binned:
@@ -84,14 +117,17 @@ class Binned:
     """
 
     def __init__(self, columns: Sequence[Array], cuts: Sequence[Array | int]) -> None:
-        sizes = [each + 1 if isinstance(each, int) else len(each) + 2 for each in cuts]
+        sizes = [_bin_count(each) for each in cuts]
         if max(sizes) > MAX_BINS + 1:
             raise ValueError(f"a column may have at most {MAX_BINS} bins or levels")
         self.cuts = cuts
         self.layout = Layout(sizes, [isinstance(each, int) for each in cuts])
         self.by_column = np.empty((len(columns), len(columns[0])), np.uint8)
-        for out, values, each in zip(self.by_column, columns, cuts, strict=True):
-            out[:] = np.nan_to_num(values, nan=each) if isinstance(each, int) else slots_of(values, each)
+        for binned, values, column_cuts in zip(self.by_column, columns, cuts, strict=True):
+            if isinstance(column_cuts, int):  # A category: each level is a bin, and missing values follow the last.
+                binned[:] = np.nan_to_num(values, nan=column_cuts)
+            else:
+                binned[:] = slots_of(values, column_cuts)
         self.by_row = np.ascontiguousarray(self.by_column.T)
 
     def histogram(self, rows: NDArray[np.int32], slopes: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -101,16 +137,26 @@ class Binned:
         """
         starts = self.layout.starts[:-1]
         size = int(self.layout.starts[-1])
-        out = np.zeros((size + MAX_BINS + 1, 3), np.int64)  # So the compiled loop need not check each byte.
-        if compiled is not None:
-            pairs, listed = np.ascontiguousarray(slopes, np.int64), np.ascontiguousarray(rows, np.int32)
-            compiled.add(out, self.by_row, starts, pairs, listed)
-            return out[:size]
-        step = max(1, BLOCK // len(starts))
-        for begin in range(0, len(rows), step):
-            block = rows[begin : begin + step]
-            keys = (self.by_row.take(block, 0) + starts).ravel()
-            for kind, weights in enumerate(slopes.take(block, 0).T.astype(float)):
-                out[:, kind] += np.bincount(keys, np.repeat(weights, len(starts)), len(out)).astype(np.int64)
-            out[:, 2] += np.bincount(keys, minlength=len(out))
-        return out[:size]
+        # With the spare bins, no value of a byte points outside the array, so the compiled loop need not check any.
+        sums = np.zeros((size + MAX_BINS + 1, 3), np.int64)
+        if compiled is None:
+            self._add_with_numpy(sums, rows, slopes)
+        else:
+            contiguous_slopes = np.ascontiguousarray(slopes, np.int64)
+            contiguous_rows = np.ascontiguousarray(rows, np.int32)
+            compiled.add(sums, self.by_row, starts, contiguous_slopes, contiguous_rows)
+        return sums[:size]
+
+    def _add_with_numpy(self, sums: NDArray[np.int64], rows: NDArray[np.int32], slopes: NDArray[np.int64]) -> None:
+        """Add the listed rows to the histogram `sums`, a block of rows at a time."""
+        starts = self.layout.starts[:-1]
+        columns = len(starts)
+        rows_per_block = max(1, BLOCK // columns)
+        for begin in range(0, len(rows), rows_per_block):
+            block = rows[begin : begin + rows_per_block]
+            bin_of_cell = (self.by_row.take(block, 0) + starts).ravel()  # [block * columns]
+            gradients_and_hessians = slopes.take(block, 0).T.astype(float)  # [2, block]
+            for position, by_row in enumerate(gradients_and_hessians):
+                by_cell = np.repeat(by_row, columns)
+                sums[:, position] += np.bincount(bin_of_cell, weights=by_cell, minlength=len(sums)).astype(np.int64)
+            sums[:, COUNTS] += np.bincount(bin_of_cell, minlength=len(sums))

@@ -1,8 +1,9 @@
 """Fits a generalized linear model to all members' rows, by Newton's method.
 
-The method runs on whitened columns (`whitening.py`) and finds their *parameters*; a matrix `to_coefficients` leads back
-to the coefficients of the given columns. A shared intercept is the first parameter. If each member has an intercept of
-its own, that is no parameter: the member finds it alone (`own_intercept.py`).
+The method runs on whitened columns, which are uncorrelated and have variance 1 (`whitening.py`). It finds their
+*parameters*; a matrix `to_coefficients` leads back to the coefficients of the given columns. A shared intercept is the
+first parameter. If each member has an intercept of its own, that is no parameter: the member finds it alone
+(`own_intercept.py`).
 
 `fit_glm` has the steps: whiten the columns, rescale the outcome, find the maximum, and compute errors and figures.
 Every member runs it on its own rows. Each `yield from` adds arrays up over all members, and gives *pooled* ones.
@@ -125,7 +126,10 @@ class _Likelihood:
         return self.response.shift + self.response.scale * self.own_intercept
 
     def by_row(self, parameters: Array) -> RowLikelihoods:
-        """Return each row's share, without its weight."""
+        """Return each row's log likelihood (`value`), its derivative (`score`) and its curvature (`weight`).
+
+        The rows' prior weights, `self.weights`, are not applied yet.
+        """
         return self.family.likelihoods(self._eta(parameters), self.response.y)
 
     def pooled(self, parameters: Array) -> Sums[list[Array]]:
@@ -145,7 +149,7 @@ class _Likelihood:
             weighted = z[:, block] * np.sqrt(row_information[block])
             information += weighted @ weighted.T
         if self.own_intercept is not None and row_information.any():
-            # The own intercept follows the parameters, which takes this much from their information.
+            # The own intercept is refitted for any parameters, so their information is a Schur complement.
             with_intercept = z @ row_information
             information -= np.outer(with_intercept, with_intercept / row_information.sum())
         return (yield from add_up("newton", value, gradient, information))
@@ -191,9 +195,9 @@ def fit_glm(
         member: this member.
         names: of the columns, without the intercept.
         x: this member's values, float64 [columns, rows]. They are overwritten.
-        outcome: this member's.
-        offset: [rows].
-        family: the outcome's.
+        outcome: the outcome's name, and its values in this member's rows.
+        offset: is added to the linear predictor, [rows].
+        family: the outcome's distribution, with its link function.
         options: weights, errors and intercepts.
 
     Raises:
@@ -203,6 +207,7 @@ def fit_glm(
     # If a member's outcomes are all 0, say, an infinite intercept of its own fits them perfectly, whatever the slopes
     # are. That member is *idle*: its rows get the weight 0.
     is_idle = is_within and not has_finite_intercept(family, outcome.values)
+    # The rules of disclosure in `whitened` judge the outcome as it enters the first gradient, net of the offset.
     net_outcome = Outcome(outcome.name, family.net_outcome(outcome.values, offset))
     columns = yield from whitened(member, names, x, net_outcome, options.weights, within=is_within, is_idle=is_idle)
     weights = options.weights.values if options.weights else np.ones(len(offset))
@@ -229,13 +234,12 @@ def fit_glm(
     )
 
     null_value = yield from _null_log_likelihood(member, likelihood, maximum, options, columns)
-    constant = yield from constant_of(family, outcome.values, options.weights)
-    unit = options.mean_weight * response.scale**2  # Newton's method has seen weights and outcome without their units.
+    constant = yield from constant_of(family, outcome.values, options.weights)  # the rest of the log likelihood
+    # Log likelihoods are relative to a perfect fit, so -2 times one is a deviance. Newton's method has seen weights
+    # with mean 1 and a rescaled outcome; `unit` undoes both.
+    unit = options.mean_weight * response.scale**2
     deviances = Deviances(-2 * maximum.value * unit, -2 * null_value * unit, errors.dispersion * unit)
-    figures: dict[str, Any] = {"rows": columns.rows, "residual df": residual_df, "deviance": deviances.fitted}
-    if family is LINEAR:  # The standardized outcome has the sum of squares `rows`.
-        figures["R squared"] = 1 + 2 * maximum.value / columns.rows
-    figures["null deviance"] = deviances.null
+    figures = _deviance_figures(family, maximum, deviances, columns.rows, residual_df)
     figures |= likelihood_figures(family, deviances.fitted, constant, columns.rows, options.mean_weight, residual_df)
     if options.has_sandwich:  # A ratio of likelihoods would rely on the family's variance again.
         wald, df, p = coefficients.joint_test(set(names))
@@ -245,6 +249,18 @@ def fit_glm(
     if errors.clusters:
         figures["clusters"] = errors.clusters
     return GlmFit(coefficients, figures, intercept, slopes, columns.means, columns.rows)
+
+
+def _deviance_figures(
+    family: Family, maximum: Maximum, deviances: Deviances, rows: int, residual_df: int
+) -> dict[str, Any]:
+    """Return the first cells of the table "fit", in the order in which they are shown."""
+    figures: dict[str, Any] = {"rows": rows, "residual df": residual_df, "deviance": deviances.fitted}
+    if family is LINEAR:
+        residual_squares = -2 * maximum.value
+        figures["R squared"] = 1 - residual_squares / rows  # The standardized outcome has the sum of squares `rows`.
+    figures["null deviance"] = deviances.null
+    return figures
 
 
 def _estimates(
@@ -262,6 +278,7 @@ def _estimates(
 def _with_shared_intercept(
     family: Family, names: Sequence[str], columns: Whitened, response: _Response, weights: Array
 ) -> _Problem:
+    """Return the problem with one intercept for all members: a column of ones comes before the others."""
     z = np.r_[np.ones((1, len(weights))), columns.z]
     likelihood = _Likelihood(family, z, response, weights, fits_intercept=False)
     is_estimated = np.r_[True, columns.is_used]
@@ -271,6 +288,7 @@ def _with_shared_intercept(
 def _with_own_intercepts(
     family: Family, names: Sequence[str], columns: Whitened, response: _Response, weights: Array, *, is_idle: bool
 ) -> Sums[_Problem]:
+    """Return the problem in which each member that has rows fits an intercept of its own."""
     if not columns.is_used.any():
         raise NoAnswer("no column of the formula varies within a member; remove --member-intercepts")
     members_with_rows = int((yield from total_of("intercepts", len(weights) > 0, np.int64)))
@@ -281,7 +299,7 @@ def _with_own_intercepts(
 def _response(
     member: StudyMember, outcome: Outcome, offset: Array, weights: Array, family: Family, rows: int
 ) -> Sums[_Response]:
-    """Return the outcome and the offset in a form for which 0 is a good start.
+    """Return the outcome and the offset rescaled, so that Newton's method can start with all parameters at 0.
 
     Raises:
         NoAnswer: the outcome is constant.
@@ -300,7 +318,9 @@ def _response(
             raise constant_outcome
         return _Response(distances / deviation, np.zeros(len(y)), shift=mean, scale=deviation)
 
-    not_all_zero, not_all_one = yield from has_rows(member, np.array([(y != 0).sum(), (y != 1).sum()]))
+    # `has_rows` tells for each count whether it is above 0 at any member, without revealing the counts.
+    own_counts = np.array([(y != 0).sum(), (y != 1).sum()])
+    not_all_zero, not_all_one = yield from has_rows(member, own_counts)
     if not (not_all_zero and not_all_one):
         raise constant_outcome
     if family.link != "log":
@@ -362,6 +382,7 @@ def _sandwich_errors(
     elif options.member_intercepts:
         z = centered(z, weights * by_row.weight)
     scores = z * (weights * by_row.score)
+    # Weights or clusters could single out rows, so with either, `sandwich` applies further rules of disclosure.
     is_plain = options.weights is None and options.clusters is None
     covariance, clusters = yield from sandwich(member, scores, bread, options.clusters, is_plain=is_plain)
     if clusters:  # The factors for small samples are the defaults of `vcovCL`, for `glm` and for `lm`.
@@ -372,7 +393,7 @@ def _sandwich_errors(
 
 
 def _expected_information(likelihood: _Likelihood, by_row: RowLikelihoods) -> Sums[tuple[Array, Array]]:
-    """Return the inverse of the expected information, which R takes, and the sum of the squared Pearson residuals.
+    """Return the inverse of the expected information, as R uses it, and the sum of the squared Pearson residuals.
 
     In the families with a dispersion, each row has the expected weight 1, and its score is its Pearson residual.
     """
@@ -392,6 +413,7 @@ def _null_log_likelihood(
     if family is LOGISTIC and not options.has_offset:
         share = columns.outcome_mean
         return columns.rows * (share * math.log(share) + (1 - share) * math.log1p(-share))
-    null = _Likelihood(family, likelihood.z[:1], likelihood.response, likelihood.weights, fits_intercept=False)
+    ones = likelihood.z[:1]  # the column of the shared intercept
+    null = _Likelihood(family, ones, likelihood.response, likelihood.weights, fits_intercept=False)
     null_maximum = yield from maximum_of(member, null.pooled, [INTERCEPT], np.ones((1, 1)))
     return null_maximum.value

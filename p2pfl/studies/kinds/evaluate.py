@@ -1,4 +1,11 @@
-"""The study "evaluate": scores each member's rows by a model or a column. `metrics.py` measures the scores."""
+"""The study "evaluate": how well a fitted model, or a column of scores, predicts a target over all members' rows.
+
+The base class `Study` sets the order. The proposer calls `completed`, which fills in the options that follow from the
+model. Each member then reads the columns that `needs` names, and `prepare` scores its rows. Last, all members run
+`compute` together, where each `yield from` adds numbers up over all members. `metrics.py` has the formulas.
+
+With two classes, the second is the *event*, such as a default. `model.about` describes a model's columns and classes.
+"""
 
 from dataclasses import replace
 from typing import Annotated, NamedTuple, Self
@@ -15,15 +22,17 @@ from p2pfl.studies.rows import Column, Rows, count, held_out, take
 from p2pfl.studies.study import WITHOUT_MEMBER, MaybeName, Names, Needs, Positive, Prepared, Study, Usable
 
 TRUTH, SCORE = "\0truth", "\0score"
-"""Columns that `prepare` adds: the truth, and one of scores or one for each class. No file has such a name."""
+"""The names of the columns that `prepare` adds for `compute`. No file has such a name. Among more than two classes,
+each has a column of scores. These are all named `SCORE`, and stand under the keys SCORE0, SCORE1 and so on."""
 
 
 class _Scored(NamedTuple):
     """A member's rows with their scores.
 
     Attributes:
-        truth: the number, or the position of the class; float64 [rows], NaN if unknown.
-        scores: [rows, 1] for a number or for the event; else the probabilities [rows, classes]. NaN if there are none.
+        truth: the target's value, or the position of its class; float64 [rows], NaN if unknown.
+        scores: [rows, 1] with a predicted number or a score for the event; for more than two classes, the
+            probabilities [rows, classes]. NaN for a row that cannot be scored.
         is_used: which rows are to be measured.
     """
 
@@ -44,22 +53,29 @@ class Evaluate(Study):
     positive: Positive = ""
     higher_is_safer: Annotated[bool | None, Field(description="The event is likelier where --score is lower.")] = None
     all_rows: Annotated[bool, Field(description="Use all rows, and not only those that the model held out.")] = False
+    # The model's inputs, which `completed` fills in. Without a description, the field is no option of the command.
     columns: Annotated[Names, Field(description="")] = ()
 
     def needs(self) -> Needs:
         """Return the target, and the column of scores or the model's inputs."""
+        self._verify_options()
+        if self.score:
+            return Needs(complete=(self.score, self.target), outcomes=(self.target,))
+        # Rows that lack a `complete` column are left out. The target is empty until `completed` has named it.
+        # The column `by`, which divides the rows into groups, is read anyway.
+        inputs = tuple(name for name in self.columns if name != self.by)
+        return Needs(inputs, complete=(self.target,) if self.target else ())
+
+    def _verify_options(self) -> None:
+        """Check that the options are those for a model, or those for a column of scores."""
         has_both_or_neither = bool(self.model) == bool(self.score)
         if has_both_or_neither or (self.score and not self.target):
             raise InvalidConfig("evaluate needs either --model, or --score and --target")
-        if (self.model and self.positive) or (self.score and (self.all_rows or self.columns)):
+        has_model_options = self.all_rows or self.columns
+        if (self.model and self.positive) or (self.score and has_model_options):
             raise InvalidConfig("--positive is for --score, and --all-rows for --model; remove it")
         if self.model and self.higher_is_safer:
             raise InvalidConfig("--higher-is-safer is for --score; remove it")
-        if self.score:
-            return Needs(complete=(self.score, self.target), outcomes=(self.target,))
-        # The model may read the column of `by`, too. The target is empty until `completed` has named it.
-        inputs = tuple(name for name in self.columns if name != self.by)
-        return Needs(inputs, complete=(self.target,) if self.target else ())
 
     def completed(self, usable: Usable) -> Self:  # noqa: ARG002
         """Return the terms with the columns and levels that the model reads."""
@@ -90,11 +106,12 @@ class Evaluate(Study):
             columns[f"{SCORE}{at}"] = Column(SCORE, scores)
         is_known = np.isfinite(scored.truth) & np.isfinite(scored.scores).all(1)
         rows = take(columns, scored.is_used & is_known)
-        if count(rows) < self.min_rows and not self.where:
+        if count(rows) < self.min_rows and not self.where:  # A filter may leave a member with fewer rows.
             advice = WITHOUT_MEMBER if scored.is_used.all() else "add --all-rows"
             needed = f"each member needs at least {self.min_rows}"
             raise InvalidConfig(f"only {count(rows)} rows can be scored, and {needed}; {advice}")
-        return Prepared(rows, prepared.dropped + int((scored.is_used & ~is_known).sum()))
+        unscored = int((scored.is_used & ~is_known).sum())
+        return Prepared(rows, dropped=prepared.dropped + unscored)
 
     def _scored_by_column(self, rows: Rows) -> _Scored:
         truth = rows[self.target].labels(self.positive)
@@ -113,7 +130,8 @@ class Evaluate(Study):
             scores = scores[:, 1:]  # those of the event
         is_used = np.ones(count(rows), bool)
         if model.about.held_out and not self.all_rows:
-            is_used = held_out(list(model.inputs(rows).values()), model.about.held_out)
+            # A hash of each row's inputs decides whether it is held out, so these are the same rows as in training.
+            is_used = held_out(list(model.inputs(rows).values()), share=model.about.held_out)
         return _Scored(truth, scores, is_used)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
@@ -121,7 +139,7 @@ class Evaluate(Study):
         about = load_fitted(self.model).about if self.model else None
         classes = about.classes if about else rows[self.target].classes(self.positive)
         truth = rows[TRUTH].values
-        scores = np.array([column.values for column in rows.values() if column.name == SCORE])
+        scores = np.array([column.values for column in rows.values() if column.name == SCORE])  # [1 or classes, rows]
         if len(classes) == 2:
             answer = yield from binary_metrics(member, self.target, truth.astype(int), scores[0])
         elif classes:
