@@ -86,17 +86,17 @@ class FusedKernel(Kernel):
         twin._buffers = {}
         return twin
 
-    def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
-        return self._passes(params, chosen.unsqueeze(1), out, keep=0.0, rate=1.0 / chosen.shape[1])
+    def _gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
+        return self._passes(params, batches.unsqueeze(1), out, keep=0.0, rate=1.0 / batches.shape[1])
 
-    def _descend(self, params: Sequence[Tensor], chosen: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
+    def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
         del scratch
-        return self._passes(params, chosen, params, keep=1.0, rate=-lr / chosen.shape[2])
+        return self._passes(params, batches, params, keep=1.0, rate=-lr / batches.shape[2])
 
     def _passes(
-        self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor], keep: float, rate: float
+        self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor], keep: float, rate: float
     ) -> Tensor:
-        """Run the forward and backward pass for each minibatch of `chosen`, int64 [m, H, B].
+        """Run the forward and backward pass for each minibatch of `batches`, int64 [m, H, B].
 
         `out` becomes keep * out + rate * gradient, with the gradient of the minibatch's summed loss. It may be
         `params`, because each pass writes a layer's weights only after their last use.
@@ -104,14 +104,14 @@ class FusedKernel(Kernel):
         Returns:
             The sum of each peer's mean minibatch losses, [m].
         """
-        peers, steps, batch = chosen.shape
+        peers, steps, batch = batches.shape
         buffers = self._buffers_for(peers, batch)
         values = buffers.values
         deltas = buffers.deltas
         flat_logits = buffers.flat_logits
         last = len(deltas) - 1
         # Making a view takes as long as a small product, so all views are made before the steps.
-        by_step = chosen.transpose(0, 1).reshape(steps, -1)
+        by_step = batches.transpose(0, 1).reshape(steps, -1)
         targets = self._pool.targets[by_step].add_(buffers.offsets)  # where each example's class is in `flat_logits`
         probabilities = torch.empty_like(by_step, dtype=torch.float32)
         weights = params[0::2]

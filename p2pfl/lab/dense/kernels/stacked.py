@@ -87,35 +87,35 @@ class StackedKernel(Kernel):
         self._param_ranges = list(pairwise(accumulate((layer.tensors for layer in stacked_layers), initial=0)))
         self._losses = _cross_entropies if type(task).loss is Task.loss else torch.vmap(task.loss)
 
-    def _gradients(self, params: Sequence[Tensor], chosen: Tensor, out: Sequence[Tensor]) -> Tensor:
-        gradients, losses = self._differentiate(params, chosen)
+    def _gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
+        gradients, losses = self._differentiate(params, batches)
         torch._foreach_copy_(list(out), gradients)
         return losses
 
-    def _descend(self, params: Sequence[Tensor], chosen: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
+    def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
         del scratch
-        total = torch.zeros(len(chosen), dtype=params[0].dtype, device=chosen.device)
-        for step in range(chosen.shape[1]):
-            gradients, losses = self._differentiate(params, chosen[:, step])
+        total = torch.zeros(len(batches), dtype=params[0].dtype, device=batches.device)
+        for step in range(batches.shape[1]):
+            gradients, losses = self._differentiate(params, batches[:, step])
             torch._foreach_add_(list(params), gradients, alpha=-lr)
             total += losses
         return total
 
-    def _differentiate(self, params: Sequence[Tensor], chosen: Tensor) -> tuple[tuple[Tensor, ...], Tensor]:
+    def _differentiate(self, params: Sequence[Tensor], batches: Tensor) -> tuple[tuple[Tensor, ...], Tensor]:
         with torch.enable_grad(), blame(self._task, "loss"):
             # detach() would share the version counter of the flat tensor, to which other threads write, too.
             leaves = [param.data.requires_grad_() for param in params]
-            losses = self._losses(self._outputs(leaves, chosen), self._pool.targets[chosen])
+            losses = self._losses(self._outputs(leaves, batches), self._pool.targets[batches])
             return torch.autograd.grad(losses.sum(), leaves), losses.detach()
 
-    def _outputs(self, params: Sequence[Tensor], chosen: Tensor) -> Tensor:
+    def _outputs(self, params: Sequence[Tensor], batches: Tensor) -> Tensor:
         if self._pool.inputs.ndim == 2:
-            values: Tensor = self._pool.inputs[chosen]
+            values: Tensor = self._pool.inputs[batches]
         else:
-            images = self._pool.inputs[chosen.t()]
+            images = self._pool.inputs[batches.t()]
             values = _channels_last(images.flatten(1, 2))
         for layer, (start, end) in zip(self._layers, self._param_ranges, strict=True):
-            values = layer.forward(values, params[start:end], len(chosen))
+            values = layer.forward(values, params[start:end], len(batches))
         return values
 
 
