@@ -1,8 +1,12 @@
-"""When a peer gives up a round that the others have finished. `machine.py` asks after each input, and then catches up.
+"""Decides when a peer gives up its round because the other members have moved on to later rounds.
 
-A *session* is the sum of one round. It is *certified* once its members have voted on who is in it. Usually all are in
-the same round, and nothing happens here. Otherwise `GroupStatus` says how far ahead the others are. It believes only
-more members than may collude, so liars move nobody.
+`machine.py` calls `FallingBehind.consider` after each input. Once the round is given up, the machine catches up.
+
+A *session* is one round's run of the protocol that sums a group's updates. Its members send their updates, vote on
+whose updates are in the sum, and then compute it. The session is *certified* once that vote has ended.
+
+Usually all members are in the same round, and nothing happens here. Otherwise `GroupStatus` says how far ahead the
+others are. It needs more members to say so than may collude, so liars alone cannot drive a peer out of its round.
 
     is_behind      so many are in later rounds that this round is over for them
     is_forgotten   they are so far ahead that they no longer answer questions about this round
@@ -23,7 +27,8 @@ class FallingBehind:
     """Decides when a peer leaves a round that the others have finished.
 
     Attributes:
-        leave_at: when it will; None while it does not mean to. The machine wakes then, and clears it for each round.
+        leave_at: the time at which the peer gives up; None while it has no reason to. The machine sets a timer for this
+            time, and resets it to None when a round begins.
     """
 
     def __init__(self) -> None:
@@ -33,13 +38,13 @@ class FallingBehind:
         """Give up the session if the others are in later rounds; first give them time to tell how the round ended.
 
         Args:
-            session: of the round that this peer is in.
+            session: the session of the round that this peer is in.
             status: where the others are.
             now: the time.
             stage: how many seconds a stage of a round waits for an answer.
         """
         if _is_certified(session) and not _is_abandoned(session, status):
-            self.leave_at = None  # A certified sum gets all its time.
+            self.leave_at = None  # The sum may still be finished, so it is not interrupted.
             return
         if session.outcome is not None:  # The round has ended, so there is nothing to give up.
             return
@@ -47,10 +52,10 @@ class FallingBehind:
             self.leave_at = None
             return
         deadline = now + _seconds_to_wait(session, status, stage)
-        if self.leave_at is None:
-            session.pull()  # Ask at once for what the others hold.
+        if self.leave_at is None:  # The wait begins. Ask the others at once for their messages of this round.
+            session.pull()
             self.leave_at = deadline
-        else:
+        else:  # The wait can become shorter, but never longer.
             self.leave_at = min(self.leave_at, deadline)
         if now >= self.leave_at and not _awaits_votes(session, status):
             session.give_up()
@@ -62,7 +67,7 @@ def _is_certified(session: Session) -> bool:
 
 
 def _is_abandoned(session: Session, status: GroupStatus) -> bool:
-    """Return whether a session is unfinished and nobody works on it, as when its members have restarted."""
+    """Return whether a session cannot finish any more: the others are far ahead, and no data is arriving."""
     are_others_far_ahead = status.is_forgotten or status.is_overtaken
     return session.outcome is None and are_others_far_ahead and not session.is_receiving
 
@@ -70,8 +75,8 @@ def _is_abandoned(session: Session, status: GroupStatus) -> bool:
 def _seconds_to_wait(session: Session, status: GroupStatus, stage: float) -> float:
     """Return how long a peer that is behind waits to learn how its round ended."""
     if status.is_forgotten and not _is_certified(session):
-        return 0.0
-    if status.is_together:  # The members in this round may be finishing it without one that died.
+        return 0.0  # Nobody would answer.
+    if status.is_together:  # Those who are still in this round may finish it, which takes up to `LONGEST_SUM` stages.
         return LONGEST_SUM * stage
     return stage
 

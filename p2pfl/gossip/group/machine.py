@@ -1,26 +1,36 @@
-"""The machine of a peer that averages in groups: the states and timers of its life, from the first link to the goodbye.
+"""The state machine of a peer that averages in groups, from its first link to its goodbye.
 
-Groups are drawn anew each round. A group is a part of the roster, or a *star* of the overlay: a center and all its
-neighbors. A peer goes through these states (`GroupState.phase`):
+The machine does no I/O. `handle` takes an input (a message, a timer, the result of some work), and returns the effects
+to carry out. It passes the input to the component that it concerns, and then does whatever has become possible
+(`_advance`). This file decides only the order of things; each component has its rules in a file of its own.
+
+Terms:
+
+* A *group* is the members that compute one average. Groups are drawn anew each round. If the charter links members by
+  a fixed graph, the *overlay*, each group is a *star*: a center and all its neighbors.
+* A *session* is one round's run of the protocol that sums a group's models. It *releases* the average if it succeeds.
+* A *stage* is the time that a session waits for one step of that protocol (`round/deadlines.py`).
+* The *base* is the last average that this peer has adopted. A member's *place* is its index in the roster.
+
+A peer goes through these states (`GroupState.phase`):
 
     LINKING                waits for its links (`start.py`)
-    TRAINING, AVERAGING    a round with training: local steps, and then the *session*, the group's sum
+    TRAINING, AVERAGING    a round with training: local steps, and then the session
     SETTLING               a round after training, until all members have one last average (`ending.py`). Among many
-                           members a *committee* makes that sum, and the others wait for it
+                           members one group, the *committee*, makes that sum, and the others wait for it
     SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
     LEAVING                has said goodbye, and still answers members that lack the last average
 
-`handle` passes each input on to the part that it concerns, and then does whatever has become possible (`_advance`).
-A round goes through `_begin_round`, `_advance_session` after each input, `_end_session`, which writes a checkpoint, and
-`_next_round` once that is on the disk and the neighbors are ready. Between the last two the peer is *between rounds*:
-the session has ended but is still there, and `_round_record` is set.
+A round goes through four methods:
 
-Two waits recur. A *stage* is the time for one step of a round (`round/deadlines.py`). And while too few members are
-there for a sum, the peer waits for `deadlines.absent` seconds, and then fails (`_wait_for_members`).
+    _begin_round           opens the session, and asks for local steps
+    _advance_session       runs after each input, until the session has an outcome
+    _end_session           adopts the average, and writes a checkpoint. The peer is now *between rounds*
+    _next_round            runs once the checkpoint is on the disk, and the neighbors are ready
 """
 
 import math
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pfl.core.errors import NotAMember, OutOfTurn, RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
@@ -50,7 +60,7 @@ from p2pfl.core.machine import (
     WorkFailed,
     WorkKey,
 )
-from p2pfl.core.trace import LinkChanged, MemberChanged, RoundEnded, State, Waiting
+from p2pfl.core.trace import LinkChanged, MemberChanged, RoundEnded, State
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group import events
@@ -61,10 +71,11 @@ from p2pfl.gossip.group.falling_behind import FallingBehind
 from p2pfl.gossip.group.giving_up import GivingUp
 from p2pfl.gossip.group.group_median import COMBINED, OPENED
 from p2pfl.gossip.group.inbox import Inbox
+from p2pfl.gossip.group.member_wait import MemberWait
 from p2pfl.gossip.group.model_state import Carried, read_only
 from p2pfl.gossip.group.own_model import OwnModel
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.presence import HEARTBEAT
+from p2pfl.gossip.group.presence import HEARTBEAT, GroupStatus
 from p2pfl.gossip.group.proven import proven_average, proven_last
 from p2pfl.gossip.group.source_search import LONGEST_HOLD
 from p2pfl.gossip.group.star_pace import StarPace
@@ -91,6 +102,21 @@ LEAVE, WAKE = "leave", "wake"
 """The keys of this machine's timers, beside those of the start and the heartbeat."""
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
+SYNC_LAG = 2
+"""A peer that is so many rounds behind the others fetches their average, and does not run the rounds in between."""
+
+
+@dataclass
+class _BetweenRounds:
+    """The state of a peer whose session has ended, and that has not entered the next round yet.
+
+    Attributes:
+        record: the event that reports the round. It is emitted when the peer goes on.
+        is_checkpoint_written: whether the round's result is on the disk.
+    """
+
+    record: RoundEnded
+    is_checkpoint_written: bool = False
 
 
 class GroupMachine:
@@ -102,10 +128,10 @@ class GroupMachine:
         initial: the common initial model, float32 [parameters].
         resume: what is known of this peer's earlier runs, if it had any.
         masks: how updates are masked; None to average them in the clear.
-        weight: this peer's in a sum, in units of 1 / WEIGHT_ONE.
+        weight: this peer's weight in a sum, in units of 1 / WEIGHT_ONE.
 
     Attributes:
-        session_type: the kind of its sessions. Simulated liars have others.
+        session_type: the class of its sessions. Simulations replace it to make a peer lie.
     """
 
     session_type: type[Session] = Session
@@ -130,37 +156,36 @@ class GroupMachine:
         self._ending = state.ending
         self._median = state.median
 
-        # The parts, each with one concern and a file of its own
-        self._inbox = Inbox(state)
-        self._bounds = Bounds(plan, initial, masks, weight)
-        self._training = LocalTraining(plan)
-        self._pace = StarPace(plan, state.members, state.presence)
-        self._behind = FallingBehind()
-        self._elimination = Elimination()
-        self._suspensions = Suspensions(plan)
-        self._start = Start(state)
-        self._batching = Batching(state)
-        self._own_model = OwnModel(state, self._bounds, self._training, resume)
-        self._syncing = Syncing(state, self._bounds, self._inbox.past)
-        self._giving_up = GivingUp(state, self._pace, self._syncing)
+        # The components
+        self._inbox = Inbox(state)  # checks messages, and passes them on
+        self._bounds = Bounds(plan, initial, masks, weight)  # limits how far an average moves the model
+        self._training = LocalTraining(plan)  # tracks the local steps
+        self._pace = StarPace(plan, state.members, state.presence)  # on an overlay, waits for the neighbors
+        self._behind = FallingBehind()  # gives up a round that the others have finished
+        self._elimination = Elimination()  # finds a member that lies about the length of its update
+        self._suspensions = Suspensions(plan)  # leaves out members that seem to spoil sums
+        self._start = Start(state)  # waits for the first links
+        self._batching = Batching(state)  # says after which inputs `_advance` can be skipped
+        self._own_model = OwnModel(state, self._bounds, self._training, resume)  # contributes and adopts models
+        self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
+        self._giving_up = GivingUp(state, self._pace, self._syncing)  # ends a session that cannot succeed
+        self._member_wait = MemberWait(state)  # ends the run if too few members are there for too long
         if resume is not None:
             state.round = resume.checkpoint.round
             state.skip_through = resume.above
             state.carried = Carried.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
 
-        self._round_record: RoundEnded | None = None
-        """The record of the session, once it is over and the checkpoint is being written."""
-        self._is_checkpoint_written = False
-        """Whether that checkpoint is on the disk."""
+        self._between_rounds: _BetweenRounds | None = None
+        """Set from `_end_session` to `_next_round`."""
         self._patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
+        """How long to wait for an answer. Each session adapts it to how fast the others answer."""
         self._round_began = 0.0
         self._wakes_at: float | None = None
         """For when the timer `WAKE` is set; None if it is not."""
-        self._gives_up_at: float | None = None
-        """When this peer ends because too few are there for a sum."""
-        # Each of these notes goes into the trace only once: in a round, or in a run.
-        self._is_wait_noted = False
+        self._committee_deadline: float | None = None
+        """Until when this peer waits for the round's committee; None if it waits for none."""
+        # Each of these notes goes into the trace only once in a run.
         self._is_budget_noted = False
         self._is_cut_noted = False
 
@@ -195,7 +220,7 @@ class GroupMachine:
         if round == NO_ROUND:
             return None
         past = self._inbox.past
-        if past.last is not None:
+        if past.last is not None:  # A committee without this peer has settled it.
             proof = proven_last(self._plan, *past.last)
         else:
             session = self.session if round == self.round else past.get(round)
@@ -272,20 +297,18 @@ class GroupMachine:
             case State.LEAVING:
                 may_leave = self._state.stop_asked or not self._ending.is_awaited(now)
                 return self._state.finish(None) if may_leave else []
-        if self._round_record is not None:
-            return self._advance_between_rounds(now)
+        if self._between_rounds is not None:
+            return self._advance_between_rounds(now) if self._between_rounds.is_checkpoint_written else []
         return [] if self.session is None else self._advance_session(self.session, now)
 
     def _advance_between_rounds(self, now: Seconds) -> list[Effect]:
-        """Wait for the checkpoint, and then for the members that the next round needs; then enter that round."""
-        if not self._is_checkpoint_written:
-            return []
+        """Enter the next round if the members that it needs are ready; else wait for them."""
         if self._may_enter_next(now):
             effects = self._next_round(now)
             return effects + self._advance(now)
         if now < self._pace.enter_at:
             return []
-        return self._wait_for_members(self._pace.waiting(self.round), now)
+        return self._member_wait.wait(self._pace.waiting(self.round), now)
 
     @property
     def _stage(self) -> float:
@@ -293,9 +316,11 @@ class GroupMachine:
         return REPEATS * self._patience.seconds
 
     def _front(self) -> Round:
-        """Return the round that more members than may collude have reached, at most the last one that there can be."""
-        settling = 0 if self._plan.graph is not None else max(0, self._plan.settle_rounds - 1)
-        return Round(min(self._members.front(self._plan.colluders), self._plan.rounds + settling))
+        """Return the round that the others are in: the latest that more members than may collude have reached."""
+        last_possible = self._plan.rounds
+        if self._plan.graph is None:  # In groups, up to `settle_rounds` rounds follow the training.
+            last_possible += max(0, self._plan.settle_rounds - 1)
+        return Round(min(self._members.front(self._plan.colluders), last_possible))
 
     # Links
 
@@ -338,21 +363,18 @@ class GroupMachine:
         self._state.skip_through = self.round - 1
         if (requests := self._syncing.prepare(now, self._stage)) is not None:  # It first has to fetch an average.
             return requests
-        effects: list[Effect] = []
-        is_cut_by_budget = plan.rounds < plan.charter_rounds
-        if is_cut_by_budget and self.round >= plan.rounds and not self._is_budget_noted:
-            self._is_budget_noted = True
-            effects.append(Emit(events.budget_spent(plan)))
+        effects = self._note_spent_budget()
         if plan.graph is not None and self.round >= plan.rounds:
             return effects + self._end_stars()
         self._round_began = now
-        self._is_wait_noted = False
-        self._gives_up_at = None
+        self._member_wait.reset()
+        self._committee_deadline = None
         self._behind.leave_at = None
         self._pace.skip_at = None
         effects += self._own_model.enter_round(now)
         session = self._open_session(now)
         self._pace.unready = self._suspensions.unready.members
+        # Members may still wait for this peer's average of an earlier round. They get their answer now.
         effects += self._inbox.announced.end_round(Round(self.round - 1), None)
         effects += self._presence.announce(self.round)
         if self.round < plan.rounds:
@@ -361,7 +383,16 @@ class GroupMachine:
         else:
             effects += self._state.enter(State.SETTLING)
             self._own_model.offer_untrained(session, now)
-        return effects + self._inbox.replay(now)
+        return effects + self._inbox.replay(now)  # the statements that came before the round began
+
+    def _note_spent_budget(self) -> list[Effect]:
+        """Say once that training has ended before the charter's last round, because the privacy budget is spent."""
+        plan = self._plan
+        is_cut_by_budget = plan.rounds < plan.charter_rounds
+        if not is_cut_by_budget or self.round < plan.rounds or self._is_budget_noted:
+            return []
+        self._is_budget_noted = True
+        return [Emit(events.budget_spent(plan))]
 
     def _open_session(self, now: Seconds) -> Session:
         """Make the session of this round, without the members that are excluded or suspended."""
@@ -390,7 +421,7 @@ class GroupMachine:
         if key.step == "sync" and key.peer is not None:
             return self._syncing.on_average(key.peer, result)
         if key.step in (OPENED, COMBINED):
-            return self._on_announced(key, result)
+            return self._on_median_computed(key, result)
         session = self._state.running_session(key.round)
         return [] if session is None else session.computed(key, result)
 
@@ -398,14 +429,15 @@ class GroupMachine:
         if isinstance(kept.key, WorkKey):
             session = self._state.running_session(kept.key.round)
             return [] if session is None else session.persisted(kept.key)
-        # It is the checkpoint. The disk holds the same vectors, so that they need not be in memory twice.
+        # It is the checkpoint. Its vectors come back as views of the file, and replace ours to save memory.
         if kept.base is not None:
             self._state.carried = replace(self._state.carried, base=read_only(kept.base))
         if kept.update is not None:
             self._state.carried = replace(self._state.carried, update=read_only(kept.update))
         if kept.results is not None and self.session is not None and self.session.is_released:
             self.session.keep_results(kept.results)
-        self._is_checkpoint_written = True
+        if self._between_rounds is not None:
+            self._between_rounds.is_checkpoint_written = True
         return self._next_round(now) if self._may_enter_next(now) else []
 
     def _advance_session(self, session: Session, now: Seconds) -> list[Effect]:
@@ -415,20 +447,15 @@ class GroupMachine:
         status, has_status_changed = self._presence.status(terms, self.round)
         session.may_skip = status.may_skip
         session.linked = status.linked
-        if plan.has_committee(self.round) and len(terms.group) == 1:  # This peer is not in the committee.
+        is_outside_committee = plan.has_committee(self.round) and len(terms.group) == 1
+        if is_outside_committee:
             return self._await_committee(session, now, may_skip=status.may_skip)
         self._giving_up.consider(session, now, began=self._round_began, stage=self._stage)
         if session.training_ends is None:
             session.training_ends = self._training.latest_end(now)
-        effects: list[Effect] = []
-        is_in_no_star = plan.graph is not None and len(terms.group) <= 1
-        # Who adverts in a star that it passes would keep the others' session from beginning.
-        if not is_in_no_star and not session.needs_unready:
-            effects += session.advance(now, status.expected, status.lagging)
-            for conviction in [*session.convictions.values()]:
-                effects += self._state.convict(conviction)
-        if session.is_short:  # of members
-            effects += self._wait_for_members(events.waits(plan, session, status.expected), now)
+        effects = self._run_session(session, status, now)
+        if session.is_short:  # Too few members have offered to take part.
+            effects += self._member_wait.wait(events.waits(plan, session, status.expected), now)
             if self._state.phase is State.FAILED:
                 return effects
         if has_status_changed:
@@ -437,63 +464,67 @@ class GroupMachine:
         self._behind.consider(session, status, now, self._stage)
         if session.outcome is None:
             return effects
-        if plan.collects(self.round):
+        if plan.collects(self.round):  # The round goes on, to take the median or mean over all groups' averages.
             effects += self._take_median(session, now)
             if not self._median.is_over:
                 return effects
         return effects + self._end_session(session, session.outcome, now)
 
+    def _run_session(self, session: Session, status: GroupStatus, now: Seconds) -> list[Effect]:
+        """Let the session take its next steps, and exclude the members that it has proven to lie."""
+        # A peer that will skip its star must not offer to take part, or the others' session would not begin.
+        is_in_no_star = self._plan.graph is not None and len(session.terms.group) <= 1
+        if is_in_no_star or session.needs_unready:  # The latter star cannot do without a suspended member.
+            return []
+        effects = [*session.advance(now, status.expected, status.lagging)]
+        for conviction in [*session.convictions.values()]:
+            effects += self._state.convict(conviction)
+        return effects
+
     def _await_committee(self, session: Session, now: Seconds, *, may_skip: bool) -> list[Effect]:
-        """Wait for the last average while a committee without this peer is at work; then leave it to the next one."""
-        plan = self._plan
+        """Wait while a committee without this peer computes the last average. If it fails, the next round has another.
+
+        Args:
+            session: this peer's session, in which it is alone.
+            now: the time.
+            may_skip: whether enough others have reached this round, so that this peer may leave it without a sum.
+        """
         absent = self._ending.absent_from(self.round)
-        latest = self._round_began + LONGEST_HOLD * plan.deadlines.round
-        if absent:  # A committee that lacks members gets only a short time, and less if the others have gone on.
-            short_time = self._stage if self._front() > self.round else plan.deadlines.round
-            self._behind.leave_at = min(self._behind.leave_at or latest, now + short_time)
-        else:
-            self._behind.leave_at = latest
-        is_due = now >= self._behind.leave_at
+        self._committee_deadline = self._deadline_for_committee(now, lacks_members=bool(absent))
+        is_overdue = now >= self._committee_deadline
         is_wait_pointless = (
             self._ending.holders.settled is not None or self._state.stop_asked or self._giving_up.is_deserted(now)
         )
-        if is_wait_pointless or (is_due and may_skip):
+        if is_wait_pointless or (is_overdue and may_skip):
             session.give_up()
         if session.outcome is not None:
             return self._end_session(session, session.outcome, now)
-        return self._wait_for_members(events.waits_for(plan, self.round, absent), now) if is_due else []
+        if is_overdue:
+            return self._member_wait.wait(events.waits_for(self._plan, self.round, absent), now)
+        return []
 
-    def _settled_base(self, session: Session) -> Released | None:
-        """Return what a committee has settled, if that is the base that this peer has already; else None.
-
-        This is for a peer without an average from its own session. A release without digests is a base that needed no
-        sum.
-        """
-        settled = self._ending.holders.settled
-        if settled is None or session.is_released or not session.terms.after_training or settled.digests:
-            return None
-        return settled if settled.format.base == digest(self._state.carried.base) else None
-
-    def _wait_for_members(self, waiting: Waiting, now: Seconds) -> list[Effect]:
-        """Say once that too few members are here, and end if that lasts for `deadlines.absent`."""
-        if not self._is_wait_noted:
-            self._is_wait_noted = True
-            self._gives_up_at = now + waiting.seconds if waiting.seconds else None
-            return [Emit(waiting)]
-        is_over = self._gives_up_at is not None and now >= self._gives_up_at
-        return self._state.finish(events.given_up(waiting)) if is_over else []
+    def _deadline_for_committee(self, now: Seconds, *, lacks_members: bool) -> float:
+        """Return until when to wait for the committee: long if it is at work, and briefly if it lacks members."""
+        round_seconds = self._plan.deadlines.round
+        latest = self._round_began + LONGEST_HOLD * round_seconds
+        if not lacks_members:
+            return latest
+        have_others_gone_on = self._front() > self.round
+        short_wait = self._stage if have_others_gone_on else round_seconds
+        return min(self._committee_deadline or latest, now + short_wait)
 
     def _take_median(self, session: Session, now: Seconds) -> list[Effect]:
         """Announce this group's average, and collect those of the other groups."""
         effects: list[Effect] = []
-        if self._median.round is None:
+        if self._median.round is None:  # Collecting has not begun.
             effects += self._inbox.announced.end_round(self.round, session)
-            # The others are two rounds ahead of the next round, so `_begin_round_or_sync` will catch up.
-            is_late = self._front() >= self.round + 3
+            next_round = self.round + 1
+            is_late = self._front() >= next_round + SYNC_LAG  # Then `_begin_round_or_sync` will catch up anyway.
             self._median.begin(self.round, session, now, self._stage, is_late=is_late)
         return effects + self._median.advance(now)
 
-    def _on_announced(self, key: WorkKey, result: object) -> list[Effect]:
+    def _on_median_computed(self, key: WorkKey, result: object) -> list[Effect]:
+        """Pass a worker's result on to the median over all groups; drop a member that has sent a false chunk."""
         try:
             self._median.computed(key, result)
         except RemoteError as error:
@@ -507,7 +538,7 @@ class GroupMachine:
         one, and a base that a committee has settled replaces both.
         """
         average = session.average()
-        in_mean = self._median.in_mean()
+        in_mean = self._median.in_mean()  # who is in the mean over all groups, and their weight; None without one
         effects: list[Effect] = []
         if self._median.round is not None:
             average, outcome, effects = self._median.end(outcome, has_left=session.spent)
@@ -524,20 +555,44 @@ class GroupMachine:
         ended = events.round_ended(self._plan, session, self._training, standing, now - self._round_began)
         if in_mean is not None:
             ended = events.with_mean(self._plan, ended, *in_mean)
-        self._round_record = replace(ended, clipped=self._own_model.cut_values or ended.clipped, outcome=str(outcome))
-        self._is_checkpoint_written = False
-        self._is_wait_noted = False
-        self._gives_up_at = None
+        record = replace(ended, clipped=self._own_model.cut_values or ended.clipped, outcome=str(outcome))
+        self._between_rounds = _BetweenRounds(record)
+        self._member_wait.reset()
         self._pace.enter_at = now + self._plan.deadlines.round
-        if self._own_model.cut_values and not self._is_cut_noted:
-            self._is_cut_noted = True
-            effects.append(Emit(events.cut_off(self.round, self._own_model.cut_values, self._plan.parameters)))
-        return [*effects, Persist(CHECKPOINT, self._state.carried.checkpoint(Round(self.round + 1), session.results()))]
+        effects += self._note_cut_values()
+        checkpoint = self._state.carried.checkpoint(Round(self.round + 1), session.results())
+        return [*effects, Persist(CHECKPOINT, checkpoint)]
+
+    def _settled_base(self, session: Session) -> Released | None:
+        """Return a committee's decision if it is that this peer's base is the last average; else None.
+
+        If the committee's members all have the same base, they confirm it and compute no sum. A peer that has this base
+        too needs to fetch nothing.
+        """
+        settled = self._ending.holders.settled
+        if settled is None or session.is_released or not session.terms.after_training:
+            return None
+        is_new_sum = bool(settled.digests)  # the hashes of a sum's chunks
+        if is_new_sum:
+            return None
+        return settled if settled.format.base == digest(self._state.carried.base) else None
+
+    def _note_cut_values(self) -> list[Effect]:
+        """Say once that values of this peer's model were cut off to fit into a masked sum."""
+        cut_values = self._own_model.cut_values
+        if not cut_values or self._is_cut_noted:
+            return []
+        self._is_cut_noted = True
+        return [Emit(events.cut_off(self.round, cut_values, self._plan.parameters))]
 
     def _note_lengths(self, session: Session) -> list[Effect]:
-        """Count what the norm check found, and convict the member that alone explains all mismatches."""
+        """Record the result of the norm check, in which members prove that their updates are not too long.
+
+        A failed check, a *mismatch*, does not show who lied. Once only one member was in all sessions with a mismatch,
+        that member is convicted.
+        """
         effects: list[Effect] = [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
-        # Members that found the lengths right know of no mismatch, and would suspend nobody.
+        # If the average was released, some members found the lengths right. They count no mismatch, so nobody may.
         self._elimination.note(self.round, {} if session.is_released else session.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))
@@ -545,12 +600,17 @@ class GroupMachine:
 
     def _note_attendance(self, session: Session) -> None:
         """Note which members of the group have missed the round, so that later rounds wait less for them."""
-        # Nobody has missed a star that this peer did not wait for, or a round without a sum in which it still trained.
-        is_cut_short = session.terms.forwards and session.survivors is None and not session.took_part(self._plan.me)
-        is_excused = is_cut_short or self._pace.has_sat_out(session)
+        # Absent members are not to blame if the round ended without a sum before this peer itself was ready, or if
+        # this peer skipped its star. The first excuse holds only for groups whose level of protection has `forwards`.
+        has_no_sum = session.survivors is None
+        is_cut_short = session.terms.forwards and has_no_sum and not session.took_part(self._plan.me)
+        is_absence_excused = is_cut_short or self._pace.has_sat_out(session)
         for who in session.terms.group:
-            if who != self._plan.me and (session.took_part(who) or not is_excused):
-                self._members[who].note_round(self.round, session.took_part(who))
+            if who == self._plan.me:
+                continue
+            took_part = session.took_part(who)
+            if took_part or not is_absence_excused:
+                self._members[who].note_round(self.round, took_part)
 
     def _may_enter_next(self, now: Seconds) -> bool:
         had_sum = self.session is not None and self.session.is_released
@@ -559,15 +619,15 @@ class GroupMachine:
     def _next_round(self, now: Seconds) -> list[Effect]:
         """Adopt what the round gave, and enter the next one, catch up, or leave."""
         session = self.session
-        record = self._round_record
+        between_rounds = self._between_rounds
         round = self.round
-        if session is None or record is None:
+        if session is None or between_rounds is None:
             raise OutOfTurn("a checkpoint was written that nobody asked for")
         self._inbox.past.add(round, session)
         self._state.session = None
-        self._round_record = None
+        self._between_rounds = None
         effects: list[Effect] = [Emit(note) for note in events.refutations(self._plan, session)]
-        effects += [Emit(record), self._adopt(round)]
+        effects += [Emit(between_rounds.record), self._adopt(round)]
         self._state.round = Round(round + 1)
         if round >= self._plan.rounds:
             return effects + self._go_on_after_training(round, session, now)
@@ -580,7 +640,8 @@ class GroupMachine:
         if self._inbox.past.last is not None:  # A committee without this peer has settled the last average.
             ending.common = self._inbox.past.last.released
             self._state.round = Round(max(round, ending.common.round) + 1)
-        if ending.common is not None or self._state.stop_asked:
+        has_last_average = ending.common is not None
+        if has_last_average or self._state.stop_asked:
             return self._leave(now)
         has_ended_elsewhere = (
             ending.have_others_left() or self._giving_up.is_stranded(session) or ending.holders.settled is not None
@@ -597,11 +658,12 @@ class GroupMachine:
         front = self._front()
         self._state.round = Round(max(self.round, self._state.skip_through + 1))
         if self.round < self._plan.rounds and self._training.is_over(self.round, self.released):
+            # Training has stopped early, so its remaining rounds are skipped.
             note = events.passed_over(self.round, self._plan)
             self._state.last_training = self.released
             self._state.round = Round(self._plan.rounds)
             return [Emit(note), *self._begin_round_or_sync(now)]
-        if front < self.round + 2 or self._presence.is_awaited_in(self.round):
+        if front < self.round + SYNC_LAG or self._presence.is_awaited_in(self.round):
             return self._begin_round(now)
         self._state.round = front
         return self._syncing.begin(now, self._stage, is_final=False)
@@ -629,7 +691,7 @@ class GroupMachine:
         return self._ending.goodbye(place, self.round, self._state.carried.released)
 
     def _leave(self, now: Seconds) -> list[Effect]:
-        """Say goodbye, and stay until the others have what they may still ask for: their own goodbye says so."""
+        """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""
         byes = [effect for place in self._members.linked() for effect in self._goodbye(place)]
         return [*self._state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._ending.linger))]
 
@@ -649,26 +711,32 @@ class GroupMachine:
 
     def _set_wake(self, now: Seconds) -> list[Effect]:
         """Have this machine called when its next deadline comes."""
+        wakes_at = min([at for at in self._deadlines(now) if at is not None], default=None)
+        if wakes_at == self._wakes_at:
+            return []
+        self._wakes_at = wakes_at
+        return [CancelTimer(WAKE)] if wakes_at is None else [SetTimer(WAKE, Seconds(wakes_at))]
+
+    def _deadlines(self, now: Seconds) -> list[float | None]:
+        """Return the times at which something may happen in the present state, even without an input."""
         times: list[float | None] = []
         if self._state.phase is State.SYNCING:
             times.append(self._syncing.wakes_at)
         if self._state.phase is State.LEAVING:
             times.append(self._ending.changes_at(now))
-        if self._round_record is not None and self._is_checkpoint_written:
-            times += [at for at in (self._pace.enter_at, self._gives_up_at) if at is not None and now < at]
-        if self.session is not None and self._round_record is None:
+        if self._between_rounds is not None:
+            if self._between_rounds.is_checkpoint_written:
+                times += [at for at in (self._pace.enter_at, self._member_wait.fails_at) if at is not None and now < at]
+        elif self.session is not None:
             deadlines = (
                 self.session.wakes_at,
                 self._behind.leave_at,
+                self._committee_deadline,
                 self._training.advert_at,
                 self._presence.gone_at,
                 self._pace.skip_at,
                 self._median.wakes_at,
-                self._gives_up_at,
+                self._member_wait.fails_at,
             )
             times += [at for at in deadlines if at is not None and now < at < math.inf]
-        wakes_at = min([at for at in times if at is not None], default=None)
-        if wakes_at == self._wakes_at:
-            return []
-        self._wakes_at = wakes_at
-        return [CancelTimer(WAKE)] if wakes_at is None else [SetTimer(WAKE, Seconds(wakes_at))]
+        return times

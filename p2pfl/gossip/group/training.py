@@ -1,4 +1,12 @@
-"""The local steps of a peer: when they should be done, and what they add to a base that may have changed meanwhile."""
+"""Keeps track of a peer's local training steps, for the state machine in `machine.py` and for `own_model.py`.
+
+The steps run outside the machine. It requests them with the effect `Train`, and gets the input `Trained` when they are
+done. They begin from the *base*, the last average that the peer has adopted. If they outlast their round, the peer may
+have a newer base by then; `move` carries their result over to it.
+
+Shortly before the steps are expected to end, the peer *advertises*: it tells its group that it will take part in the
+round's sum. The charter may limit the steps of a round to a number of seconds, the *window*.
+"""
 
 import math
 
@@ -9,10 +17,11 @@ from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 
 SLACK = 2.0
-"""How many times as long as in the last round the others wait for a round's local steps; a guess."""
+"""The others wait for a round's local steps up to this multiple of the time that the last ones took. A guess."""
+VETO_ROUNDS = 2
+"""Training can stop early (`training.patience`). In so many rounds after that, a member can veto the stop."""
 AFTER_END = 5
-"""How many rounds run after training has stopped early (`training.patience`). A member may object with a *veto*: these
-are sent in the first two rounds, and seen by all in the others."""
+"""How many rounds run after an early stop: the `VETO_ROUNDS`, and some more in which a veto reaches all members."""
 
 
 class LocalTraining:
@@ -23,12 +32,13 @@ class LocalTraining:
     Attributes:
         loss: the mean loss of the steps that ended in this round; None if there were none, or noise hides it.
         steps: how many local steps ended in this round.
-        advert_at: when the end is near enough for this peer to advertise that it takes part; None if it does not train.
+        advert_at: when this peer advertises; None if it does not train in this round.
     """
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
-        self._usual_seconds = plan.window  # as long as the last round's steps took, unless a window bounds them
+        self._expected_seconds = plan.window
+        """How long the steps take: the window, or without one as long as they took last time."""
         self._round_began = 0.0
         self._steps_began = 0.0
         self._base_of_steps: Vector | None = None
@@ -45,22 +55,30 @@ class LocalTraining:
         return self._base_of_steps is not None
 
     def is_over(self, round: Round, released: Round) -> bool:
-        """Return whether the rounds with training from this one on can be passed over, given the last average's round.
+        """Return whether training has stopped early for good, so that its remaining rounds can be skipped.
 
-        It follows from the round's number, so members that have missed an average go on together with the others.
+        The answer depends on the round's number, so that members that have missed an average skip with the others.
+
+        Args:
+            round: the round that this peer would enter next.
+            released: the round of the last average that it has adopted.
         """
-        ended = self._stopped_in
-        plan = self._plan
-        is_combined = plan.combines and plan.stops_together
-        # All members adopt one average if they are in one group, or combine their groups in every round.
-        is_for_all = plan.graph is None and (2 * plan.group_size > len(plan.roster) or is_combined)
-        if ended is None or not is_for_all:
+        if self._stopped_in is None or not self._do_all_adopt_one_average():
             return False
-        has_seen_vetoes = released >= ended + 2  # see `AFTER_END`
-        return round >= ended + AFTER_END and has_seen_vetoes
+        has_seen_vetoes = released >= self._stopped_in + VETO_ROUNDS  # Vetoes travel in the averages.
+        return round >= self._stopped_in + AFTER_END and has_seen_vetoes
+
+    def _do_all_adopt_one_average(self) -> bool:
+        """Return whether all members get the same average in each round, and so learn of a stop together."""
+        plan = self._plan
+        if plan.graph is not None:  # On a fixed graph, each peer averages only with its neighbors.
+            return False
+        is_one_group = 2 * plan.group_size > len(plan.roster)
+        combines_groups_in_each_round = plan.combines and plan.stops_together
+        return is_one_group or combines_groups_in_each_round
 
     def enter_round(self, now: Seconds) -> None:
-        """Begin to count anew; steps under way go on."""
+        """Reset what is recorded about the current round. Steps that are under way go on."""
         self._round_began = now
         self.loss = None
         self.steps = 0
@@ -75,7 +93,7 @@ class LocalTraining:
             now: the time.
             lead: how many seconds before the expected end this peer advertises.
         """
-        self.advert_at = max(now, now + min(self._plan.window, self._usual_seconds) - lead)
+        self.advert_at = max(now, now + min(self._plan.window, self._expected_seconds) - lead)
         if self.is_under_way:
             return []
         self._base_of_steps = start.base
@@ -83,13 +101,10 @@ class LocalTraining:
         return [Train(round, start.model, self._plan.window, start.mixed)]
 
     def latest_end(self, now: Seconds) -> float | None:
-        """Return by when the steps should be done, once it is time to advertise that; else None.
-
-        It is a bound, not the mean: steps take longer in some rounds than in others.
-        """
+        """Return by when the steps should be done at the latest; None before it is time to advertise."""
         if self.advert_at is None or now < self.advert_at:
             return None
-        return self._round_began + min(self._plan.window, SLACK * self._usual_seconds)
+        return self._round_began + min(self._plan.window, SLACK * self._expected_seconds)
 
     def end(self, trained: Trained, now: Seconds) -> Vector:
         """Take note that the steps are done; return the base that they began from."""
@@ -98,7 +113,7 @@ class LocalTraining:
         base = self._base_of_steps
         self._base_of_steps = None
         if self._plan.window == math.inf:
-            self._usual_seconds = now - self._steps_began
+            self._expected_seconds = now - self._steps_began
         self.loss = trained.loss
         self.steps = trained.steps
         self._stopped_in = trained.ended_in
@@ -114,6 +129,8 @@ class LocalTraining:
         """
         if old is new:
             return vector
-        moved = new - old
-        moved[self._plan.parameters - self._plan.fixed :] = 0.0
-        return vector + moved
+        shift = new - old
+        # The last `fixed` values are the trainer's own data, such as losses, and no parameters of the model.
+        model_size = self._plan.parameters - self._plan.fixed
+        shift[model_size:] = 0.0
+        return vector + shift
