@@ -1,7 +1,9 @@
-"""Reads the cells of a file as the kept answers say. Nothing here decides from a row how another one is read.
+"""Reads a table's file in a fixed way, so that no row can affect how another one is read.
 
-The *kept answers* (`answers.py`) say how a file is written. They were guessed once, and the member has stored them.
-`translate.py` reads this way for trainings with noise, where one row must not change what becomes of the others.
+Usually p2pfl guesses from a file's rows how it is written: its format, encoding, separator and header. A training with
+differential privacy must not do that, since one row could then change what becomes of all others. So the guess is made
+once, and the member stores it as the *kept answers* (`answers.py`). `translate.py` reads the file with them through
+this module. For the same reason, a row or cell that cannot be read never raises an error here.
 """
 
 import json
@@ -53,32 +55,34 @@ def header_names(path: Path, answers: FileAnswers) -> tuple[str, ...]:
 
 
 def read_kept(path: Path, answers: FileAnswers, wanted: Collection[str], options: ReadOptions) -> Columns:
-    """Read the wanted columns of a file, without the lines that are no rows.
+    """Read the wanted columns of a file, without lines that hold no data, such as totals or units.
 
     Raises:
         InvalidConfig: the file as a whole cannot be read. No line or cell is a reason for that.
     """
-    telling_no_rows = {name for cells in answers.no_rows for name in cells}
+    # Each entry of `no_rows` recognizes such lines by some cells, as {"region": "Total"}. Those columns are read, too.
+    marker_columns = {name for marker in answers.no_rows for name in marker}
 
     def choose(written: Sequence[str]) -> list[int]:
+        """Return the positions of the columns to read, given the names in the file's header."""
         names = [name_of(name) for name in written]
-        matched = matched_names(names, wanted)
-        return [at for at, name in enumerate(names) if matched[at] in wanted or name in telling_no_rows]
+        matched = matched_names(names, wanted)  # each name in the spelling of `wanted`, if it is one of them
+        return [at for at, name in enumerate(names) if matched[at] in wanted or name in marker_columns]
 
     with opened(path, _fixed_format(answers)) as source:
         _verify_format(path, source, answers)
         columns = replace(read_source(source, answers, choose, options), options=options)
-    lines: dict[int, str] = {}
-    for cells in answers.no_rows:
-        rows = columns.numbers_of_rows[_rows_with(columns, cells)]
-        lines |= dict.fromkeys(rows.tolist(), "totals, units or a remark, or was in reading.skip")
-    return columns.without(lines).named_as(wanted)
+    skipped: dict[int, str] = {}  # by row number, what the line holds; for a note to the user
+    for marker in answers.no_rows:
+        row_numbers_with_marker = columns.numbers_of_rows[_rows_with(columns, marker)].tolist()
+        skipped |= dict.fromkeys(row_numbers_with_marker, "totals, units or a remark, or was in reading.skip")
+    return columns.without(skipped).named_as(wanted)
 
 
 def read_source(
     source: Source, answers: FileAnswers, choose: Callable[[Sequence[str]], list[int]], options: ReadOptions
 ) -> Columns:
-    """Read at least the columns at the positions that `choose` gives for the names."""
+    """Read an open file with the reader of its format. `choose` picks columns; some readers return all of them."""
     file = source.file
     encoding = answers.encoding or "utf-8"
     if answers.text is not None:
@@ -90,7 +94,7 @@ def read_source(
         return _read_json(file, encoding, answers.names, choose(answers.names))
     if source.format == "query":
         return columns_of(*read_query(file, MAX_BYTES, options.encoding, takes_any_text=True))
-    if source.format in READERS:
+    if source.format in READERS:  # the files of statistics programs
         content = read_statistics(file, source.format, None, encoding)
         return columns_of_named(content.table, content.labels, content.notes)
     return columns_of(*read_typed(file, source.format, choose, None))
@@ -98,12 +102,13 @@ def read_source(
 
 def columns_of_lines(lines: Lines) -> Columns:
     """Return the columns of a text file."""
+    # Rows keep their numbers in the file, which also counts lines with a wrong number of cells, and others left out.
     numbers = row_numbers(len(lines.table), [*lines.ragged, *lines.others])
-    return Columns(lines.names, lines.ragged, numbers, (), None, lines.table, left_out=lines.others)
+    return Columns(lines.names, lines.ragged, numbers, notes=(), decimal=None, table=lines.table, left_out=lines.others)
 
 
 def json_rows(path: Path, encoding: str) -> Iterator[dict[str, Any] | None]:
-    """Yield each object of a file that is one list of them, or else of each line; None for what is no object."""
+    """Yield the rows of a JSON file: the items of its one list, or else its lines. None stands for a non-object."""
     lines = [line for line in lines_of(path, encoding, MAX_BYTES) if line and line.strip()]
     if lines and lines[0].lstrip().startswith("["):
         whole_file = _parsed("\n".join(lines))
@@ -117,7 +122,8 @@ def json_rows(path: Path, encoding: str) -> Iterator[dict[str, Any] | None]:
 def cell_texts(cells: Any) -> tuple[Any, NDArray[np.int64]]:
     """Return a column's different cells as an Arrow array of text, and each row's position in it; -1 for a null.
 
-    A cell has the same text whether the others are numbers or not. A stored fraction keeps its mark `STORED`.
+    A cell gets the same text whether the other cells are numbers or not. A number with decimals that the file stores as
+    a number ends in the suffix `STORED`, so that 1.234 is not later taken for the text of 1234.
     """
     import pyarrow as pa  # noqa: PLC0415
 
@@ -132,16 +138,17 @@ def cell_texts(cells: Any) -> tuple[Any, NDArray[np.int64]]:
 
 
 def shown_texts(cells: Any) -> tuple[list[str], NDArray[np.int64]]:
-    """Return what `cell_texts` does, as a person sees the cells."""
+    """Return the same as `cell_texts`, but with the texts as a list, and without the suffix `STORED`."""
     texts, codes = cell_texts(cells)
     return [text.removesuffix(STORED) for text in texts.to_pylist()], codes
 
 
 def _texts(values: Any) -> Any:
-    """Return cells as text. If Arrow cannot write one, the others are tried in halves."""
+    """Return cells as text, with `NO_TEXT` for each that Arrow cannot convert. Bisection finds these cells."""
     import pyarrow as pa  # noqa: PLC0415
 
-    if pa.types.is_floating(values.type):  # `as_text` would ask whether all are whole
+    # `as_text` writes 3.0 as 3 only if all values are whole numbers, so one cell would affect the others.
+    if pa.types.is_floating(values.type):
         return values.cast(pa.string())
     try:
         texts = as_text(values)
@@ -155,7 +162,10 @@ def _texts(values: Any) -> Any:
 
 
 def _fixed_format(answers: FileAnswers) -> str | None:
-    """Return the format if the content must not decide it: JSON has no header, so its first row would."""
+    """Return the format in which to open the file; None to detect it from the file's beginning.
+
+    JSON has no header, so its beginning is a row, on which the format must not depend.
+    """
     return "JSON" if answers.format == "JSON" else None
 
 
@@ -177,6 +187,7 @@ def _rows_with(columns: Columns, cells: Mapping[str, str]) -> NDArray[np.int64]:
 
 
 def _read_json(path: Path, encoding: str, names: Sequence[str], places: Sequence[int]) -> Columns:
+    """Read the columns at these positions in `names`. Rows that are no JSON objects are listed as broken."""
     import pyarrow as pa  # noqa: PLC0415
 
     cells: dict[int, list[Any]] = {place: [] for place in places}
@@ -189,7 +200,7 @@ def _read_json(path: Path, encoding: str, names: Sequence[str], places: Sequence
             cell = row.get(names[place])
             column.append(NO_TEXT if isinstance(cell, list | dict) else cell)
     table = pa.table({str(place): column_part(column) for place, column in cells.items()})
-    return Columns(tuple(names), tuple(broken), row_numbers(len(table), broken), (), None, table)
+    return Columns(tuple(names), tuple(broken), row_numbers(len(table), broken), notes=(), decimal=None, table=table)
 
 
 def _whole_number(digits: str) -> int | float:
@@ -200,7 +211,7 @@ def _whole_number(digits: str) -> int | float:
 
 
 _DECODER = json.JSONDecoder(parse_int=_whole_number, strict=False)
-"""Takes any number and any text, because in a list one cell that fails would take all rows with it."""
+"""Accepts any number and any text. If the file is one list, a single cell that failed would lose all rows."""
 
 
 def _parsed(text: str) -> Any:

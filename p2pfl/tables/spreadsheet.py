@@ -2,6 +2,10 @@
 
 The library calamine reads the cells. A `Scan` (`sheet_scan.py`) adds what it does not tell: formulas without a result,
 percent formats, and stray cells so *far* from the table that the sheet would not fit the memory.
+
+A sheet is read in one of two ways. The first time, this module finds the sheet and its header, and returns what it has
+decided as `SheetAnswers`. A training with differential privacy passes these back as the *kept* answers. Then nothing is
+decided again, so that no single row can change how the others are read, or make the file unreadable.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,6 +26,8 @@ from p2pfl.tables.values import cell_text, column_part, joined
 
 CHUNK_CELLS = 1_000_000
 """Cells that are held as Python objects at once."""
+HEADER_SEARCH_ROWS = 10 * MAX_TITLES
+"""The rows among which the header is looked for: the titles above it, with ample room for empty rows."""
 UNCALCULATED = "#NOT CALCULATED"
 """Stands for a formula without a result. It is neither a number nor missing."""
 UNREADABLE = "#NOT READABLE"
@@ -50,8 +56,8 @@ class Sheet:
         names: those in the header.
         table: an Arrow table of the rows below it, whose columns are named by their position and hold numbers, or text
             if a column has any.
-        notes: how it was read, where that is not plain.
-        answers: the same for a later reading.
+        notes: remarks for the user on how it was read.
+        answers: where the table is and how it was read, so that a later reading can do the same.
         shown_in_percent: the positions of the columns in which most numbers are shown in percent.
     """
 
@@ -74,12 +80,12 @@ def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = Non
     header_row = kept.header if kept else options.header
     try:
         scans = scan_sheets(path)
-        trimmed = None
-        if kept is not None and kept.name in scans and scans[kept.name].far:  # one row must not make it unreadable
+        trimmed = None  # a copy of the workbook in memory, without the far cells
+        if kept is not None and kept.name in scans and scans[kept.name].far:  # A first reading would refuse the sheet.
             trimmed = without_far_cells(path, scans[kept.name], kept.header)
             scans = scan_sheets(trimmed)
             trimmed.seek(0)
-        # From an open file, calamine reads whatever the name's ending is.
+        # calamine gets an open file, because with a path it would go by the file's extension.
         with path.open("rb") as file, CalamineWorkbook.from_filelike(trimmed or file) as book:
             sheet, notes = _chosen(path, book, wanted, scans)
             return _table_in(path, sheet, scans.get(sheet.name), notes, header_row, kept)
@@ -91,12 +97,19 @@ def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = Non
 def _table_in(
     path: Path, sheet: Any, scan: Scan | None, notes: list[Note], header_row: int | None, kept: SheetAnswers | None
 ) -> Sheet:
-    """Find the header in a sheet, unless `header_row` gives it from 1, and read the rows below. Adds to `notes`."""
+    """Return the table in a sheet.
+
+    Args:
+        path: the workbook, for messages.
+        sheet: calamine's sheet.
+        scan: what the sheet's XML shows; None if there is no scan of it.
+        notes: the notes so far. More are added to this list.
+        header_row: the row of the header, from 1; None to find it.
+        kept: the answers of an earlier reading; None to decide from the sheet.
+    """
     # Some programs store 0 as the result of each formula that they have not calculated.
     are_zeros_stale = kept.uncalculated if kept else bool(scan and scan.is_uncalculated)
-    uncalculated = [] if scan is None else list(scan.without_result)
-    if scan is not None and are_zeros_stale:
-        uncalculated += scan.zeros
+    uncalculated = _uncalculated_cells(scan, are_zeros_stale=are_zeros_stale)
     if uncalculated:
         first_row, _ = min(uncalculated)
         problem = f"formulas were never calculated, the first in row {first_row + 1} of the sheet"
@@ -105,15 +118,14 @@ def _table_in(
     if merged:
         notes.append(Note("layout", "cells that are merged over several rows count for each of them"))
 
+    # The header is among the first rows, which are read ahead as `top`. `rows` then yields the remaining ones.
     first_place = (header_row or 1) - 1
     rows = _as_seen(sheet, uncalculated, merged)
     rows = dropwhile(lambda row: row.place < first_place or all(cell == "" for cell in row.cells), rows)
-    top = list(islice(rows, 10 * MAX_TITLES))
-    texts = (_Row(row.place, [cell_text(cell) for cell in row.cells]) for row in top)
-    filled = [row for row in texts if any(row.cells)]
-    if not filled:
+    top = list(islice(rows, HEADER_SEARCH_ROWS))
+    header = _header_among(top, is_first=bool(header_row))
+    if header is None:
         raise InvalidConfig(f"{path}: the sheet {sheet.name!r} is empty; it needs a header and rows")
-    header = filled[0] if header_row else filled[header_of([row.cells for row in filled])]
     if header.place > 0:
         text = f"the header is in row {header.place + 1} of the sheet; the rows above it are skipped"
         notes.append(Note("layout", text))
@@ -124,7 +136,24 @@ def _table_in(
     return Sheet(tuple(map(name_of, header.cells)), table, tuple(notes), answers, in_percent)
 
 
+def _uncalculated_cells(scan: Scan | None, *, are_zeros_stale: bool) -> list[Cell]:
+    """Return the row and column of each formula that has no real result."""
+    if scan is None:
+        return []
+    return [*scan.without_result, *scan.zeros] if are_zeros_stale else [*scan.without_result]
+
+
+def _header_among(top: list[_Row], *, is_first: bool) -> _Row | None:
+    """Return the header as texts: the first filled row, or else the one that looks like it; None if none is filled."""
+    texts = (_Row(row.place, [cell_text(cell) for cell in row.cells]) for row in top)
+    filled = [row for row in texts if any(row.cells)]
+    if not filled:
+        return None
+    return filled[0] if is_first else filled[header_of([row.cells for row in filled])]
+
+
 def _arrow_table(rows: Iterator[list[Any]], width: int) -> Any:
+    """Return rows as an Arrow table. They are converted in blocks, so that few cells are Python objects at once."""
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     parts: list[list[Any]] = [[] for _ in range(width)]
@@ -164,15 +193,9 @@ def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]
     hidden = [each.name for each in sheets if each.visible != SheetVisibleEnum.Visible]
     names = [wanted] if wanted else [each.name for each in sheets if each.name not in hidden]
     far = [name for name in names if name in scans and scans[name].far]
-    largest = None
-    filled = [*far]
-    for sheet in (book.get_sheet_by_name(name) for name in names if name not in far):
-        if sheet.start is None:  # an empty sheet
-            continue
-        filled.append(sheet.name)
-        if largest is None or sheet.height * sheet.width > largest.height * largest.width:
-            largest = sheet
+    largest, filled = _largest_sheet(book, [name for name in names if name not in far])
     for name in far:
+        # It is not loaded, so the sheets are compared by the size of their XML.
         may_be_larger = largest is None or largest.name not in scans or scans[name].size > scans[largest.name].size
         if may_be_larger:
             what = f"the sheet {name!r} has single cells far from its table, as far as {scans[name].far}"
@@ -180,9 +203,25 @@ def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]
             raise UnclearReading(f"{path}: {what}", advice=advice, setting="sheet")
     if largest is None:
         raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
-    others = [name for name in (*filled, *hidden) if name != largest.name and not wanted]
+    others = [name for name in (*far, *filled, *hidden) if name != largest.name]
+    if wanted or not others:
+        return largest, []
     note = f"the sheet {largest.name!r} is read, and not {_listed(others)}; reading.sheet in peer.toml names another"
-    return largest, [Note("layout", note, setting="sheet")] if others else []
+    return largest, [Note("layout", note, setting="sheet")]
+
+
+def _largest_sheet(book: Any, names: Iterable[str]) -> tuple[Any, list[str]]:
+    """Return the sheet with the most cells among these, or None if all are empty; and the names of the filled ones."""
+    largest = None
+    filled = []
+    for name in names:
+        sheet = book.get_sheet_by_name(name)
+        if sheet.start is None:  # an empty sheet
+            continue
+        filled.append(sheet.name)
+        if largest is None or sheet.height * sheet.width > largest.height * largest.width:
+            largest = sheet
+    return largest, filled
 
 
 def _listed(names: Iterable[str]) -> str:
@@ -225,7 +264,8 @@ def _rows(sheet: Any) -> Iterator[list[Any]]:
         try:
             cells = next(rows)
         except BaseException as error:
-            # A duration beyond Python's range, or beyond Rust's. The class of a panic cannot be imported.
+            # A cell with a huge duration makes calamine raise `OverflowError`, or panic in its Rust code. The
+            # exception of a panic cannot be imported, so it is recognized by its name.
             if not isinstance(error, OverflowError) and type(error).__name__ != "PanicException":
                 raise
             cells = [UNREADABLE] * sheet.width

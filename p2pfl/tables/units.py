@@ -1,4 +1,10 @@
-"""Finds cells whose spelling may give them another unit than the one that a model learns, or has learned, from."""
+"""Finds cells that may be in another unit than the one that a model learns, or has learned, from.
+
+For example, a model may have learned 12% as 12 or as 0.12, and a table to score may write it as "12%", "12" or "0.12".
+A column's *notation* (`percent`, `fraction`, `date` or `plain`) says which is meant, if the charter or the member has
+set one. Otherwise the only hint is the column's range in the charter, its *span*. Where that does not decide either,
+the readers of numbers get a `Doubt` from this file, which tells the user how to settle it.
+"""
 
 from dataclasses import dataclass
 
@@ -9,23 +15,25 @@ from p2pfl.tables.dates import may_hold_years
 from p2pfl.tables.read_options import key_of
 
 Span = tuple[float, float]
-"""The charter's range of a column."""
-PERCENT_POINTS = 10.0
-"""A range that ends above this does not count fractions, which would be above 1000 %. A guess."""
-MAX_PERCENT = 1000.0
-"""A range that ends above this tells nothing of percent: it is one of amounts, or that of a study, which has none."""
+"""The lowest and the highest value of a column, according to the charter."""
+
+# The upper end of a span hints at the column's unit. All three limits are guesses.
 MAX_FRACTION = 2.0
-"""A range that ends at or below this may be one of fractions. Drafts of shares up to 100 % end there."""
+"""Up to this, a column probably holds fractions. Drafts give shares of up to 100 % a span that ends here."""
+PERCENT_POINTS = 10.0
+"""Above this, a column does not hold fractions, since they would exceed 1000 %."""
+MAX_PERCENT = 1000.0
+"""Above this, a span gives no hint: the column holds large amounts, or belongs to a study, which sets no range."""
 
 
 @dataclass(frozen=True)
 class Doubt:
-    """Cells that have two readings, where nothing decides. Their values are not to be used.
+    """Cells that can be read in two ways, with no way to tell which is right. Their values must not be used.
 
     Attributes:
         cells: which they are, bool [n].
-        problem: what such a cell has; with `is_of_column`, a sentence about the column.
-        advice: how to decide.
+        problem: describes such a cell, as "a date, and ..."; with `is_of_column`, it is a sentence about the column.
+        advice: how the user can settle the doubt.
         setting: the key of `reading` that the advice names, if any.
         is_of_column: whether no single row is at fault.
         is_of_unit: whether the readings differ in their unit. If all rows have such a cell, the file is refused.
@@ -41,22 +49,27 @@ class Doubt:
 
 def notation_by_range(span: Span | None) -> str:
     """Return what 12% is taken for where neither the charter nor the member says: `fraction` or `percent`."""
-    return "fraction" if span is None or span[1] <= PERCENT_POINTS else "percent"
+    if span is None:
+        return "fraction"
+    _, high = span
+    return "fraction" if high <= PERCENT_POINTS else "percent"
 
 
 def doubt_about_percent(name: str, in_percent: NDArray[np.bool_], span: Span) -> Doubt | None:
     """Return a doubt about cells with a percent sign, in a column without a notation, unless its range decides.
 
-    A range of 0 to 10 holds rates of interest in percent just as well as ratios.
+    A range of 0 to 100 means percent. One of 0 to 10 decides nothing: it fits interest rates in percent, and ratios.
     """
-    if PERCENT_POINTS < span[1] <= MAX_PERCENT:
+    _, high = span
+    is_surely_percent = PERCENT_POINTS < high <= MAX_PERCENT
+    if is_surely_percent:
         return None
     return percent_doubt(name, in_percent)
 
 
 def percent_doubt(name: str, cells: NDArray[np.bool_]) -> Doubt:
     """Return the doubt whether these cells count percent or fractions."""
-    advice = f"say which: {_answer(name, 'percent or fraction')}"
+    advice = f"say which: {_how_to_set(name, 'percent or fraction')}"
     return Doubt(cells, "a number in percent, and the model may count 12% as 12 or as 0.12", advice, is_of_unit=True)
 
 
@@ -64,32 +77,36 @@ def doubt_about_dates(name: str, is_date: NDArray[np.bool_], span: Span) -> Doub
     """Return a doubt about dates in a column without a notation, unless its range is one of years."""
     if may_hold_years(span):
         return None
-    advice = f"write it as in training, or if the model counts years, say so: {_answer(name, 'date')}"
+    advice = f"write it as in training, or if the model counts years, say so: {_how_to_set(name, 'date')}"
     return Doubt(is_date, "a date, and the model has learned from plain numbers", advice, is_of_unit=True)
 
 
 def doubt_about_fractions(name: str, values: NDArray[np.float64], span: Span) -> Doubt | None:
     """Return a doubt about numbers without a percent sign that are too large for a column of fractions."""
-    size = max(map(abs, span))
-    largest = 1.0 if size > MAX_PERCENT else 2 * size
-    is_large = np.abs(values) > largest
+    extent = max(map(abs, span))
+    is_span_informative = extent <= MAX_PERCENT
+    # A fraction may be somewhat beyond the span. Without a useful span, it is expected to be at most 100 %.
+    largest_fraction = 2 * extent if is_span_informative else 1.0
+    is_large = np.abs(values) > largest_fraction
     if not is_large.any():
         return None
-    is_present = ~np.isnan(values) & (values != 0)
-    # If most are too large, the others count percent, too.
-    cells = is_present if 2 * is_large.sum() > is_present.sum() else is_large
-    advice = f"add the percent sign, or if it is a fraction, say so: {_answer(name, 'plain')}"
+    is_nonzero = ~np.isnan(values) & (values != 0)
+    # If most numbers are too large, the whole column is probably in percent, and its small numbers are in doubt, too.
+    are_most_large = 2 * is_large.sum() > is_nonzero.sum()
+    cells = is_nonzero if are_most_large else is_large
+    advice = f"add the percent sign, or if it is a fraction, say so: {_how_to_set(name, 'plain')}"
     return Doubt(
         cells, "a large number without a percent sign, and the model has learned 12% as 0.12", advice, is_of_unit=True
     )
 
 
-def _answer(name: str, notation: str) -> str:
+def _how_to_set(name: str, notation: str) -> str:
+    """Return the advice on how to set the notation of a column."""
     return f"predict --read columns.{key_of(name)}.notation={notation}, or the same under reading in peer.toml"
 
 
 def other_unit(values: NDArray[np.float64], span: Span) -> str:
-    """Return by what all numbers must be multiplied or divided to fit a range, or nothing if that does not help."""
+    """Return a phrase such as "divided by 100" if that makes all values fit the span; else an empty string."""
     low, high = span
     for factor in (100, 1000):
         for how, scaled in ((f"divided by {factor}", values / factor), (f"multiplied by {factor}", values * factor)):
