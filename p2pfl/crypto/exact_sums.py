@@ -1,8 +1,12 @@
-"""Counts and reals as words that can be masked, and that add up without rounding.
+"""Encodes a member's counts and reals as integers, which can be masked and then added up without rounding.
 
-A count is a word of 64 bits. A real is an integer of 512 bits with 256 behind the point. That holds every float64 from
-1e-61 to 1e74, so no study has to choose a scale. Reals are shifted so that none is negative. Then a whole vector of
-them adds up as one long integer, and a mask of that length hides all of it, also its carries.
+A study adds up numbers of all members. Each member encodes its own as 64-bit *words* (`to_words`), and hides them by
+adding random masks that cancel in the total (`add_words`). The total is then decoded (`from_words`).
+
+A count is one word. A real is a fixed-point integer of 512 bits, 256 of them behind the point, and is stored in eight
+words, its *limbs*. That holds every float64 from 1e-61 to 1e74, so no study has to choose a scale. A constant is added
+to each real so that none is negative. Then a whole vector of them adds up as one long integer, and a mask of that
+length hides all of it, also its carries.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,13 +23,20 @@ LIMBS = 8
 REAL_BYTES = 64
 SHIFT = 1 << 504
 """What each member adds to the integer of a real, so that it is not negative."""
-LARGEST_REAL, LARGEST_COUNT = 2.0**247, 2**56
-"""So that the parts of 128 members cannot overflow."""
-_HEAD_BITS = 54
+LARGEST_REAL = 2.0**247
+"""Its integer is 2^503, half of `SHIFT`. So the shifted reals of 128 members add up to less than 2^512."""
+LARGEST_COUNT = 2**56
+"""The counts of 128 members add up to less than 2^63."""
+_MANTISSA_BITS = 54
+"""The 53 significant bits of a float64, and a zero bit below them."""
 
 
 def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
     """Return a member's part of a sum as uint64: [count, 1] for integers, and [count, 8] for reals.
+
+    Args:
+        values: this member's numbers, of any shape.
+        entropy: returns so many random bytes, as `os.urandom` does.
 
     Raises:
         NoAnswer: there are too many values.
@@ -42,39 +53,51 @@ def to_words(values: Array, entropy: Callable[[int], bytes]) -> Array:
 
 
 def _real_words(reals: Array, entropy: Callable[[int], bytes]) -> Array:
-    """Return each of `reals` [count] as the integer head * 2^place + random bits below that + `SHIFT`, in limbs.
+    """Return `reals` [count] as shifted fixed-point integers, uint64 [count, LIMBS].
 
-    `head` has the 53 bits of the float64 and one more. The random bits move the real by up to half a unit of its last
-    place, to either side. Without them, the total's zeros would show the size of the smallest member.
+    A float64 fills only a few of the 512 bits. From the highest bit down, its integer is
+
+        sign bits | mantissa, 54 bits | `position` random bits
+
+    If the low bits were zeros, the lowest nonzero bit of the total would reveal the magnitude of the smallest member's
+    value. The random bits change a real by at most half a unit in its last place, up or down.
     """
     if not (np.abs(reals) < LARGEST_REAL).all():
         raise InvalidConfig("a sum is not finite, or above 1e74; choose a larger unit for the largest column")
     random = np.frombuffer(entropy(REAL_BYTES * reals.size), "<i8").reshape(-1, LIMBS)
     _, exponent = np.frexp(reals)
-    # 0 and tiny values have place 0, and so no random bits.
-    place = np.maximum(exponent.astype(np.int64) + (POINT - _HEAD_BITS), 0)
-    place[reals == 0] = 0
-    head = np.ldexp(reals, POINT - place).astype(np.int64)
-    # The random bits only add, up to one unit of `head`. So a coin decides whether `head` is lowered by one first.
-    coin = random[:, -1] < 0  # The highest random bit, which is used for nothing else.
-    head -= coin & (place > 0)
-    limbs = _limbs(head, place, random)
-    limbs[:, -1] += SHIFT >> (64 * (LIMBS - 1))
+    # The bit at which the mantissa begins. For 0 and for tiny values that is bit 0, so they get no random bits.
+    position = np.maximum(exponent.astype(np.int64) + (POINT - _MANTISSA_BITS), 0)
+    position[reals == 0] = 0
+    mantissa = np.ldexp(reals, POINT - position).astype(np.int64)
+    # The random bits add between 0 and 1 to the mantissa. Subtracting 1 in half of the cases removes that bias.
+    is_lowered = random[:, -1] < 0  # The highest random bit, which is used for nothing else.
+    mantissa -= is_lowered & (position > 0)
+    limbs = _limbs(mantissa, position, random)
+    limbs[:, -1] += SHIFT >> (64 * (LIMBS - 1))  # `SHIFT` has its one bit in the highest limb.
     return limbs.astype("<u8", order="C")
 
 
-def _limbs(head: Array, place: Array, random: Array) -> Array:
-    """Return head * 2^place as int64 [count, LIMBS], in two's complement, with the bits of `random` below `place`."""
-    limb, bit = np.divmod(place, 64)  # `head` begins at this bit of this limb, and may reach into the next limb.
-    rows = np.arange(len(head))
-    # Below `head` the limbs are random, and above it they repeat its sign. A spare limb on top is cut off at the end.
-    is_below_head = np.arange(LIMBS + 1) < limb[:, None]
+def _limbs(mantissa: Array, position: Array, random: Array) -> Array:
+    """Return mantissa * 2^position in two's complement, with random bits below `position`, as int64 [count, LIMBS].
+
+    Args:
+        mantissa: int64 [count].
+        position: int64 [count].
+        random: int64 [count, LIMBS].
+    """
+    limb, bit = np.divmod(position, 64)  # The mantissa begins at this bit of this limb, and may reach into the next.
+    rows = np.arange(len(mantissa))
+    # First fill whole limbs: random ones below the mantissa, and copies of its sign bit from there up. There is one
+    # spare limb on top, so that `limb + 1` always exists.
+    is_below_mantissa = np.arange(LIMBS + 1) < limb[:, None]
     random_with_spare = np.concatenate([random, random[:, :1]], axis=1)
-    sign_limb = head[:, None] >> 63
-    limbs = np.where(is_below_head, random_with_spare, sign_limb)
+    sign_limb = mantissa[:, None] >> 63
+    limbs = np.where(is_below_mantissa, random_with_spare, sign_limb)
+    # Then write the mantissa into its two limbs.
     low_bits_mask = ~(-1 << bit)
-    limbs[rows, limb] = (head << bit) | (random[rows, limb] & low_bits_mask)
-    limbs[rows, limb + 1] = (head >> 1) >> (63 - bit)  # By 64 - bit, in two steps, because one must be below 64.
+    limbs[rows, limb] = (mantissa << bit) | (random[rows, limb] & low_bits_mask)
+    limbs[rows, limb + 1] = (mantissa >> 1) >> (63 - bit)  # By 64 - bit, in two steps, since a shift must be below 64.
     return limbs[:, :LIMBS]
 
 

@@ -1,7 +1,11 @@
 """The rules on small cells that several studies share: what is hidden, and what is joined with its neighbor.
 
-A cell is small if `small_cells` says so: some member would see 1 to `min_rows` - 1 rows of the others in it. The rules
-for models are in `fitting/rules.py`, and those for the groups of `--by` in `groups.py`.
+A study sums counts over all members. A *cell* is one such count, for example that of a category. It is *small* if some
+member, after subtracting its own rows, would see 1 to `min_rows` - 1 rows of the others in it. `small_cells` tests that
+without revealing the counts. The rules for models are in `fitting/rules.py`, and those for `--by` in `groups.py`.
+
+All members run these functions in step. One that returns `Sums[T]` is a generator: it yields this member's numbers,
+receives their sum over all members, and finally returns a T. Call it with `yield from`.
 """
 
 from collections.abc import Sequence
@@ -66,9 +70,10 @@ def class_counts(member: StudyMember, target: str, labels: Array) -> Sums[Array]
 
 
 def few_rows_differ(member: StudyMember, samples: Sequence[Array]) -> Sums[Array]:
-    """Return for each sample whether it has few rows, or few that differ from the others. No value enters a sum.
+    """Return for each sample whether its sum over all members would reveal the values of a few rows, bool [samples].
 
-    The sum of such a sample, less the usual value for each row, would be the values of the few.
+    That is so if it has few rows, or if all but a few have one usual value. For example, if all rows but one are 0, the
+    sum is the value of that one. The test uses only counts of rows, and no values.
     """
     counts = np.array([_differing_rows(sample, member.min_rows) for sample in samples], np.int64)
     is_small = yield from small_cells(member, counts.reshape(len(samples), len(_RowCounts._fields)))
@@ -76,7 +81,7 @@ def few_rows_differ(member: StudyMember, samples: Sequence[Array]) -> Sums[Array
 
 
 class _RowCounts(NamedTuple):
-    """A sample's rows: all, those that are not 0, not 1, and not this member's usual value. None may be small."""
+    """The counts of a sample that must not be small: all rows, and those that are not 0, 1, or its usual value."""
 
     rows: int
     not_zero: int
@@ -87,50 +92,56 @@ class _RowCounts(NamedTuple):
 def _differing_rows(sample: Array, min_rows: int) -> _RowCounts:
     not_zero = int(np.count_nonzero(sample != 0))
     not_one = int(np.count_nonzero(sample != 1))
-    is_flag = not_zero + not_one == len(sample)
-    if is_flag:
-        # A flag's usual value may depend on the member, and the two counts above cover it. Its rarer value still counts
-        # if it has many rows: the column may be no flag at other members, whose few unusual rows would look alone.
-        rarer = min(not_zero, not_one)
-        unusual = rarer if rarer >= min_rows else 0
+    is_binary = not_zero + not_one == len(sample)  # Every value is 0 or 1.
+    if is_binary:
+        # `not_zero` and `not_one` already protect a few rows with the rarer value, so those add nothing to `unusual`.
+        # Many such rows do count: at another member the column may have other values, and its few unusual rows would
+        # make a small count without ours.
+        rows_with_rarer_value = min(not_zero, not_one)
+        unusual = rows_with_rarer_value if rows_with_rarer_value >= min_rows else 0
     else:
-        # If fewer than min_rows differ, most of any 2 min_rows values are the usual one, and so is their median.
-        first = np.sort(sample[: 2 * min_rows])
-        unusual = int(np.count_nonzero(sample != first[len(first) // 2]))
+        # Only the case matters in which fewer than `min_rows` rows differ from one value. That value then fills more
+        # than half of the first 2 * `min_rows` rows, so it is their median.
+        first_rows = np.sort(sample[: 2 * min_rows])
+        usual_value = first_rows[len(first_rows) // 2]
+        unusual = int(np.count_nonzero(sample != usual_value))
     return _RowCounts(len(sample), not_zero, not_one, unusual)
 
 
-def parts_hidden(member: StudyMember, wholes: Sequence[Array], closed: Sequence[Array]) -> Sums[list[Array]]:
-    """Return which parts of each whole to hide, given that the whole's total is known.
+def parts_hidden(member: StudyMember, tables: Sequence[Array], always_hidden: Sequence[Array]) -> Sums[list[Array]]:
+    """Return which cells to hide in each of several tables whose totals are public, each bool [cells].
 
-    The total, less the parts that are shown, is the sum of the hidden parts. So further parts are hidden until that sum
-    is not small (complementary suppression).
+    Hiding the small cells is not enough: the total minus the cells that are shown is the sum of the hidden ones. So
+    further cells are hidden until that sum is not small (complementary suppression).
 
     Args:
         member: this member.
-        wholes: its counts of the parts of each whole, int64 [parts].
-        closed: for each whole, the parts that are hidden in any case, and not tested; bool [parts].
+        tables: its counts, each int64 [cells], such as the rows in each category of a column.
+        always_hidden: for each table, the cells that are hidden in any case, and not tested; bool [cells].
     """
-    tested = [np.where(is_closed, 0, counts) for counts, is_closed in zip(wholes, closed, strict=True)]
+    tested = [np.where(is_hidden, 0, counts) for counts, is_hidden in zip(tables, always_hidden, strict=True)]
     small = yield from small_cells_of(member, tested)
     filled = yield from filled_cells_of(member, tested)
-    hidden = [is_small | is_closed for is_small, is_closed in zip(small, closed, strict=True)]
-    while True:
-        hidden_rows = [counts[is_hidden].sum() for counts, is_hidden in zip(wholes, hidden, strict=True)]
+    hidden = [is_small | is_hidden for is_small, is_hidden in zip(small, always_hidden, strict=True)]
+    has_changed = True
+    while has_changed:  # Each pass hides one more cell in each table that needs it.
+        hidden_rows = [counts[is_hidden].sum() for counts, is_hidden in zip(tables, hidden, strict=True)]
         is_still_small = yield from small_cells(member, np.array(hidden_rows, np.int64))
         has_changed = False
-        for whole in np.flatnonzero(is_still_small):
-            # An empty part would add no row to the hidden ones.
-            part = _next_to_hide(hidden[whole], filled[whole] & ~hidden[whole])
-            if part is not None:
-                hidden[whole][part] = True
+        for table in np.flatnonzero(is_still_small):
+            is_candidate = filled[table] & ~hidden[table]  # An empty cell would add no row to the hidden ones.
+            cell = _next_to_hide(hidden[table], is_candidate)
+            if cell is not None:
+                hidden[table][cell] = True
                 has_changed = True
-        if not has_changed:
-            return hidden
+    return hidden
 
 
 def _next_to_hide(is_hidden: Array, is_candidate: Array) -> int | None:
-    """Return the next candidate after the first hidden part, around the end. Choosing by size would need the counts."""
+    """Return the first candidate after the first hidden cell, or else the first candidate; None if there is none.
+
+    The choice goes by position, because choosing the smallest cell would reveal something about the counts.
+    """
     candidates = np.flatnonzero(is_candidate)
     if not len(candidates):
         return None
@@ -146,8 +157,8 @@ def merged_groups(member: StudyMember, tables: Sequence[Array]) -> Sums[list[Arr
         tables: its counts in ordered cells, each int64 [cells, classes]. Groups are numbered from 0 in each table.
     """
     groups = [np.arange(len(table)) for table in tables]
-    # Cells are first joined by their rows alone. A cell that is small in one class and empty in the other would show
-    # the class of its rows.
+    # The first pass joins cells by their rows in all classes together, and only the second looks at each class.
+    # Otherwise the test would find a tiny cell small in one class and not in the other, and so show its rows' class.
     sizes = {at: table.sum(1, keepdims=True) for at, table in enumerate(tables)}
     yield from _merge(member, sizes, groups)
     with_classes = {at: table for at, table in enumerate(tables) if table.shape[1] > 1}
@@ -156,7 +167,13 @@ def merged_groups(member: StudyMember, tables: Sequence[Array]) -> Sums[list[Arr
 
 
 def _merge(member: StudyMember, tables: dict[int, Array], groups: list[Array]) -> Sums[None]:
-    """Change `groups[at]` until no group of `tables[at]` is small, or only one is left."""
+    """Join groups until none is small, or only one is left in its table.
+
+    Args:
+        member: this member.
+        tables: its counts in the tables to test, each int64 [cells, classes], by the table's index in `groups`.
+        groups: for every table, the group of each cell, int64 [cells]. The list is changed in place.
+    """
     waiting = [at for at in tables if _has_several(groups[at])]
     while waiting:
         counts = [sums_by(groups[at], tables[at]) for at in waiting]
@@ -175,17 +192,20 @@ def _has_several(group_of_cell: Array) -> bool:
 
 
 def _joined_with_neighbors(is_small: Array) -> Array:
-    """Return the new number of each group. A small one joins the next, and the last joins the one before it."""
-    begins_group = np.ones(len(is_small), bool)
+    """Return the new number of each group, after each small one has joined the next; the last joins the one before it.
+
+    For example, if the second of four groups is small, the new numbers are 0, 1, 1, 2.
+    """
+    begins_group = np.ones(len(is_small), bool)  # False for a group that is joined to the one before it
     last = len(is_small) - 1
     for at in np.flatnonzero(is_small).tolist():
-        if begins_group[at]:  # A group that has just got a neighbor is tested again first.
+        if begins_group[at]:  # Otherwise it has just grown, and is tested again before it grows further.
             begins_group[min(at + 1, last)] = False
     return np.asarray(np.cumsum(begins_group) - 1)
 
 
 def in_order(values: Array) -> Array:
-    """Return the values sorted. A search passes them on several times, and a second sort would cost as much again."""
+    """Return the values sorted. They often are already, and checking that is far cheaper than sorting them again."""
     return values if (values[:-1] <= values[1:]).all() else np.sort(values)
 
 

@@ -2,6 +2,9 @@
 
 Usually only sums of the estimates leave the members, and a coefficient is pooled only if so many have an estimate that
 nobody's follows from these sums. With `show_members`, all members get all estimates, and each pools them by itself.
+
+Every member runs `MetaAnalysis.compute` in step with the others. A function that returns `Sums[T]` is a generator: it
+yields this member's numbers, receives their sum over all members, and finally returns a T.
 """
 
 import itertools
@@ -28,6 +31,7 @@ from p2pfl.studies.study import Names, Needs, Positive, Study, Usable
 from p2pfl.studies.sums import add_up, total_of
 
 NAME_BYTES = 64
+"""The room for a member's name in the sum that sends the names."""
 RATIOS = {
     "logistic": "odds ratio",
     "poisson": "rate ratio",
@@ -35,6 +39,7 @@ RATIOS = {
     "gamma": "ratio of means",
     "cox": "hazard ratio",
 }
+"""By family, what the exponential of a coefficient is called."""
 
 
 class _Fits(NamedTuple):
@@ -130,49 +135,60 @@ class MetaAnalysis(Study):
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the pooled coefficients, their heterogeneity, and the estimates of the members that may be shown."""
         fit = yield from own_fit(member, self.own_model(), rows)
+        # Only the coefficients that `pool` selects count from here on.
         is_chosen = np.array([self._is_pooled(parts) for parts in fit.columns.values()], bool)
         names = list(itertools.compress(fit.columns, is_chosen))
         if not names:
             raise NoAnswer("the model has no coefficient to pool; add a term that varies")
         own = _Fits([member.name], fit.estimates[None], fit.variances[None]).of(is_chosen)
+        reasons = list(itertools.compress(fit.reasons, is_chosen))  # why this member has no estimate, where it has none
         fit_counts = yield from total_of("fits", np.isfinite(fit.variances[is_chosen]), np.int64)
 
-        has_enough_fits = fit_counts >= self._fewest_fits(member)
-        pooled_names = list(itertools.compress(names, has_enough_fits))
         visible = own
         if self.show_members:
             visible = yield from _fits_of_all(member, own)
-            pooled = run_alone(self._pooled(pooled_names, fit_counts[has_enough_fits], visible.of(has_enough_fits)))
+        has_enough_fits = fit_counts >= self._fewest_fits(member)
+        poolable = visible.of(has_enough_fits)
+        pooling = self._pooled(list(itertools.compress(names, has_enough_fits)), fit_counts[has_enough_fits], poolable)
+        if self.show_members:  # This member has all estimates, so nothing more is summed over members.
+            pooled = run_alone(pooling)
         else:
-            pooled = yield from self._pooled(pooled_names, fit_counts[has_enough_fits], own.of(has_enough_fits))
+            pooled = yield from pooling
 
-        # An estimate that too few members have is hidden. With `show_members`, there is only nothing to pool.
-        cell_if_unpooled = {}
-        for name, fits in zip(names, fit_counts, strict=True):
-            cell_if_unpooled[name] = HIDDEN if fits and not self.show_members else None
-        tables = [
-            _with_all_terms(table, cell_if_unpooled) for table in (self._coefficients(pooled), _heterogeneity(pooled))
-        ]
-        tables.append(table_of_columns("fits", "Members with an estimate", {"term": names, "members": fit_counts}))
+        tables = self._pooled_tables(names, fit_counts, pooled)
         if self.show_members:
             tables.append(_members_table(names, visible, pooled))
-        reasons = list(itertools.compress(fit.reasons, is_chosen))
         tables.append(_own_table(names, own, reasons))
         notes = [*self._notes(member, names, fit_counts), *fit.notes]
-        return Answer(tables, notes, [self._forest(pooled, visible.of(has_enough_fits))])
+        return Answer(tables, notes, [self._forest(pooled, poolable)])
+
+    def _pooled_tables(self, names: list[str], fit_counts: Array, pooled: _Pooled) -> list[Table]:
+        """Return the tables of coefficients, heterogeneity and numbers of estimates, with a row for each of `names`."""
+        # A coefficient that is not pooled is marked as hidden if its estimates are kept secret. Else its row is empty.
+        cell_if_unpooled = {}
+        for name, count in zip(names, fit_counts, strict=True):
+            is_secret = count > 0 and not self.show_members
+            cell_if_unpooled[name] = HIDDEN if is_secret else None
+        return [
+            _with_all_terms(self._coefficients(pooled), cell_if_unpooled),
+            _with_all_terms(_heterogeneity(pooled), cell_if_unpooled),
+            table_of_columns("fits", "Members with an estimate", {"term": names, "members": fit_counts}),
+        ]
 
     def _is_pooled(self, parts: Sequence[Part]) -> bool:
+        """Return whether `pool` selects a coefficient. That of an interaction has a part for each of its columns."""
         return not self.pool or any(part.column in self.pool for part in parts)
 
     def _fewest_fits(self, member: StudyMember) -> int:
-        """Return how many estimates a pooled one needs.
-
-        Members that have approved as one of many were not told that their estimates follow from the sums. That must
-        hold even if the fits of others fail, or a filter leaves others without rows.
-        """
-        return 2 if self.show_members or member.members < self.safe_members() else self.safe_members()
+        """Return how many members must have an estimate of a coefficient for it to be pooled."""
+        # In these two cases, members have approved the study knowing that the others can learn their estimates.
+        if self.show_members or member.members < self.safe_members():
+            return 2
+        # Otherwise their estimates must stay secret, even if the fits of other members fail.
+        return self.safe_members()
 
     def _pooled(self, names: list[str], counts: Array, fits: _Fits) -> Sums[_Pooled]:
+        """Pool the coefficients with random effects. `counts` is the number of members with an estimate of each."""
         spread = yield from heterogeneity(fits.estimates, fits.variances, counts)
         if self.method == "REML":
             tau_squared = [*map(reml_tau_squared, fits.estimates.T, fits.variances.T)]
@@ -192,8 +208,8 @@ class MetaAnalysis(Study):
         return table_of_columns("coefficients", "Pooled coefficients", columns)
 
     def _forest(self, pooled: _Pooled, visible: _Fits) -> Plot:
-        """Return the forest plot. It is the same at all members, and so has their estimates only if all see them."""
-        own_low, own_high = _interval(visible.estimates, visible.variances)
+        """Return the forest plot. All members get the same, so it has single members only with `show_members`."""
+        member_low, member_high = _interval(visible.estimates, visible.variances)
         pooled_low, pooled_high = _interval(pooled.estimates, pooled.variances)
         predicted_low, predicted_high = pooled.prediction()
         series = []
@@ -201,8 +217,8 @@ class MetaAnalysis(Study):
             has_estimate = np.isfinite(visible.variances[:, at])
             shown = np.flatnonzero(has_estimate & self.show_members)
             x = [*visible.estimates[shown, at], pooled.estimates[at], pooled.estimates[at]]
-            low = [*own_low[shown, at], pooled_low[at], predicted_low[at]]
-            high = [*own_high[shown, at], pooled_high[at], predicted_high[at]]
+            low = [*member_low[shown, at], pooled_low[at], predicted_low[at]]
+            high = [*member_high[shown, at], pooled_high[at], predicted_high[at]]
             labels = [*(visible.members[place] for place in shown), "(pooled)", "(prediction)"]
             series.append(Series(name, x, low=low, high=high, names=labels))
         label = f"log of the {RATIOS[self.family]}" if self.family in RATIOS else "estimate"
@@ -213,9 +229,9 @@ class MetaAnalysis(Study):
         if (counts < member.members).any():
             yield "Not every member has every estimate. Each finds its own reason in the table own, and nobody else."
         fewest = self._fewest_fits(member)
-        if closed := ", ".join(itertools.compress(names, counts < fewest)):
+        if unpooled := ", ".join(itertools.compress(names, counts < fewest)):
             advice = "use fewer terms" if self.show_members else "use fewer terms, or add --show-members"
-            yield f"Fewer than {fewest} members have an estimate of {closed}, so it is not pooled; {advice}."
+            yield f"Fewer than {fewest} members have an estimate of {unpooled}, so it is not pooled; {advice}."
 
 
 def _interval(estimates: Array, variances: Array) -> tuple[Array, Array]:
@@ -225,15 +241,17 @@ def _interval(estimates: Array, variances: Array) -> tuple[Array, Array]:
 
 def _fits_of_all(member: StudyMember, own: _Fits) -> Sums[_Fits]:
     """Return the fits of all members. Each fills its own row of a sum, and leaves 0 in the others."""
-    is_own = np.arange(member.members)[:, None] == member.place
-    has_estimate = is_own & np.isfinite(own.variances)
-    # The end of a long name is kept: in a rehearsal, it is the name of a file.
-    name = np.frombuffer(member.name.encode(errors="replace")[-NAME_BYTES:].ljust(NAME_BYTES), np.uint8)
-    letters, has_estimates = yield from add_up("members", np.where(is_own, name, 0), has_estimate, kind=np.int64)
-    own_rows = np.where(has_estimate, own.estimates, 0), np.where(has_estimate, own.variances, 0)
-    estimates, variances = yield from add_up("estimates", *own_rows)
+    is_own_row = np.arange(member.members)[:, None] == member.place  # [members, 1]
+    is_own_estimate = is_own_row & np.isfinite(own.variances)  # [members, coefficients]
+    # A name travels as its bytes. Of a long one the end is kept: in a trial run on files, a name is that of a file.
+    padded_name = member.name.encode(errors="replace")[-NAME_BYTES:].ljust(NAME_BYTES)
+    own_letters = np.where(is_own_row, np.frombuffer(padded_name, np.uint8), 0)  # [members, NAME_BYTES]
+    letters, has_estimate = yield from add_up("members", own_letters, is_own_estimate, kind=np.int64)
+    own_estimates = np.where(is_own_estimate, own.estimates, 0)
+    own_variances = np.where(is_own_estimate, own.variances, 0)
+    estimates, variances = yield from add_up("estimates", own_estimates, own_variances)
     names = [row.astype(np.uint8).tobytes().decode(errors="ignore").rstrip() for row in letters]
-    return _Fits(names, np.where(has_estimates, estimates, 0), np.where(has_estimates, variances, np.inf))
+    return _Fits(names, np.where(has_estimate, estimates, 0), np.where(has_estimate, variances, np.inf))
 
 
 def _heterogeneity(pooled: _Pooled) -> Table:
