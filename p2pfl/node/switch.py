@@ -1,8 +1,12 @@
-"""A peer begins under the charter that is in force when it starts: the present one, or the next one.
+"""Moves a member on to the next version of its charter when its peer starts, together with its models.
 
-`begin_charter` does it in two steps. If a next version *binds* the member (see `p2pfl.node.disk.next_charter`),
-`peer.toml` is changed to it, and the models are taken along to its run folder. Then, if that version continues a
-training, the members agree on the average to go on with.
+The *charter* is the members' signed agreement. A next version *binds* a member once it has all signatures, and the
+member has signed it or was rightly removed (`p2pfl.node.disk.next_charter`). Each version has a *run folder* for its
+models and checkpoints. A `Home` is a member's folder with its `peer.toml`, which names one version.
+
+`begin_charter` works in two steps. If a next version binds the member, `peer.toml` is changed to it, and the models are
+taken along to its run folder. Then, if that version continues a training, the members agree on the average from which
+they go on.
 """
 
 from collections.abc import Callable, Collection
@@ -72,9 +76,9 @@ def switch_to_next_charter(home: Home) -> Home:
     if not home.charter_path.exists():
         return begin_next(home)
     drafts = Drafts(home)
-    if drafts.settle() is not None:
+    if drafts.settle() is not None:  # A draft binds this member, and `peer.toml` now names it as the next version.
         home = open_home(home.path / home.file)
-    following = upcoming(home)
+    following = upcoming(home)  # the same member under the next version
     if following is home:  # no next version binds this member
         return home
     charter = load_any_charter(following.charter_path)
@@ -86,7 +90,7 @@ def switch_to_next_charter(home: Home) -> Home:
     with exclusive(home.run_path, RUNNING), privately():
         if isinstance(drafts.present, Charter) and isinstance(charter, Charter):
             _bring_models(home, drafts.present, following, charter)
-        keep_charter(home)
+        keep_charter(home)  # copies it into the member's folder, since its run still needs it
         return begin_next(home)
 
 
@@ -94,18 +98,22 @@ def _bring_models(home: Home, present: Charter, following: Home, charter: Charte
     """Take this member's models along to the run folder of the next charter, if that goes on with them."""
     initial = following.charter_path.parent / charter.model.file
     keeps_model = (charter.task, charter.model) == (present.task, present.model)
-    if charter.continues is not None and keeps_model:  # drafted by `p2pfl change`
-        with suppress(InvalidConfig):  # a member with a new key cannot open its state, and takes the others' average
+    if charter.continues is not None and keeps_model:
+        # Drafted by `p2pfl change`: the initial model stays, and training goes on from the last average.
+        # A member with a new key cannot read its checkpoints. It will fetch the others' average instead.
+        with suppress(InvalidConfig):
             save_last_average(home)
         carry_over(home.run_path, following.run_path, initial)
     elif charter.task == present.task and metadata_in(initial).get("charter") == present.hash().hex():
         # Drafted by `p2pfl charter next`: its initial model is an average under the present charter.
-        carry_over(home.run_path, following.run_path, None)
-        write_start(charter, initial, following.run_path)
+        carry_over(home.run_path, following.run_path, initial=None)
+        write_start(charter, initial, following.run_path)  # that average, with this member's unshared tensors
 
 
 def save_last_average(home: Home) -> None:
-    """Write `AVERAGE_FILE` for a peer that left none, because it was killed or of release 0.1. Only that loads torch.
+    """Bring `AVERAGE_FILE` up to date, if the peer did not: because it was killed, or ran p2pfl 0.1.
+
+    The average is taken from the checkpoints, or else from the final model of a finished training.
 
     Raises:
         P2pflError: the peer could not run in this folder.
@@ -116,19 +124,19 @@ def save_last_average(home: Home) -> None:
     if checkpoints:
         newest = checkpoints[0]
         is_outdated = not average.exists() or average.stat().st_mtime < newest.stat().st_mtime
-    if is_outdated:
+    if is_outdated:  # These imports load torch, which is needed only in this case.
         from p2pfl.node.jobs.training.last_average import write_from_state  # noqa: PLC0415
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
 
         write_from_state(Peer.prepare(home, trains=False))
     elif not average.exists() and (home.run_path / FINISHED_FILE).exists():
-        # The model of a finished training has no unsent update.
+        # The final model is an average: it contains no local steps that this member has not shared.
         charter = load_charter(home.charter_path)
         model = home.run_path / MODEL_FILE
         about = {"charter": charter.hash().hex(), "rounds": metadata_in(model).get("rounds", "0")}
         # The tensors that are never averaged must not leave this member, so they get their initial values back.
         initial = home.charter_path.parent / charter.model.file
-        write_over(model, initial, average, about, only=never_averaged(charter, model))
+        write_over(model, initial, target=average, metadata=about, only=never_averaged(charter, model))
 
 
 def write_next_initial(home: Home, charter: Charter, path: Path) -> None:
@@ -141,9 +149,10 @@ def write_next_initial(home: Home, charter: Charter, path: Path) -> None:
         raise InvalidConfig(f"{home.run_path}: has no trained model while its peer runs; use p2pfl change, or wait")
     with privately():
         save_last_average(home)
-    last = first_file(home.run_path, AVERAGE_FILE, OFFERED_FILE)
+    last = first_file(home.run_path, AVERAGE_FILE, OFFERED_FILE)  # The second is an average under the earlier charter.
     if last is None:
         raise InvalidConfig(f"{home.run_path}: has no trained model: {home.config.name} has no average; run its peer")
     about = {"charter": charter.hash().hex(), "task": charter.task.source, "rounds": metadata_in(last)["rounds"]}
     about[CREATED_FOR] = purpose_of(charter.task, charter.model.parameters)
-    write_over(home.charter_path.parent / charter.model.file, last, path, about)
+    # The result is the present initial model, with the tensors of the average in place of its own.
+    write_over(home.charter_path.parent / charter.model.file, last, target=path, metadata=about)

@@ -1,11 +1,18 @@
-"""Members who are online at the same time pass a draft on, until everybody has joined it, or signed it.
+"""Members who are online at the same time exchange a charter's draft, until all have joined it, or signed it.
 
-Commands such as `p2pfl sign` call `attend`. Each member listens, and *visits* the others again and again: it dials one,
-and both merge their copies of the draft (see `protocol`). The *state* of a copy is a hash of all that is in it. A
-meeting has two phases: it waits until nobody is *awaited*, and then stays a little, until the others have that state.
+Commands such as `p2pfl sign` call `attend`, and say who is *awaited*: for example, those who have not signed. Each
+member listens, and *visits* the others again and again: it dials one, and both merge their copies of the draft (see
+`protocol`). The *state* of a copy is a hash of all that is in it. A meeting has two phases: it waits until nobody is
+awaited, and then stays a little, until the others have the same state.
 
-A first draft, and any draft at a new member, is passed on by itself. A member of a charter in force may have several
-drafts of the next version, and exchanges all of them with the other members of that charter (`change_exchange`).
+A member's long-running *peer* listens on the same port, and exchanges drafts too. So a meeting is held only while that
+peer is not running.
+
+There are two kinds of visits:
+
+* Usually the two members exchange just this one draft.
+* If both are members of a charter in force, and the draft is for its next version, they exchange all drafts of that
+  version, of which there may be several (`change_exchange`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -72,11 +79,12 @@ async def attend(
     last_missing: Sequence[str] = ()  # as the user was last told
     while True:
         if not has_peer(home):
-            identity = identity or home.identity()  # may ask for a passphrase, which the peer must not wait for
-            with commands_turn(home) as is_free:
-                if is_free:
-                    left = max(0.0, until - trio.current_time())
-                    last_missing = awaited(await Meeting(home, identity, store, awaited, tell).hold(left))
+            identity = identity or home.identity()  # before the lock, since it may wait for a passphrase
+            with commands_turn(home) as is_port_free:  # locks the port for this command
+                if is_port_free:
+                    seconds_left = max(0.0, until - trio.current_time())
+                    meeting = Meeting(home, identity, store, awaited, tell)
+                    last_missing = awaited(await meeting.hold(seconds_left))
         draft = store.read()
         missing = awaited(draft)
         if not missing or trio.current_time() >= until:
@@ -126,20 +134,22 @@ class Meeting:
             relays=relay_ids(draft.relays or ()),
             site=Site.of(home.config, home.path),
         )
-        drafts = self._drafts_beside(draft)
+        # For the second kind of visit; see the top of this file.
+        drafts = self._drafts_of_next_version(draft)
         self._changes: ChangeExchange | None = None
-        """Exchanges all drafts of the next version with the members of the charter in force, if this is one of them."""
+        """Exchanges all drafts of the next version; None if this member exchanges only the one draft."""
         self._present_members: dict[PeerId, Member] = {}
-        """Those members; empty if this is none of them."""
+        """The members of the charter in force, with whom `_changes` is used; empty if that is None."""
         if drafts is not None:
             self._changes = ChangeExchange(lambda: drafts, lambda line: self._tell_if_new(line, line))
             self._present_members = {PeerId(member.peer_id): member for member in drafts.present.members}
         self._server = DraftServer(self._changes or self._store)
-        self._signatures = MissedSignatures(home, identity)
+        """Answers visits of the first kind, and records the state of each visitor's copy."""
+        self._missed_signatures = MissedSignatures(home, identity)
         self._last_lines: dict[str, str] = {}
         """The last line about each subject; see `_tell_if_new`."""
 
-    def _drafts_beside(self, draft: BaseCharter) -> Drafts | None:
+    def _drafts_of_next_version(self, draft: BaseCharter) -> Drafts | None:
         """Return all drafts of the next version if `draft` is one; None for a first draft, and for a new member."""
         if draft.continues is None or not self._home.charter_path.exists():
             return None
@@ -163,7 +173,7 @@ class Meeting:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
                     with trio.move_on_after(wait) as scope:
-                        nursery.start_soon(self._give_way, scope)
+                        nursery.start_soon(self._cancel_when_peer_starts, scope)
                         await self._pass_on()
                 except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
                     failure = error
@@ -183,9 +193,13 @@ class Meeting:
                 if self._store.read() != before:  # a second visit tells it that this member has its copy
                     await self._visit(peer, INVITER, self._invitation.addresses)
 
-    async def _give_way(self, scope: trio.CancelScope) -> None:
-        """End the meeting when this member's peer starts; but let it pass a result on, which the peer may not do."""
-        with suppress(InvalidConfig):  # `_pass_on` reads the draft too
+    async def _cancel_when_peer_starts(self, scope: trio.CancelScope) -> None:
+        """End the meeting when this member's peer starts, since that needs the port.
+
+        A meeting in which nobody is awaited any more goes on. It is about to end, and the peer might not deliver the
+        completed draft to the others.
+        """
+        with suppress(InvalidConfig):  # If the draft cannot be read, `_pass_on` raises that error.
             while not (has_peer(self._home) and self._awaited(self._store.read())):
                 await trio.sleep(LOOK)
             scope.cancel()
@@ -194,9 +208,11 @@ class Meeting:
         """Visit all others again and again, until nobody is awaited, and they have the result or `LINGER` is over."""
         complete_since = None  # since when nobody is awaited
         while True:
-            perhaps_running = await self._visit_all()
-            if await self._signatures.fetch(self._store, perhaps_running):
-                return  # whoever else lacks signatures gets them in the same way
+            visited = await self._visit_all()
+            # The draft may have come into force elsewhere. Members who run under it no longer answer visits, but still
+            # hand out its signatures: to this member, and to any other that lacks them. So the meeting can end.
+            if await self._missed_signatures.fetch(self._store, self._perhaps_under_draft(visited)):
+                return
             draft = self._store.read()
             if missing := self._awaited(draft):
                 complete_since = None
@@ -208,37 +224,47 @@ class Meeting:
             await trio.sleep(RETRY)
 
     async def _visit_all(self) -> list[PeerId]:
-        """Visit all others at the same time; return those who may already run under the draft."""
+        """Visit all others at the same time; return whom this member has tried to reach."""
         contacts = self._admit_contacts(self._store.read())
         async with trio.open_nursery() as nursery:
             for peer, contact in contacts.items():
                 nursery.start_soon(self._visit, peer, contact.name, contact.addresses)
+        return list(contacts)
+
+    def _perhaps_under_draft(self, visited: list[PeerId]) -> list[PeerId]:
+        """Return the members who may already run under the draft, as their charter in force."""
         if not self._uses_p2pfl_channel:  # With libp2p's, a connection does not show under which charter a member runs.
-            return list(contacts)
+            return visited
         # A member that has gone on to the new charter refuses this meeting's channel.
-        return [peer for peer in contacts if not self._transport.is_connected(peer)]
+        return [peer for peer in visited if not self._transport.is_connected(peer)]
 
     def _may_leave(self, draft: BaseCharter, complete_since: float) -> bool:
         """Return whether all others have a draft in which nobody is awaited, or have had the time to fetch it."""
         state = state_of(draft)
-        # The inviter may have freed a name that the wrong person had taken. Who has joined before that has another
-        # comparison code until it gets the corrected draft, so the inviter then stays without a limit.
-        has_freed_a_name = bool(self._store.freed) and not draft.signatures and self._is_inviter()
+        must_deliver = self._has_corrected(draft)
         contacts = self._admit_contacts(draft)
         behind = [contact.name for peer, contact in contacts.items() if not self._is_up_to_date(peer, state)]
         if not behind:
             return True
-        if has_freed_a_name:
+        if must_deliver:
             self._tell_if_new(WAITING, f"waiting for {', '.join(behind)} to fetch the corrected draft, with p2pfl sign")
             return False
         return trio.current_time() > complete_since + LINGER
+
+    def _has_corrected(self, draft: BaseCharter) -> bool:
+        """Return whether this member is the inviter, and has removed somebody who joined under a wrong name.
+
+        Before members sign, they compare a code that depends on who has joined. Those with an old copy would see
+        another code, so the inviter waits for them without a time limit.
+        """
+        return bool(self._store.freed) and not draft.signatures and self._is_inviter()
 
     def _is_inviter(self) -> bool:
         return self._invitation is not None and self._invitation.peer == self._me
 
     def _is_up_to_date(self, peer: PeerId, state: bytes) -> bool:
         """Return whether somebody has the draft in this state, or does not need it."""
-        # A member that the draft removes is told only if it is there.
+        # A member that the draft removes gets it if it is connected, but is not waited for.
         is_left_out = peer in self._present_members and peer not in self._store.read().roster()
         if is_left_out and not self._transport.is_connected(peer):
             return True
@@ -270,7 +296,7 @@ class Meeting:
             try:
                 self._server.states[peer] = await exchange(stream, self._store)
                 for file, sha256 in self._store.lacking().items():
-                    with suppress(NoSuchFile):  # that member has not signed yet
+                    with suppress(NoSuchFile):  # A member that has not signed yet may lack the file, too.
                         await fetch_file(stream, file, self._store.path.with_name(file), sha256)
             finally:
                 await stream.reset()

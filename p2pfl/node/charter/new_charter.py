@@ -1,7 +1,14 @@
-"""Drafts a new charter, and changes such a draft before anybody has joined. Needs torch.
+"""Drafts a new charter for a training, and changes such a draft before anybody has joined. Needs torch.
 
-A charter holds the hash of its initial model, which `initial_model` writes. So whatever changes the task also creates
-that model again (`redraw_model`).
+The *charter* is the members' agreement on what to train and how. Its settings are called *terms*. It holds the hash of
+the initial model, which `initial_model.py` writes. So whatever changes the task also creates that model again
+(`redraw_model`).
+
+A draft gets some settings that the user has not chosen:
+
+* A task that reads a table gets training settings that suit it, among them early stopping (`training.patience`).
+* If the members will average in several groups, they get *cohorts*: sets of members that always stay in one group.
+  Otherwise the averages of changing groups could be solved for a single member's updates (`cohorts.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +27,7 @@ from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import STARTED, carried_by, start_from
 from p2pfl.learning.task import (
     LoadedTask,
+    Task,
     load_agreed_task,
     load_task,
     with_learning_rate,
@@ -56,16 +64,17 @@ def draft_charter(
         folder: the folder of the charter, in which a task file is looked up.
         name: the federation's name.
         task_source: a built-in task, one of its versions as `tabular@2`, or `file.py:ClassName`.
-        terms: more tables of the charter, such as `training`. What they leave open there suits the table, if there is
-            one; None keeps the charter's default.
+        terms: more sections of the charter, such as `training`. With a `table`, training settings that are not given
+            get values that suit it; give a setting as None to keep the charter's default instead.
         seed: the seed of the initial model.
         table: the columns that every member's table has, for a task that reads tables.
-        data: the `[data]` table of a member, whose data shows which buffers of the model training changes. Without it,
-            all buffers are averaged.
+        data: the `[data]` settings of a member. A trial on its data shows which buffers of the model training changes,
+            and only those are averaged. Without it, all buffers are.
         start: a checkpoint to start from, in place of the task's `starts_from`.
         tell: is called with lines on how far a checkpoint fits the model.
-        names_seed: whether the terms of every built-in task name the seed. Releases before 0.3.0 refuse that key, so
-            by default only a task that they lack anyway has it.
+        names_seed: whether the charter records the seed of a built-in task's model, so that members can compute the
+            model themselves. Releases before 0.3.0 refuse that key. So by default it is recorded only for tasks that
+            those releases do not have.
 
     Raises:
         InvalidConfig: the task or a term cannot be used; then nothing is written.
@@ -81,11 +90,13 @@ def draft_charter(
         **terms,
         "training": _training(terms, table),
         "deadlines": {"absent": ABSENT, **terms.get("deadlines", {})},
-        # The classes are set even if all have the same weight, for whoever later sets `weights = "samples"`.
+        # `weight_classes` has no effect on equal weights. It is set in case `weights = "samples"` is chosen later.
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
-    draft = validate(Charter, values, "draft").grown()
-    if draft.invited and "regroup" not in terms.get("averaging", {}):
+    draft = validate(Charter, values, "draft").grown()  # adds the settings that a large number of members needs
+    is_size_known = bool(draft.invited)  # the names of all future members
+    sets_regroup = "regroup" in terms.get("averaging", {})  # the setting that turns cohorts on or off
+    if is_size_known and not sets_regroup:
         draft = with_cohorts(draft, [draft.size])
     task = with_learning_rate(loaded.task, draft.training.learning_rate)
     verify_terms(task, draft.training, draft.averaging, draft.example_budget is not None)
@@ -113,7 +124,7 @@ def _training(terms: Mapping[str, Any], table: TableTerms | None) -> dict[str, A
     if table is None:
         return given
     suited = training_for(table)
-    if not can_stop({**terms, "training": given}):
+    if not can_stop({**terms, "training": given}):  # The other terms rule out early stopping.
         del suited["patience"]
     return suited | given
 
@@ -129,7 +140,8 @@ def redraw_model(
 ) -> Charter:
     """Create the initial model again, after the task changed; return the draft with its hash.
 
-    A change voids all signatures. A model from a checkpoint keeps its weights, unless a checkpoint is at hand.
+    If the draft changes, its signatures are removed. If the present model came from a pretrained checkpoint, and no
+    checkpoint is available now, the new model keeps the present weights.
 
     Args:
         path: the charter's file.
@@ -142,14 +154,21 @@ def redraw_model(
     Raises:
         InvalidConfig: the task cannot be used.
     """
-    loaded = load_agreed_task(charter, path.parent)
+    loaded = load_agreed_task(charter, path.parent)  # This task starts from the present initial model.
     task = loaded.task
-    has_checkpoint = task.starts_from is not None and Path(task.starts_from).expanduser().exists()
-    # A model with `STARTED` in its metadata came from a checkpoint. If that is not here, the model keeps its weights.
-    if start is not None or has_checkpoint or STARTED not in carried_by(task):
+    has_checkpoint = start is not None or (
+        task.starts_from is not None and Path(task.starts_from).expanduser().exists()
+    )
+    keeps_weights = not has_checkpoint and _is_pretrained(task)
+    if not keeps_weights:
         start_from(task, start)
     drawn = with_initial_model(path.parent, charter, loaded, seed, data, tell)
     return charter if drawn.hash() == charter.hash() else drawn.model_copy(update={"signatures": {}})
+
+
+def _is_pretrained(task: Task) -> bool:
+    """Return whether the metadata of the model that a task starts from says that it came from a checkpoint."""
+    return STARTED in carried_by(task)
 
 
 def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str]) -> AnyCharter:
@@ -164,17 +183,17 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     Raises:
         InvalidConfig: there is no such setting, or a value is wrong.
     """
-    # Patience that nobody has chosen may give way to the new settings.
-    has_usual_patience = (
+    # Early stopping that the draft got by default is dropped if the new settings rule it out.
+    has_default_patience = (
         isinstance(draft, Charter) and draft.task.table is not None and draft.training.patience == PATIENCE
     )
-    result = with_settings(draft, values, changes, may_drop_patience=has_usual_patience)
+    result = with_settings(draft, values, changes, may_drop_patience=has_default_patience)
     if not isinstance(result, Charter) or not isinstance(draft, Charter):
         return result
     changed: dict[str, Any] = {}
     if result.task != draft.task:
         changed["model"] = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0).model
-    # Whoever drafted several groups without cohorts has chosen that.
+    # Cohorts are added if the change brings several groups. A draft that had several before keeps what it has.
     had_one_group = not draft.size or group_count(draft.size, draft.averaging) == 1
     sets_regroup = any(change.startswith("averaging.regroup") for change in changes)
     if result.size and had_one_group and not sets_regroup:
@@ -185,21 +204,23 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
 def change_epsilon(
     folder: Path, draft: Charter, epsilon: Epsilon, data: Mapping[str, Any], tell: Callable[[str], None]
 ) -> Charter:
-    """Return a draft with noise for each row, or without. If its scaling changes, its model is created again.
+    """Return a draft with differential privacy for each row, or without. If its task changes, so does its model.
 
     Args:
         folder: the draft's folder.
         draft: without members.
         epsilon: what `--epsilon` says.
         data: the drafter's `[data]`, whose table gives the means and deviations.
-        tell: is called with a line if the draft takes them.
+        tell: is called with a warning if these are written into the draft, where all members see them.
 
     Raises:
         InvalidConfig: the task or a setting does not work with noise.
     """
     values = with_epsilon(draft, epsilon)
-    if epsilon != "none" and draft.task.all_member_rounds:
-        # Such a task scales its numbers by sums without noise. The drafter's table has to give the scales instead.
+    pools_scales = draft.task.all_member_rounds > 0
+    if epsilon != "none" and pools_scales:
+        # The task would scale its columns by means and deviations that all members sum in the first rounds, without
+        # noise. That would break the guarantee, so the scales are taken from the drafter's table instead.
         path = Path(data["path"]) if "path" in data else None
         values["task"]["table"] = with_scales(values["task"]["table"], path, options_of(data))
         if path is not None:

@@ -1,6 +1,8 @@
 """What a member is told, checks and stores before a study on secret shares. `study.py` and `study_run.py` call it.
 
-The *holders* of the shares and their *dealer* are the first members of the roster; see `crypto/shares/gates.py`.
+Such a study trains boosted trees. Each member splits its values into random shares, and sends them to a few members,
+the *holders*, who compute on them. If there are two holders, a third member is their *dealer*, who supplies the
+randomness for multiplications. These roles go to the first members in the charter's order (`crypto/shares/gates.py`).
 """
 
 import hashlib
@@ -9,7 +11,7 @@ import os
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.shares.gates import roles_among
+from p2pfl.crypto.shares.gates import Roles, roles_among
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.jobs.kind import Job, JobFailed
 from p2pfl.node.jobs.study_history import read_own_rows
@@ -21,7 +23,8 @@ ENGINE = 1
 SHOWN_WITHOUT_ENGINE = "As p2pfl 0.2 ran it: all histograms, from which whole rows can be rebuilt"
 """What the others have learnt from a study whose charter names no engine."""
 SECRET_FILE = "draws.secret"  # noqa: S105 - the name of a file
-"""In the job's folder until all have agreed on an answer: the secret of the draws, then a hash of the rows in order."""
+"""Holds the secret of `secret_of_draws`, followed by a hash of the member's rows. It is in the job's folder until all
+members have agreed on an answer."""
 SECRET_BYTES = 32
 
 
@@ -38,20 +41,22 @@ def what_is_sent(job: Job[StudyCharter]) -> str:
     """Return the sentences of a proposal that say who gets this member's shares, and who can read them."""
     names = job.charter.names()
     colluders = job.charter.study.colluders
-    roles = roles_among(0, len(names), colluders)
+    roles = _roles(job)
     holders = ", ".join(names[: roles.holders])
     sentences = ["Masked sums, and secret shares by an engine that nobody outside has audited."]
     if roles.dealer is None:
         sentences.append(f"The holders of the shares are {holders}.")
     else:
         sentences.append(f"The holders of the shares are {holders}, and their dealer is {names[roles.dealer]}.")
-    if job.min_members < len(names):
+    if job.min_members < len(names):  # The job may run without some members, whose roles then go to the next ones.
         sentences.append("If one of them does not take part, the later names move up.")
     if roles.dealer is not None:
         sentences.append("Any two of these three together can read single rows.")
     elif roles.holders < len(names):
         sentences.append("All holders together can read single rows.")
-    if job.min_members < colluders + 2:
+    if (
+        job.min_members < colluders + 2
+    ):  # The colluders could subtract their own parts from a sum, and one would remain.
         sentences.append(
             f"With {job.min_members} members, the others can work out this member's number of rows, their total "
             "weight, and the target's classes or its mean and deviation."
@@ -60,8 +65,8 @@ def what_is_sent(job: Job[StudyCharter]) -> str:
 
 
 def cost_warnings(job: Job[StudyCharter]) -> list[str]:
-    """Return a warning if more than two members hold shares, since each pair of them makes its own transfers."""
-    holders = roles_among(0, len(job.charter.names()), job.charter.study.colluders).holders
+    """Return a warning if more than two members hold shares, since the work grows with the pairs of holders."""
+    holders = _roles(job).holders
     if job.charter.engine is None or holders <= 2:
         return []
     return [
@@ -70,26 +75,34 @@ def cost_warnings(job: Job[StudyCharter]) -> list[str]:
     ]
 
 
-def secret_of_draws(folder: Path, rows: Rows) -> bytes:
-    """Return the secret from which this member draws its rows. It is made before the job's first start.
+def _roles(job: Job[StudyCharter]) -> Roles:
+    """Return who holds shares and who deals, if all members take part."""
+    # Every member sees the same holders and dealer, so the first one's view will do.
+    return roles_among(place=0, members=len(job.charter.names()), colluders=job.charter.study.colluders)
 
-    A later start must draw the same rows, or it would open a second model. Draws go by position, so the rows must also
-    have the same order.
+
+def secret_of_draws(folder: Path, rows: Rows) -> bytes:
+    """Return the secret seed of this member's row sampling. It is created and stored before the job's first start.
+
+    Each step of boosting uses a random sample of the rows. If the job is started again, as after a crash, it must draw
+    the same samples. Otherwise the members would see a second model, and two models show more of the rows than one.
+    Rows are sampled by position, so they must also be the same rows in the same order.
 
     Raises:
         JobFailed: the job has started before, and the secret is lost or the rows are others.
     """
     path = folder / SECRET_FILE
-    in_order = hashlib.sha256()
+    rows_hash = hashlib.sha256()
     for name in sorted(rows):
-        in_order.update(rows[name].values.tobytes())
-    record = read_own_rows(folder)
-    if record is None or not record.starts:
-        write_atomic(path, os.urandom(SECRET_BYTES) + in_order.digest(), KEY_MODE)
+        rows_hash.update(rows[name].values.tobytes())
+    record = read_own_rows(folder)  # It counts how often the job has started.
+    is_first_start = record is None or not record.starts
+    if is_first_start:
+        write_atomic(path, os.urandom(SECRET_BYTES) + rows_hash.digest(), KEY_MODE)
     content = path.read_bytes() if path.exists() else b""
-    if len(content) != SECRET_BYTES + in_order.digest_size:
+    if len(content) != SECRET_BYTES + rows_hash.digest_size:
         raise JobFailed(f"{path}: is lost or damaged, and a second model would show more of the rows; propose it anew")
-    if content[SECRET_BYTES:] != in_order.digest():
+    if content[SECRET_BYTES:] != rows_hash.digest():
         raise JobFailed(
             "the rows have changed since the study began, or their order has; two models would show more of them. "
             "Propose it anew"

@@ -1,8 +1,12 @@
-"""The files with a peer's last average, which are all of its model that may leave the member.
+"""Writes the files with a peer's last average, which it may hand to other members, and checks those of others.
 
-Its `model.safetensors` must not: that can have its own unsent update, and has its personal tensors.
-`AVERAGE_FILE` has only the tensors that members share. `PROOF_FILE` has the signed statements which show that a group
-has released that average, so that another member need not take this one's word for it.
+When a training goes on under a new charter, a member that lacks the last average fetches it from another one. That
+member must not send its `model.safetensors`, which can contain local steps that no sum has hidden, and tensors that are
+never shared. So each peer also writes two files:
+
+* `AVERAGE_FILE`: the last average that it has adopted, with only the tensors that members share.
+* `PROOF_FILE`: the average with signed statements which show that a group has computed it. So the receiver need not
+  trust the sender.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,6 +19,7 @@ from safetensors.torch import save
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import Malformed
+from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.crypto.keyring import Keyring
@@ -23,6 +28,8 @@ from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.last_average import LastAverage
+from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.learning.algorithms import PartialSharing
 from p2pfl.learning.task import Task, make_model
 from p2pfl.learning.training_terms import algorithm_of
@@ -42,7 +49,9 @@ def shared_names(charter: Charter, task: Task) -> set[str]:
 
 
 def save_average(peer: Peer, last: LastAverage | None) -> None:
-    """Write `AVERAGE_FILE`, and `PROOF_FILE` if there is a proof. A proof of an earlier average stays true, and stays.
+    """Write `AVERAGE_FILE`, and `PROOF_FILE` if there is a proof.
+
+    Without a new proof, an earlier `PROOF_FILE` is kept. It still proves the earlier average.
 
     Raises:
         P2pflError: a file cannot be written.
@@ -56,32 +65,39 @@ def save_average(peer: Peer, last: LastAverage | None) -> None:
 
 
 def write_from_state(peer: Peer) -> None:
-    """Write `AVERAGE_FILE` from the checkpoints of a peer that left none, because it was killed or is of release 0.1.
+    """Write `AVERAGE_FILE` from the newest checkpoint that holds an average, if there is one.
+
+    This is for a run that did not write the file itself: its peer was killed, or ran p2pfl 0.1.
 
     Args:
         peer: freshly prepared under the charter of that run.
     """
-    charter = peer.federation.charter
     for checkpoint in _checkpoints(peer):
-        is_released_average = checkpoint.released >= 0  # else `base` is the initial model, or this is a fixed graph
-        if is_released_average:
-            save_average(peer, LastAverage(checkpoint.released + 1, checkpoint.base))
+        if (last := _average_in(checkpoint, peer.federation.charter)) is not None:
+            save_average(peer, last)
             return
-        # Peers on a fixed graph name no round of release. Their vector can be their own steps alone, unless it was
-        # just mixed with the neighbors', or comes from masked sums with them.
-        is_after_masked_training = charter.averaging.masks == "on" and checkpoint.round > charter.rounds
-        is_mixed = checkpoint.mixed or is_after_masked_training
-        if charter.averaging.topology != "groups" and is_mixed:
-            save_average(peer, LastAverage(checkpoint.round, checkpoint.base))
-            return
+
+
+def _average_in(checkpoint: Checkpoint, charter: Charter) -> LastAverage | None:
+    """Return the model in a checkpoint if it is an average; None if it is the initial model, or this peer's own."""
+    if checkpoint.released > NO_ROUND:  # A group has computed it, in the round `released`, counted from 0.
+        return LastAverage(checkpoint.released + 1, checkpoint.base)
+    if charter.averaging.topology == "groups":  # No group has computed an average yet.
+        return None
+    # Peers on a fixed graph do not record that round. Their model is an average if the last averaging with the
+    # neighbors succeeded (`mixed`), or if a training with masked sums has ended.
+    is_after_masked_training = charter.averaging.masks == "on" and checkpoint.round > charter.rounds
+    if checkpoint.mixed or is_after_masked_training:
+        return LastAverage(checkpoint.round, checkpoint.base)
+    return None
 
 
 def write_proven(peer: Peer, content: bytes, path: Path) -> int:
-    """Check another member's `PROOF_FILE`, and write what its `AVERAGE_FILE` has; return the number of its rounds.
+    """Check another member's `PROOF_FILE`, and write the average in it as a model; return its number of rounds.
 
     Args:
-        peer: freshly prepared under the charter of that run. It serves one call.
-        content: of the file.
+        peer: freshly prepared under the charter of that run. The call takes its initial model, so it cannot be reused.
+        content: the bytes of the `PROOF_FILE`.
         path: where to write.
 
     Raises:
@@ -92,19 +108,25 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
     if not isinstance(plan, GroupPlan):
         raise Malformed("sent the proof of an average, but this charter has none")
     round, average = verify_average(plan, Keyring(peer.signer, peer.federation.charter), masks, content)
-    # The norm bound limits how far one average may move a model. Set it up as this member's run has left it.
-    initial = peer.initial.take()
-    checkpoint = next(_checkpoints(peer), None)
-    bounds = Bounds(plan, initial, masks, peer.weight)
-    if checkpoint is not None:
-        bounds.steps.resume(initial, checkpoint)
-    # A liar can prove the far average that it has caused, and that all others have moved back.
-    carried = Carried(initial) if checkpoint is None else Carried.from_checkpoint(checkpoint)
-    _, multiple_of_bound = bounds.step(average, round, carried)
-    if multiple_of_bound > 1:
+    # A proof is not enough: an average that a false update has spoiled has a valid one, too.
+    if _is_beyond_norm_bound(peer, plan, masks, average, round):
         raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
     _write(peer, round + 1, average, path)
     return round + 1
+
+
+def _is_beyond_norm_bound(peer: Peer, plan: GroupPlan, masks: MaskTerms | None, average: Vector, round: Round) -> bool:
+    """Return whether an average is farther from this member's last one than its run would have accepted."""
+    initial = peer.initial.take()
+    checkpoint = next(_checkpoints(peer), None)
+    bounds = Bounds(plan, initial, masks, peer.weight)
+    if checkpoint is None:
+        own_model = Carried(initial)
+    else:
+        bounds.steps.resume(initial, checkpoint)
+        own_model = Carried.from_checkpoint(checkpoint)
+    _, multiple_of_bound = bounds.step(average, round, own_model)
+    return multiple_of_bound > 1
 
 
 def write_median(initial: Path, averages: Sequence[Path], path: Path) -> None:
@@ -138,6 +160,6 @@ def _write(peer: Peer, rounds: int, vector: Vector, path: Path) -> None:
     charter = peer.federation.charter
     task = peer.federation.task.task
     model = make_model(task)
-    # Not as a mixed one: an algorithm would apply its own state to that.
-    assign(model, peer.trainer.model_after(vector, False))
+    # With `mixed` set, an algorithm would add this peer's private state, such as its momentum, to the average.
+    assign(model, peer.trainer.model_after(vector, mixed=False))
     save_model(path, model, {"charter": peer.started.charter, "rounds": str(rounds)}, only=shared_names(charter, task))
