@@ -36,8 +36,10 @@ from p2pfl.simulation.hosts import Conditions
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.simnet import Network
 
-PATIENCE = 1e9
-"""Virtual seconds. A run that never ends is stopped by the network after a number of inputs instead."""
+TIME_LIMIT = 1e9
+"""In virtual seconds, and in effect no limit: the network stops an endless run when it has handled too many inputs."""
+MIN_LATENCY = 1e-6
+"""In virtual seconds."""
 
 
 def run_peers(
@@ -48,9 +50,9 @@ def run_peers(
 
     Args:
         scenario: what to run.
-        setup: the scenario's setup.
+        setup: the scenario's task, data and attack, ready for use.
         seed: the seed.
-        evaluated: after how many rounds models are evaluated.
+        evaluated: the numbers of rounds after which the models are evaluated.
         watch: is called with the number of rounds that all peers have completed.
         observer: adds the user's numbers to the curve.
 
@@ -59,7 +61,7 @@ def run_peers(
         RoundFailed: an honest peer failed, or the network did not come to an end.
     """
     verify_peers(scenario)
-    start = initial(setup.task, seed)
+    start = initial(setup.task, seed)  # the common initial model
     start.flags.writeable = False
     charter = charter_of(scenario, len(start), setup.steps, seed)
     churn = Churn(scenario, seed, charter.deadlines.round)
@@ -67,19 +69,19 @@ def run_peers(
     if recorder.curve.outcome:  # The initial model already meets the rule for stopping.
         return recorder.curve
     peers = _make_peers(scenario, setup, seed, charter, start)
-    terms = scenario.cost
+    costs = scenario.cost
     network = Network(
         [peer.spec(scenario) for peer in peers],
         churn.schedule,
         seed=seed,
         charter=charter.hash(),
-        conditions=Conditions(latency=max(terms.latency, 1e-6), bandwidth=terms.bandwidth, start=1e-3),
+        conditions=Conditions(latency=max(costs.latency, MIN_LATENCY), bandwidth=costs.bandwidth, start=1e-3),
         checks=[recorder, CheckpointWatch(peers)],
         director=churn,
     )
     recorder.network = network
     try:
-        network.run(PATIENCE)
+        network.run(TIME_LIMIT)
     except InvariantViolated as violated:
         raise RoundFailed(f"seed {seed}: {violated.reason}") from violated
     if recorder.failure:
@@ -88,40 +90,52 @@ def run_peers(
 
 
 def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, start: Vector) -> list[SimulatedPeer]:
-    shares = setup.data_of_peers(seed)
+    """Return the peers in the order of their numbers, which is their order in the simulated network.
+
+    The attackers have the highest numbers. So that they are not all neighbors, the order of the charter's members, the
+    roster, is shuffled if there are any.
+    """
+    data_of_peers = setup.data_of_peers(seed)
     task = setup.task_with_optimizer()
     roster = charter.roster()
-    places = setup.places(seed)
     peers = []
-    # The network has the peers in the order of their numbers. If some attack, their places in the roster are random.
-    for number, place in enumerate(places):
-        data = shares[number]
+    for number, place_in_roster in enumerate(setup.places(seed)):
+        data = data_of_peers[number]
         trainer_seed = derived(seed, "trainer", number)
-        make = partial(_trainer, charter, task, data, trainer_seed)
-        peers.append(
-            SimulatedPeer(
-                charter, roster[place], number, seed, start, make, len(data.train), largest_step(task, charter),
-                may_return=scenario.faults.leave > 0, liar=_liar(scenario, setup, seed, number),
-                step=honest_step(task, charter),
-            )
-        )  # fmt: skip
+        peer = SimulatedPeer(
+            charter,
+            peer=roster[place_in_roster],
+            place=number,
+            seed=seed,
+            start=start,
+            make_trainer=partial(_trainer, charter, task, data, trainer_seed),
+            samples=len(data.train),
+            max_step=largest_step(task, charter),
+            may_return=scenario.faults.leave > 0,
+            liar=_liar(scenario, setup, seed, number),
+            step=honest_step(task, charter),
+        )
+        peers.append(peer)
     return peers
 
 
 def _trainer(charter: Charter, task: Task, data: Data, seed: int) -> Trainer | MaskedTrainer:
     """Return a new trainer with a task of its own, because a task may keep something from step to step."""
-    return for_sums(make_trainer(copy_of(task), data, charter.training, charter.averaging, seed), charter)
+    trainer = make_trainer(copy_of(task), data, charter.training, charter.averaging, seed)
+    return for_sums(trainer, charter)  # With masks, a wrapper fits its vectors into the range of the sums.
 
 
 def _liar(scenario: Scenario, setup: Setup, seed: int, peer: int) -> LoneLiar | None:
-    """Return what makes a peer's lies; None if it sends what it has trained."""
-    if setup.attack is None or not setup.attack.lies or peer < scenario.peers - setup.attackers:
+    """Return what falsifies the vectors of the peer with this number; None if it sends what it has trained."""
+    first_attacker = scenario.peers - setup.attackers
+    if setup.attack is None or not setup.attack.lies or peer < first_attacker:
         return None
 
-    def draw(round: int, vector: int) -> np.random.Generator:
-        return np.random.Generator(np.random.PCG64(derived(seed, "lies", round, vector, peer)))
+    def draw(round: int, vector_number: int) -> np.random.Generator:
+        """Return the randomness for one lie. Some algorithms send several vectors in a round."""
+        return np.random.Generator(np.random.PCG64(derived(seed, "lies", round, vector_number, peer)))
 
     averaging = scenario.averaging
-    # Masked sums cannot carry values beyond the clip, and the attacker's own machine would refuse them.
+    # Lies stay just below `clip`: a masked sum cannot hold more, so the attacker's own peer would refuse them.
     limit = averaging.clip * (1 - 2**-20) if averaging.masks == "on" else None
     return LoneLiar(setup.attack.lie, setup.strength, draw, limit)

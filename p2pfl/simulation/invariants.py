@@ -1,7 +1,8 @@
 """Invariants: what honest peers must never do, whatever goes wrong in the network.
 
-A simulated network checks them at every step. A violation is reported in one line: the peer, the round and the rule.
-The rules about averages are in `averages.py` and `distance.py`.
+A simulated network checks them at every *step*: one input of a peer's state machine, with the effects that it returns,
+such as messages to send. A peer's *place* is its number in the network. A violation is reported in one line: the peer,
+the round and the rule. The rules about averages are in `averages.py` and `distance.py`.
 
 A *session* is one attempt of a group to sum its members' vectors. Members offer to take part with an *advert*, upload
 their vectors, and vote on the *survivors*: the members whose uploads are in the sum. A record is *durable* once it is
@@ -39,7 +40,7 @@ from p2pfl.core.upload_log import Checkpoint, Record, Uploading, Voted
 from p2pfl.core.wire import Chunk, Part, Proof, StatementMessage
 
 OWN_FAILURES = "local training failed", "no member answered"
-"""How the errors begin with which an honest peer may end."""
+"""An honest peer may end with an error only if its message begins with one of these."""
 
 
 class InvariantViolated(P2pflError):
@@ -73,7 +74,7 @@ class PeerView(Protocol):
         """Return the vector that it contributes to the average, without masks; None if its machine does not tell."""
 
     def changed_from(self) -> Vector | None:
-        """Return the base if its contribution is a change of that base; None if it is a whole model."""
+        """Return the model from which its contribution is a difference; None if the contribution is a whole model."""
 
     def weight(self) -> int:
         """Return its weight in an average, in units of 2^-16."""
@@ -82,7 +83,7 @@ class PeerView(Protocol):
         """Return how many of its messages are under way or queued on its fullest link."""
 
     def suspects(self) -> Collection[tuple[Round, int]]:
-        """Return its round with the place of each member that it leaves out, because that broke the protocol."""
+        """Return (round, place) for each member that it leaves out of its current round for breaking the protocol."""
 
 
 class Step(NamedTuple):
@@ -116,25 +117,31 @@ class Check:
         """Take note that a peer has lost everything on its disk."""
 
 
+_SessionKey = tuple[Round, bytes]
+"""A session: its round and its id."""
+_Survivors = tuple[int, ...]
+"""The places of the members that a vote names."""
+
+
 @dataclass
-class _Spent:
+class _History:
     """What a peer has uploaded, voted for and written to disk, across all restarts.
 
     Attributes:
-        uploads: by round, the session in which it uploaded.
-        chunks: by round, session and chunk, the bytes that it uploaded.
-        votes: by round and session, the survivors that it voted for.
+        uploads: by round, the id of the session in which it uploaded.
+        chunks: by session and number of the chunk, the bytes that it uploaded.
+        votes: by session, the survivors that it voted for.
         second_votes: the same for second votes.
-        uploading: the rounds and sessions whose record of an upload is on its disk.
-        voted: the rounds, sessions and survivors whose record of a vote is on its disk.
+        durable_uploads: the sessions for which the record of an upload is on its disk.
+        durable_votes: the votes whose record is on its disk.
     """
 
     uploads: dict[Round, bytes] = field(default_factory=dict)
-    chunks: dict[tuple[Round, bytes, int], bytes] = field(default_factory=dict)
-    votes: dict[tuple[Round, bytes], tuple[int, ...]] = field(default_factory=dict)
-    second_votes: dict[tuple[Round, bytes], tuple[int, ...]] = field(default_factory=dict)
-    uploading: set[tuple[Round, bytes]] = field(default_factory=set)
-    voted: set[tuple[Round, bytes, tuple[int, ...]]] = field(default_factory=set)
+    chunks: dict[tuple[_SessionKey, int], bytes] = field(default_factory=dict)
+    votes: dict[_SessionKey, _Survivors] = field(default_factory=dict)
+    second_votes: dict[_SessionKey, _Survivors] = field(default_factory=dict)
+    durable_uploads: set[_SessionKey] = field(default_factory=set)
+    durable_votes: set[tuple[_SessionKey, _Survivors]] = field(default_factory=set)
 
 
 class SpentOnce(Check):
@@ -146,7 +153,7 @@ class SpentOnce(Check):
     """
 
     def __init__(self) -> None:
-        self._peers: dict[int, _Spent] = {}
+        self._peers: dict[int, _History] = {}
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -166,53 +173,59 @@ class SpentOnce(Check):
     def durable(self, peer: PeerView, record: Record) -> None:
         """See `Check`."""
         if isinstance(record, Uploading):
-            self._of(peer).uploading.add((record.round, record.session))
+            self._history_of(peer).durable_uploads.add((record.round, record.session))
         elif isinstance(record, Voted):
-            self._of(peer).voted.add((record.round, record.session, record.survivors))
+            self._history_of(peer).durable_votes.add(((record.round, record.session), record.survivors))
 
     def disk_lost(self, peer: PeerView) -> None:
         """See `Check`."""
         self._peers.pop(peer.place, None)
 
-    def _of(self, peer: PeerView) -> _Spent:
-        return self._peers.setdefault(peer.place, _Spent())
+    def _history_of(self, peer: PeerView) -> _History:
+        return self._peers.setdefault(peer.place, _History())
 
     def _upload(self, peer: PeerView, chunk: Chunk, payload: Payload) -> None:
-        spent = self._of(peer)
-        if (chunk.round, chunk.session) not in spent.uploading:
+        history = self._history_of(peer)
+        session = chunk.round, chunk.session
+        if session not in history.durable_uploads:
             raise InvariantViolated(f"{peer.name} uploads in round {chunk.round} before its record of that is durable")
-        if spent.uploads.setdefault(chunk.round, chunk.session) != chunk.session:
+        if history.uploads.setdefault(chunk.round, chunk.session) != chunk.session:
             raise InvariantViolated(f"{peer.name} uploads in two sessions of round {chunk.round}")
         content = payload.tobytes()
-        if spent.chunks.setdefault((chunk.round, chunk.session, chunk.chunk), content) != content:
+        if history.chunks.setdefault((session, chunk.chunk), content) != content:
             raise InvariantViolated(f"{peer.name} uploads two contents of chunk {chunk.chunk} in round {chunk.round}")
 
     def _statement(self, peer: PeerView, signer: int, content: object) -> None:
+        """Check a signed statement that a peer sends, if it is a vote of its own."""
         if signer != peer.place or not isinstance(content, Vote):
             return
-        spent = self._of(peer)
+        history = self._history_of(peer)
         if isinstance(content, SecondVote):
-            self._second_vote(peer, content, spent)
+            self._second_vote(peer, content, history)
             return
-        if spent.votes.setdefault((content.round, content.session), content.survivors) != content.survivors:
+        session = content.round, content.session
+        if history.votes.setdefault(session, content.survivors) != content.survivors:
             raise InvariantViolated(
                 f"{peer.name} votes for two sets of survivors in a session of round {content.round}"
             )
-        if (content.round, content.session, content.survivors) not in spent.voted:
+        if (session, content.survivors) not in history.durable_votes:
             raise InvariantViolated(f"{peer.name} votes in round {content.round} before its record of that is durable")
 
     @staticmethod
-    def _second_vote(peer: PeerView, content: SecondVote, spent: _Spent) -> None:
+    def _second_vote(peer: PeerView, content: SecondVote, history: _History) -> None:
         key = content.round, content.session
-        if spent.second_votes.setdefault(key, content.survivors) != content.survivors:
+        if history.second_votes.setdefault(key, content.survivors) != content.survivors:
             raise InvariantViolated(f"{peer.name} votes a third time in a session of round {content.round}")
-        first_vote = spent.votes.get(key)
+        first_vote = history.votes.get(key)
         if first_vote is not None and not set(content.survivors) < set(first_vote):
             raise InvariantViolated(f"{peer.name} votes for other survivors the second time in round {content.round}")
 
 
 class OffersAnswered(Check):
-    """Each offer of a payload is accepted or refused exactly once, and no other input is answered like that."""
+    """A peer answers each offer of a large payload exactly once: it accepts, refuses or disconnects.
+
+    It accepts or refuses nothing in answer to any other input.
+    """
 
     def step(self, step: Step) -> None:
         """See `Check`."""
@@ -291,30 +304,41 @@ class DoneWithLastAverage(Check):
 
     def __init__(self, rounds: int) -> None:
         self._rounds = rounds
-        self._averages: set[bytes] = set()
-        """The models that any peer has had with such an average."""
+        self._acceptable: set[bytes] = set()
+        """The models with which a peer may end: all that any peer has stored with the last average or a later one."""
         self._models: dict[int, bytes] = {}
+        """By place, the model that a peer has last adopted."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
+        place = step.peer.place
         for effect in step.effects:
             match effect:
-                case Persist(record=Checkpoint(base=base, update=update, released=round)) if round >= self._rounds - 1:
-                    self._averages |= {base.tobytes(), (base if update is None else base + update).tobytes()}
+                case Persist(record=Checkpoint() as checkpoint):
+                    self._note_checkpoint(checkpoint)
                 case Adopt(vector=vector):
-                    self._models[step.peer.place] = vector.tobytes()
-                case Emit(event=PeerFinished(outcome="done")) if (
-                    self._models.get(step.peer.place) not in self._averages
-                ):
-                    raise InvariantViolated(f"{step.peer.name} ends as done without the last average")
+                    self._models[place] = vector.tobytes()
+                case Emit(event=PeerFinished(outcome="done")):
+                    if self._models.get(place) not in self._acceptable:
+                        raise InvariantViolated(f"{step.peer.name} ends as done without the last average")
+
+    def _note_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Accept a checkpoint's average if it is late enough, alone and with the local update that no sum took in."""
+        last_training_round = self._rounds - 1
+        if checkpoint.released < last_training_round:  # the round of its average, `base`
+            return
+        self._acceptable.add(checkpoint.base.tobytes())
+        if checkpoint.update is not None:
+            self._acceptable.add((checkpoint.base + checkpoint.update).tobytes())
 
 
 class HonestUnharmed(Check):
     """No honest member is accused, excluded or ended, whatever others do.
 
-    An honest peer ends with an error only if its own training fails, or if nobody answers it. One that restarts may
-    have signed another advert before, so the others may leave it out of that round; and out of all if it has lost its
-    disk.
+    An honest peer ends with an error only if its own training fails, or if nobody answers it.
+
+    There are two exceptions. A peer that restarts may sign a second advert for a round, which looks like a lie, so the
+    others may leave it out of that round. A peer that has lost its disk no longer counts as honest.
 
     Args:
         roster: the peer ids of all members, by place.
@@ -340,14 +364,14 @@ class HonestUnharmed(Check):
             if isinstance(effect, Finish) and effect.error and not str(effect.error).startswith(OWN_FAILURES):
                 raise InvariantViolated(f"{who} ends, though it is honest: {effect.error}")
             if isinstance(effect, Send) and isinstance(effect.message, StatementMessage):
-                self._see(place, effect.message.statement)
+                self._note_advert(place, effect.message.statement)
         if not step.effects:
             return
         for round, other in step.peer.suspects():
             if other in self._honest and (round, other) not in self._excused:
                 raise InvariantViolated(f"{who} excludes m{other} from round {round}, which is honest")
 
-    def _see(self, place: int, statement: Statement) -> None:
+    def _note_advert(self, place: int, statement: Statement) -> None:
         if statement.signer == place and isinstance(statement.content, Advert):
             self._adverted.setdefault(place, set()).add(statement.content.round)
 
@@ -370,20 +394,23 @@ class LeastSizes(Check):
 
     def __init__(self, least: int, *, has_median: bool = False) -> None:
         self._least = least
-        self._summed = ("full", "partial") if has_median else ("full", "partial", "late")
+        self._checked_outcomes = ("full", "partial") if has_median else ("full", "partial", "late")
+        """The outcomes of a round in which the peer has adopted its own group's sum, or some chunks of it."""
 
     def step(self, step: Step) -> None:
         """See `Check`."""
         for effect in step.effects:
-            if not isinstance(effect, Emit) or not isinstance(effect.event, RoundEnded) or not effect.event.evidence:
+            if not isinstance(effect, Emit) or not isinstance(effect.event, RoundEnded):
                 continue
             record = effect.event
-            who = f"{step.peer.name} in round {effect.event.round}"
+            if not record.evidence:  # That is the session's id, so no session has begun.
+                continue
+            who = f"{step.peer.name} in round {record.round}"
             members = len(record.enrolled)
-            is_in_sum = record.outcome != "late"  # `heard` has only the others.
-            summed = len(record.heard) + int(is_in_sum)
+            others_in_sum = len(record.heard)
+            summed = others_in_sum if record.outcome == "late" else others_in_sum + 1
             if members < self._least:
                 raise InvariantViolated(f"{who}: a session of {members} members; {self._least} are needed")
             needed = max(self._least, math.ceil(3 * members / 4))
-            if record.outcome in self._summed and summed < needed:
+            if record.outcome in self._checked_outcomes and summed < needed:
                 raise InvariantViolated(f"{who}: a sum of {summed} of {members} members; {needed} are needed")

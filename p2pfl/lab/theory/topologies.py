@@ -1,5 +1,9 @@
 """Topologies whose rounds follow a fixed pattern: static graphs, and sequences of matrices that repeat.
 
+Each builder takes the number of peers `n` and a seed, and returns a `Schedule`: a mixing matrix for each round. Row i
+has the weights with which peer i averages the vectors that it receives, or "hears". A schedule's `make` builds the
+matrix of a round, and its `overlay` the graph of all links; both are called only when they are needed.
+
 The first line of each builder's docstring is what the command line prints about the topology.
 """
 
@@ -11,23 +15,39 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.graphs import GRAPHS
 from p2pfl.lab.theory.base_graph import Links, base_graph, simple_base_graph
-from p2pfl.lab.theory.matrix import MAX_ENTRIES, MixingMatrix, all_average, from_groups, from_links, from_offsets
+from p2pfl.lab.theory.matrix import (
+    MAX_ENTRIES,
+    MixingMatrix,
+    Stochastic,
+    all_average,
+    from_groups,
+    from_links,
+    from_offsets,
+)
 from p2pfl.lab.theory.schedule import PeriodicSchedule, RandomSchedule, Schedule, round_generator
 from p2pfl.lab.theory.weights import WEIGHTS, matrix_of_graph, rule_of
+
+DOUBLY_STOCHASTIC: Stochastic = "doubly"
+"""The kind of a matrix in which all rows and all columns sum to 1."""
 
 
 def static(name: str, n: int, seed: int, *, weights: str = "metropolis-hastings", **options: Any) -> Schedule:
     """Return the schedule of a static graph."""
     if name == "complete":
-        # Without a list of links: a complete graph of 10 000 peers has 50 million.
-        if weights not in WEIGHTS or weights == "push":
-            matrix_of_graph(nx.complete_graph(2), weights)  # raises the error for these weights
-        return PeriodicSchedule(
-            name, n, "doubly", period=1, make=lambda _: all_average(n), overlay=lambda: nx.complete_graph(n)
-        )
+        return _complete(n, weights)
     drawn = GRAPHS[name](n, seed, **options)
     drawn.remove_edges_from(list(nx.selfloop_edges(drawn)))
     return _static_schedule(name, drawn, weights)
+
+
+def _complete(n: int, weights: str) -> Schedule:
+    """Return the schedule in which all peers average with all. It lists no links: 10 000 peers have 50 million."""
+    # Every rule for undirected graphs gives equal weights here. For any other, a tiny graph raises the usual error.
+    if weights not in WEIGHTS or weights == "push":
+        matrix_of_graph(nx.complete_graph(2), weights)
+    return PeriodicSchedule(
+        "complete", n, DOUBLY_STOCHASTIC, period=1, make=lambda _: all_average(n), overlay=lambda: nx.complete_graph(n)
+    )
 
 
 def given(n: int, seed: int, *, graph: nx.Graph, weights: str | None = None) -> Schedule:
@@ -40,12 +60,12 @@ def given(n: int, seed: int, *, graph: nx.Graph, weights: str | None = None) -> 
     del seed
     if sorted(graph) != list(range(n)):
         raise InvalidConfig(f"averaging.topology: the graph has {len(graph)} nodes for {n} peers")
-    own = nx.DiGraph(graph) if graph.is_directed() else nx.Graph(graph)
-    own.remove_edges_from(list(nx.selfloop_edges(own)))
-    is_connected = nx.is_strongly_connected(own) if own.is_directed() else nx.is_connected(own)
+    copy = nx.DiGraph(graph) if graph.is_directed() else nx.Graph(graph)
+    copy.remove_edges_from(list(nx.selfloop_edges(copy)))
+    is_connected = nx.is_strongly_connected(copy) if copy.is_directed() else nx.is_connected(copy)
     if not is_connected:
         raise InvalidConfig("averaging.topology: the graph is not connected; add a link")
-    return _static_schedule("graph", own, rule_of(own, weights))
+    return _static_schedule("graph", copy, rule_of(copy, weights))
 
 
 def _static_schedule(name: str, graph: nx.Graph, weights: str) -> Schedule:
@@ -61,7 +81,9 @@ def static_exponential(n: int, seed: int) -> Schedule:
     def overlay() -> nx.DiGraph:
         return nx.DiGraph([((peer + offset) % n, peer) for peer in range(n) for offset in offsets])
 
-    return PeriodicSchedule("static-exponential", n, "doubly", 1, lambda _: from_offsets(n, offsets), overlay)
+    return PeriodicSchedule(
+        "static-exponential", n, DOUBLY_STOCHASTIC, period=1, make=lambda _: from_offsets(n, offsets), overlay=overlay
+    )
 
 
 def one_peer_exponential(n: int, seed: int, *, order: str = "cyclic") -> Schedule:
@@ -70,17 +92,20 @@ def one_peer_exponential(n: int, seed: int, *, order: str = "cyclic") -> Schedul
     Option: `order`, either `cyclic` (as in Ying et al. 2021) or `shuffled`, which reorders the distances in each
     period.
     """
-    hops = (n - 1).bit_length()
+    period = (n - 1).bit_length()  # the number of powers of 2 below n
     if order == "cyclic":
-        return PeriodicSchedule("one-peer-exponential", n, "doubly", hops, lambda place: from_offsets(n, [2**place]))
+        return PeriodicSchedule(
+            "one-peer-exponential", n, DOUBLY_STOCHASTIC, period, make=lambda exponent: from_offsets(n, [2**exponent])
+        )
     if order != "shuffled":
         raise InvalidConfig(f"averaging.options.order: choose cyclic or shuffled, not {order!r}")
 
     def draw(round: int) -> MixingMatrix:
-        places = round_generator(seed, "one-peer-exponential", round // hops).permutation(hops)
-        return from_offsets(n, [2 ** int(places[round % hops])])
+        cycle, round_in_cycle = divmod(round, period)
+        exponents = round_generator(seed, "one-peer-exponential", cycle).permutation(period)
+        return from_offsets(n, [2 ** int(exponents[round_in_cycle])])
 
-    return RandomSchedule("one-peer-exponential", n, "doubly", draw)
+    return RandomSchedule("one-peer-exponential", n, DOUBLY_STOCHASTIC, draw)
 
 
 def base(n: int, seed: int, *, degree: int = 1, simple: bool = False) -> Schedule:
@@ -95,11 +120,13 @@ def base(n: int, seed: int, *, degree: int = 1, simple: bool = False) -> Schedul
         raise InvalidConfig(f"averaging.options.degree: 1 to {n - 1}, not {degree}")
     rounds = simple_base_graph(np.arange(n, dtype=np.int64), degree) if simple else base_graph(n, degree)
 
-    def make(place: int) -> MixingMatrix:
-        idle = np.setdiff1d(np.arange(n), np.concatenate([part.receivers for part in rounds[place]]))
-        return from_links(n, [*rounds[place], Links(idle, idle, np.ones(len(idle)))])
+    def make(round: int) -> MixingMatrix:
+        links = rounds[round]  # a list of `Links`, each with arrays of receivers, senders and weights
+        idle = np.setdiff1d(np.arange(n), np.concatenate([each.receivers for each in links]))
+        self_loops = Links(idle, idle, np.ones(len(idle)))  # A peer that receives nothing keeps its vector.
+        return from_links(n, [*links, self_loops])
 
-    return PeriodicSchedule("base", n, "doubly", len(rounds), make)
+    return PeriodicSchedule("base", n, DOUBLY_STOCHASTIC, len(rounds), make)
 
 
 def moshpit(n: int, seed: int, *, dimensions: int = 2, side: int | None = None) -> Schedule:
@@ -122,13 +149,13 @@ def moshpit(n: int, seed: int, *, dimensions: int = 2, side: int | None = None) 
         )
     if cells > MAX_ENTRIES:
         raise InvalidConfig(f"averaging.options.side: {side}^{dimensions} cells are too many; choose a shorter side")
-    places = np.arange(n) if cells == n else round_generator(seed, "moshpit", 0).choice(cells, n, replace=False)
+    cell_of_peer = np.arange(n) if cells == n else round_generator(seed, "moshpit", 0).choice(cells, n, replace=False)
 
     def lines(axis: int) -> MixingMatrix:
         # A cell's number has a digit for each axis. Cells that are equal without this axis's digit form a group.
         step = side**axis
-        higher_digits = places // (step * side)
-        lower_digits = places % step
+        higher_digits = cell_of_peer // (step * side)
+        lower_digits = cell_of_peer % step
         return from_groups((higher_digits * step + lower_digits).astype(np.int64))
 
-    return PeriodicSchedule("moshpit", n, "doubly", dimensions, lines)
+    return PeriodicSchedule("moshpit", n, DOUBLY_STOCHASTIC, period=dimensions, make=lines)

@@ -1,17 +1,24 @@
-"""Runs a decentralized algorithm on one peer: a `Trainer` whose local work and vectors the algorithm determines.
+"""Runs a decentralized algorithm, such as DiLoCo or gradient tracking, on one peer.
 
-An `Algorithm` proposes vectors, and later applies their averages. A trainer has only `train`. So each call of `train`
-first ends the last round with the average that it gets (`_state_after`), and then begins the next (`_propose`). In
-between, the algorithm's state is in `_proposed`; its entry "x" is the model. The vector that is averaged is
+An `Algorithm` has two halves in each round: `propose` does the local work and returns vectors to average, and `apply`
+takes their average. A `Trainer` has only `train`. So each call of `train` first ends the last round with the average
+that it gets (`_state_after`), and then begins the next (`_propose`). In between, the algorithm's state is in
+`_proposed`; its entry "x" is the model. If the peer's vector did not get into the average, the round was *missed*, and
+the argument `mixed` is false.
 
-    the model | the tracker, if the algorithm has one | the alarm, if there is a tracker and the charter has alarms
+The vector that is averaged has up to three sections:
 
-Only the *shared* values of a model are in it; see `p2pfl.learning.trainers.shared_part`.
+1. The model, without the tensors that members do not share (`shared_part.py`).
+2. For gradient tracking and K-GT, the *tracker*: a mean gradient, from which each member corrects its own gradients.
+3. With a tracker, and if the charter asks for it, one more value: the *alarm*.
 
-From the *tracker* of gradient tracking and K-GT, each member derives a correction of its gradients. A false update
-would stay in the corrections for ever. So if an average moves the model further than honest members can (the norm
-bound, `p2pfl.gossip.norm_bound`), a member lets its corrections *fade* from then on, and sets the *alarm* for the
-others.
+The alarm defends against false updates, which would stay in the corrections for ever:
+
+* If an average moves the model further than honest members can (`p2pfl.gossip.norm_bound`), the peer sets its tracker
+  to zero before it passes the average to this trainer.
+* A trainer that finds such a cleared tracker lets its corrections *fade*, that is shrink in every later round. It also
+  sets the alarm in its vectors from then on.
+* A trainer that finds an alarm in an average does the same. So soon the corrections of all members fade.
 """
 
 import math
@@ -34,8 +41,8 @@ from p2pfl.learning.trainers.trainer import Trained, Trainer, round_seed
 from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
 
 FADING = 0.25
-"""The share by which corrections fade in each round, once an average was beyond the norm bound. A single restart would
-have to be in the same round for all members, or it leaves a new error in the corrections' sum."""
+"""The share by which corrections fade in each round. Resetting them once would not do: they must sum to zero over all
+members, so all would have to reset them in the same round."""
 ALARM = 2.0**-10
 """The last value of a member's vector once its corrections fade: small beside a step, large beside a sum's rounding."""
 _FAINTEST_ALARM = ALARM / 1024
@@ -44,6 +51,7 @@ FADES = (
     "an average was beyond a member's norm bound, so from now on the algorithm's corrections fade; a false update "
     "would stay in them for ever"
 )
+"""The note for the user when the corrections begin to fade."""
 
 
 @dataclass(frozen=True)
@@ -85,14 +93,14 @@ class AlgorithmTrainer(Trainer):
     def __init__(self, algorithm: Algorithm, task: Task, data: Data, *, has_alarm: bool = False, **terms: Any) -> None:
         super().__init__(task, data, **terms)
         self._algorithm = algorithm
-        self._space = _space(self._model)
+        self._space = _space(self._model)  # the layout of the model's tensors in a flat vector
         self._initial = torch.from_numpy(flatten(self._model))
-        algorithm.init(self._initial, self._space)
+        algorithm.init(self._initial, self._space)  # raises if the algorithm does not fit the model
         self._shared = SharedPart(algorithm, self._space)
         self._trainable = _trainable(self._model, self._space)
         self._is_shared_buffer = self._shared_buffers()
         self._proposed: _Proposed | None = None
-        self._has_alarm = has_alarm and algorithm.vectors > 1
+        self._has_alarm = has_alarm and algorithm.vectors > 1  # The second vector is the tracker.
         self._fades = False
         """Whether corrections fade in each round. It is never turned off again."""
 
@@ -148,11 +156,10 @@ class AlgorithmTrainer(Trainer):
         """
         until = self._deadline(round, seconds)
         state = self._state_after(vector, mixed)
-        shows_alarm = self._has_alarm and abs(vector[-1]) > _FAINTEST_ALARM
-        # A cleared tracker is this member's own finding; the alarm is that of another member.
-        is_alarmed = shows_alarm or (mixed and self._is_tracker_cleared(vector))
-        note = FADES if is_alarmed and not self._fades else ""
-        self._fades |= bool(is_alarmed)
+        note = ""
+        if not self._fades and self._signals_false_update(vector, mixed):
+            self._fades = True
+            note = FADES
         if self._fades:
             state = faded(state, FADING)
         assign(self._model, to_vector(state["x"]))
@@ -164,8 +171,18 @@ class AlgorithmTrainer(Trainer):
             self._work.reset()
             raise
 
+    def _signals_false_update(self, vector: Vector, mixed: bool) -> bool:
+        """Return whether another member has set the alarm in an average, or this peer has cleared its tracker."""
+        if self._has_alarm and abs(vector[-1]) > _FAINTEST_ALARM:
+            return True
+        return mixed and self._is_tracker_cleared(vector)
+
     def _propose_statistics(self, state: State, round: int) -> Trained:
-        """Send the model with the statistics that the task has written into it. The algorithm has no part in this."""
+        """Return the model to average in a round without steps. The algorithm has no part in such a round.
+
+        Some tasks use their first rounds to measure their data, such as the means of a table's columns. The task has
+        just written these statistics into the model.
+        """
         measured = self._without_steps(round, to_vector(state["x"]))
         model = to_tensor(measured.vector)
         self._proposed = _Proposed({**state, "x": model}, vectors=(), lr=math.nan, count=0)
@@ -195,6 +212,7 @@ class AlgorithmTrainer(Trainer):
         return Trained(self._join(vectors), local.loss, norm, clipped=clipped, steps=local.count)
 
     def _join(self, vectors: tuple[Tensor, ...]) -> Vector:
+        """Return the vector to average, with the sections that the top of this file lists."""
         joined = self._shared.join(vectors, spare=int(self._has_alarm))
         if self._has_alarm and self._fades:
             joined[-1] = ALARM
@@ -210,7 +228,7 @@ class AlgorithmTrainer(Trainer):
         if not proposed.vectors:  # the last round only wrote statistics
             return {**proposed.state, "x": self._shared.merge(proposed.state["x"], model)}
         # `apply` and `missed` make no steps. They read only the learning rate and the number of steps.
-        local = _RoundWork(self, 0, 0.0, proposed.lr, proposed.count)
+        local = _RoundWork(self, round=0, until=0.0, lr=proposed.lr, count=proposed.count)
         if mixed and not self._is_tracker_cleared(vector):  # the ordinary case
             state = self._algorithm.apply(proposed.state, Request(parts), local, self._space)
             x = state["x"]
@@ -218,7 +236,7 @@ class AlgorithmTrainer(Trainer):
                 x = torch.where(self._is_shared_buffer, model, x)
             return {**state, "x": x}
         # Without an average, or without its tracker, the round counts as missed.
-        # `missed` gets the same state twice: no algorithm for peers looks at the state before its proposal.
+        # `missed` takes the states before and after the proposal. No algorithm here reads the first, so it is not kept.
         request = Request(proposed.vectors)
         state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
         return {**state, "x": self._shared.merge(state["x"], model)}
@@ -229,7 +247,8 @@ class AlgorithmTrainer(Trainer):
         tracker = vector[self._shared.width :]
         if proposed is None or len(proposed.vectors) <= 1:
             return False
-        return not (tracker[::1024].any() or tracker.any())  # A few values usually settle it.
+        has_nonzero = tracker[::1024].any() or tracker.any()  # The sample usually saves reading all values.
+        return not has_nonzero
 
     # What a checkpoint holds
 
@@ -256,11 +275,11 @@ class AlgorithmTrainer(Trainer):
 
     # Local work, for `_RoundWork`
 
-    def _gradient(self, x: Tensor, number: int, again: bool) -> tuple[Tensor, float]:
+    def _gradient(self, x: Tensor, round: int, again: bool) -> tuple[Tensor, float]:
         """Return the gradient at `x` over the next minibatch, or `again` over the last one, and the loss."""
         assign(self._model, to_vector(x))
         self._model.train()
-        loss = self._task_steps.backward(number, again=again)
+        loss = self._task_steps.backward(round, again=again)
         gradient = torch.zeros_like(x)
         for parameter, place in self._trainable:
             if parameter.grad is not None:
@@ -268,13 +287,14 @@ class AlgorithmTrainer(Trainer):
         return gradient, loss
 
     def _corrected_steps(
-        self, x: Tensor, number: int, until: float, steer: Callable[[], None]
+        self, x: Tensor, round: int, until: float, steer: Callable[[], None]
     ) -> tuple[Tensor, float, int]:
         """Make local steps from `x`; return the resulting model, the mean loss and the number of steps."""
         start = to_vector(x)
         assign(self._model, start)
+        # A model in 16 bits cannot hold `start` exactly. What it loses is added back after the steps.
         lost = lost_by_rounding(self._model, start)
-        loss, steps = self._steps(number, until, steer)
+        loss, steps = self._steps(round, until, steer)
         trained = flatten(self._model)
         return torch.from_numpy(trained if lost is None else trained + lost), loss, steps
 
@@ -288,17 +308,17 @@ class _RoundWork:
         loss: their mean loss; nan before.
     """
 
-    def __init__(self, trainer: AlgorithmTrainer, number: int, until: float, lr: float, count: int) -> None:
+    def __init__(self, trainer: AlgorithmTrainer, round: int, until: float, lr: float, count: int) -> None:
         self.lr = lr
         self.count = count
         self.loss = math.nan
         self._trainer = trainer
-        self._number = number
+        self._round = round
         self._until = until
 
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """See `LocalWork.gradient`."""
-        gradient, self.loss = self._trainer._gradient(x, self._number, again)
+        gradient, self.loss = self._trainer._gradient(x, self._round, again)
         self.count = 1
         return gradient
 
@@ -318,7 +338,7 @@ class _RoundWork:
         del out
         if prox and anchor is None:
             raise ValueError("prox has no anchor")
-        pull = anchor if prox else None
+        pull = anchor if prox else None  # the model toward which the proximal term pulls
 
         def steer() -> None:
             """Change the gradients before each step of the optimizer, by the formulas of `LocalWork.steps`."""
@@ -336,7 +356,7 @@ class _RoundWork:
                     gradient = gradient + beta * m if nesterov else m.clone()
                 parameter.grad = gradient
 
-        moved, self.loss, self.count = self._trainer._corrected_steps(x, self._number, self._until, steer)
+        moved, self.loss, self.count = self._trainer._corrected_steps(x, self._round, self._until, steer)
         return Steps(moved, torch.tensor([self.loss]), momentum)
 
 

@@ -6,7 +6,9 @@
     an algorithm other than d-psgd   `AlgorithmTrainer`
     none of these                    `Trainer`
 
+The default, d-psgd, makes local steps and averages the models; it needs no `Algorithm`, so None stands for it here.
 An algorithm is `plain` if it computes with the learning rate, so that its steps must be plain SGD.
+A `LoopTask` runs the user's own training loop, whose single steps p2pfl cannot change.
 """
 
 from typing import Any
@@ -96,8 +98,9 @@ def make_trainer(
     verify_terms(task, training, averaging, example_noise is not None)
     if algorithm is not None and algorithm.plain:
         task = with_plain_steps(task)
-    lacks_count = example_noise is None and not len(data.train)  # as a `LoopTask` that does not tell it
-    if averaging.weights == "samples" and lacks_count:
+    # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number.
+    lacks_example_count = example_noise is None and not len(data.train)
+    if averaging.weights == "samples" and lacks_example_count:
         raise refusal(
             task,
             'averaging.weights = "samples" needs its number of examples',
@@ -114,7 +117,9 @@ def make_trainer(
         if algorithm is not None:
             raise InvalidConfig(f"privacy.examples supports only d-psgd, not {algorithm.name}")
         return PrivateTrainer(task, data, example_noise=example_noise, **terms)
-    if type(task) is Tabular3:  # Its guards look at several rows together, which noise for single rows forbids.
+    if type(task) is Tabular3:
+        # Without noise, the built-in task for tables gets guards that keep single rows from showing in an average. They
+        # make a row's gradient depend on other rows, so the `PrivateTrainer` above must not have them.
         task, data = with_guards(task, data, training.batch_size * training.local_steps)
     if training.patience is not None:
         stopping = Stopping(training.patience, training.rounds, averaging.clip)
@@ -127,25 +132,31 @@ def make_trainer(
 def largest_step(task: Task, charter: Charter) -> float:
     """Return the largest L2 norm by which a round's local steps move the vector that is averaged; 0 for no limit.
 
-    This is `training.clip_norm`. It limits nothing if the task writes statistics into the model, which are averaged as
-    they are; if the algorithm begins its steps elsewhere than at the last average; or if the vector also has losses, or
-    the ranges of changes.
+    The limit is `training.clip_norm`, unless the vector can also move in a way that this setting does not clip.
     """
     algorithm = algorithm_of(charter.training, charter.averaging)
+    begins_away_from_average = algorithm is not None and algorithm.outer  # as DiLoCo, after its outer step
+    appends_losses = charter.training.patience is not None  # Early stopping averages losses behind the model.
+    appends_ranges = charter.averaging.bits == 8  # Compression to 8 bits averages its scales there.
+    if _writes_statistics(task, charter) or begins_away_from_average or appends_losses or appends_ranges:
+        return 0.0
+    return charter.training.clip_norm
+
+
+def _writes_statistics(task: Task, charter: Charter) -> bool:
+    """Return whether the task writes measured values into the model, such as the means of a table's columns."""
     if charter.task.table is None:
-        writes_statistics = type(task).measure is not Task.measure
-    else:
-        writes_statistics = charter.task.all_member_rounds > 0
-    begins_elsewhere = algorithm is not None and algorithm.outer
-    has_losses_or_ranges = charter.training.patience is not None or charter.averaging.bits == 8
-    is_unlimited = writes_statistics or begins_elsewhere or has_losses_or_ranges
-    return 0.0 if is_unlimited else charter.training.clip_norm
+        return type(task).measure is not Task.measure  # It does if it overrides `measure`.
+    return charter.task.all_member_rounds > 0  # the first rounds, in which all members pool these values
 
 
 def with_plain_steps(task: Task) -> Task:
-    """Return a built-in task with plain SGD at its `plain_rate`, if it has one and nobody chose another rate."""
-    has_rate = "optimizer" in vars(task)  # from `with_learning_rate`
-    return task if has_rate else with_learning_rate(task, getattr(task, "plain_rate", None))
+    """Return the task with plain SGD as its optimizer, if it has a `plain_rate` for that, as built-in tasks do.
+
+    A task whose learning rate the user has set, or that has no `plain_rate`, is returned as it is.
+    """
+    is_rate_set = "optimizer" in vars(task)  # `with_learning_rate` replaces the method by an attribute of the instance.
+    return task if is_rate_set else with_learning_rate(task, getattr(task, "plain_rate", None))
 
 
 def learning_rate(task: Task) -> float:
