@@ -200,7 +200,8 @@ def _sort_keys(begins_group: Flags, words: NDArray[np.uint32], lengths: NDArray[
     The group comes first, so that rows stay within their groups. Of a row's word, only the first `lengths` bytes are
     its own, and the others are set to 0. So the length is needed to tell "a" from "a" with a zero byte behind it.
     """
-    keys = np.cumsum(begins_group, dtype=np.uint64) << (8 * _STEP)
+    keys = np.cumsum(begins_group, dtype=np.uint64)
+    keys <<= 8 * _STEP
     keys |= words & _FIRST_BYTES[lengths]
     keys <<= _LENGTH_BITS
     keys |= lengths
