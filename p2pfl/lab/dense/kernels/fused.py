@@ -1,19 +1,25 @@
-"""The fastest tier: perceptrons with ReLU and cross entropy, with hand-written forward and backward passes.
+"""Trains the perceptrons of many simulated peers at once, with hand-written forward and backward passes.
 
-The passes run in place, in the buffers of one chunk of peers. The product that computes a gradient also makes the plain
-SGD step. All weights but the last layer's are stored as [in, out], which makes the forward product a third faster.
+A `Kernel` (`base.py`) makes the local SGD steps of a *chunk* of peers in batched matrix products. Its implementations
+are called *tiers*. This one is the fastest, but supports only perceptrons with ReLU and cross entropy. The examples of
+all peers are in one *pool*, and a minibatch is a list of indices into it.
 
-The number of classes is padded to a multiple of 16, for which softmax is vectorized. For 32 examples it takes 0.66
-microseconds with 16 classes, but 5.55 with 10. Padded classes have weights and biases of 0 in the flat tensor, and a
-bias of -1e30 in the forward pass, so their probability and gradient are exactly 0.
+In shapes, m is the number of peers in a chunk, H the number of steps, and B the size of a minibatch. `params`
+alternates weights and biases: layer i has `params[2 * i]` and `params[2 * i + 1]`. The *head* is the last layer.
 
-`params` alternates weights and biases: layer i has `params[2 * i]` and `params[2 * i + 1]`. The head is the last layer.
-In shapes, m is the number of peers in a chunk, H the number of steps, and B the size of a minibatch.
+Three things make it fast:
+
+* The passes run in buffers that are allocated once, and the product that computes a gradient also makes the SGD step.
+* All weights but the head's are stored transposed, as [in, out], which makes the forward product a third faster.
+* The number of classes is padded to a multiple of 16, for which softmax is vectorized. For 32 examples it takes 0.66
+  microseconds with 16 classes, but 5.55 with 10. Padded classes are stored with weights and biases of 0, and get a bias
+  of -1e30 in the forward pass, so their probability and gradient are exactly 0.
 """
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -69,6 +75,7 @@ class FusedKernel(Kernel):
         order = layout(model)
         classes = widths[-1]
         self._classes = math.ceil(classes / LANES) * LANES  # with the padding
+        # A `Block` says how a tensor is stored: hidden weights transposed (`swapped`), and the head with the padding.
         *hidden, head_weight, head_bias = zip(order.names, order.shapes, strict=True)
         self.blocks = (
             *(Block(name, shape, stored=shape[::-1], swapped=len(shape) == 2) for name, shape in hidden),
@@ -81,84 +88,62 @@ class FusedKernel(Kernel):
         self._buffers: dict[tuple[int, int], _Buffers] = {}
 
     def _twin(self) -> Kernel:
+        """Return a copy for another thread, which needs buffers of its own."""
         twin = super()._twin()
         assert isinstance(twin, FusedKernel)  # noqa: S101 - for mypy
         twin._buffers = {}
         return twin
 
     def _gradients(self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor]) -> Tensor:
-        return self._passes(params, batches.unsqueeze(1), out, keep=0.0, rate=1.0 / batches.shape[1])
+        """Write each peer's gradient over its row of `batches`, [m, B], to `out`; return the losses, [m]."""
+        _, batch = batches.shape
+        return self._passes(params, batches.unsqueeze(1), out, beta=0.0, alpha=1.0 / batch)
 
     def _descend(self, params: Sequence[Tensor], batches: Tensor, lr: float, scratch: Sequence[Tensor]) -> Tensor:
+        """Make an SGD step in place for each minibatch of `batches`, [m, H, B]; return the summed losses, [m]."""
         del scratch
-        return self._passes(params, batches, params, keep=1.0, rate=-lr / batches.shape[2])
+        _, _, batch = batches.shape
+        return self._passes(params, batches, out=params, beta=1.0, alpha=-lr / batch)
 
     def _passes(
-        self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor], keep: float, rate: float
+        self, params: Sequence[Tensor], batches: Tensor, out: Sequence[Tensor], beta: float, alpha: float
     ) -> Tensor:
         """Run the forward and backward pass for each minibatch of `batches`, int64 [m, H, B].
 
-        `out` becomes keep * out + rate * gradient, with the gradient of the minibatch's summed loss. It may be
-        `params`, because each pass writes a layer's weights only after their last use.
+        As in `torch.baddbmm`, each pass sets `out` to beta * out + alpha * gradient, with the gradient of the
+        minibatch's summed loss. `out` may be `params`, because a layer's weights are written only after their last use.
 
         Returns:
             The sum of each peer's mean minibatch losses, [m].
         """
         peers, steps, batch = batches.shape
         buffers = self._buffers_for(peers, batch)
-        values = buffers.values
-        deltas = buffers.deltas
-        flat_logits = buffers.flat_logits
-        last = len(deltas) - 1
         # Making a view takes as long as a small product, so all views are made before the steps.
-        by_step = batches.transpose(0, 1).reshape(steps, -1)
-        targets = self._pool.targets[by_step].add_(buffers.offsets)  # where each example's class is in `flat_logits`
-        probabilities = torch.empty_like(by_step, dtype=torch.float32)
-        weights = params[0::2]
-        biases = [bias.unsqueeze(1) for bias in params[1::2]]
-        forward = [(biases[i], values[i], weights[i], values[i + 1]) for i in range(last)]  # the hidden layers
-        head = weights[last].transpose(1, 2)
-        logits = deltas[last]  # One buffer holds the logits, then the probabilities, and then their gradient.
-        backward = [self._layer(i, params, out, buffers) for i in range(last, -1, -1)]
+        forward_layers = _forward_layers(params, buffers)
+        backward_layers = [_backward_layer(i, params, out, buffers) for i in reversed(range(len(forward_layers)))]
+        examples = batches.transpose(0, 1).reshape(steps, -1)  # [H, m * B]
+        true_classes = self._pool.targets[examples].add_(buffers.offsets)  # as indices into `buffers.flat_logits`
+        true_probabilities = torch.empty_like(examples, dtype=torch.float32)
+
         for step in range(steps):
-            torch.index_select(self._inputs, 0, by_step[step], out=buffers.inputs)
-            for bias, entering, weight, leaving in forward:
-                torch.baddbmm(bias, entering, weight, out=leaving).relu_()
-            torch.baddbmm(biases[-1] + self._padding, values[last], head, out=logits)
-            torch.softmax(logits, -1, out=logits)
-            # The logits are probabilities now. Keep that of the true class for the loss, and then subtract 1 from it:
-            # this gives the gradient of the cross entropy with respect to the logits.
-            torch.index_select(flat_logits, 0, targets[step], out=probabilities[step])
-            flat_logits.index_add_(0, targets[step], buffers.minus_ones)
-            for layer in backward:
-                if layer.before is not None:
-                    torch.bmm(layer.delta, layer.weight, out=layer.before)
-                    # The derivative of ReLU: 0 wherever its output was 0.
-                    torch.ops.aten.threshold_backward.grad_input(
-                        layer.before, layer.entering, 0, grad_input=layer.before
-                    )
-                layer.weight_out.baddbmm_(layer.left, layer.right, beta=keep, alpha=rate)
-                layer.bias_out.baddbmm_(buffers.ones, layer.delta, beta=keep, alpha=rate)
-        log_probabilities = probabilities.clamp_min_(TINY).log_().view(steps, peers, batch)
+            torch.index_select(self._inputs, 0, examples[step], out=buffers.inputs)
+            self._forward(forward_layers)
+            # The buffer of the logits has probabilities now. Keep that of the true class for the loss, and then
+            # subtract 1 from it: this gives the gradient of the cross entropy with respect to the logits.
+            torch.index_select(buffers.flat_logits, 0, true_classes[step], out=true_probabilities[step])
+            buffers.flat_logits.index_add_(0, true_classes[step], buffers.minus_ones)
+            _backward(backward_layers, buffers.ones, beta, alpha)
+
+        log_probabilities = true_probabilities.clamp_min_(TINY).log_().view(steps, peers, batch)
         return log_probabilities.sum((0, 2)).div_(-batch)
 
-    def _layer(self, i: int, params: Sequence[Tensor], out: Sequence[Tensor], buffers: "_Buffers") -> "_Layer":
-        """Return the views for the backward pass of layer i."""
-        is_head = i == len(buffers.deltas) - 1
-        delta = buffers.deltas[i]
-        entering = buffers.values[i]
-        # The weights' gradient is left' right, and must be [out, in] for the head, and [in, out] for the others.
-        left, right = (delta, entering) if is_head else (entering, delta)
-        return _Layer(
-            delta=delta,
-            before=buffers.deltas[i - 1] if i else None,
-            entering=entering,
-            weight=params[2 * i] if is_head else params[2 * i].transpose(1, 2),
-            left=left.transpose(1, 2),
-            right=right,
-            weight_out=out[2 * i],
-            bias_out=out[2 * i + 1].unsqueeze(1),
-        )
+    def _forward(self, layers: Sequence["_ForwardLayer"]) -> None:
+        """Compute the outputs of each layer. Those of the head end as the probabilities of the classes."""
+        *hidden, head = layers
+        for layer in hidden:
+            torch.baddbmm(layer.bias, layer.inputs, layer.weight, out=layer.outputs).relu_()
+        torch.baddbmm(head.bias + self._padding, head.inputs, head.weight, out=head.outputs)
+        torch.softmax(head.outputs, -1, out=head.outputs)
 
     def _buffers_for(self, peers: int, batch: int) -> "_Buffers":
         if (peers, batch) not in self._buffers:
@@ -200,29 +185,82 @@ class _Buffers:
     ones: Tensor
 
 
+class _ForwardLayer(NamedTuple):
+    """The tensors of a layer's forward pass: outputs [m, B, out] = bias + inputs [m, B, in] @ weight [m, in, out]."""
+
+    inputs: Tensor
+    weight: Tensor
+    bias: Tensor
+    outputs: Tensor
+
+
+def _forward_layers(params: Sequence[Tensor], buffers: _Buffers) -> list[_ForwardLayer]:
+    """Return the views for the forward pass of each layer. The head is the last."""
+    *hidden_weights, head_weight = params[0::2]
+    weights = [*hidden_weights, head_weight.transpose(1, 2)]
+    biases = [bias.unsqueeze(1) for bias in params[1::2]]
+    # A layer writes the next one's inputs. The head writes into the buffer in which its delta is then computed.
+    outputs = [*buffers.values[1:], buffers.deltas[-1]]
+    return [_ForwardLayer(*tensors) for tensors in zip(buffers.values, weights, biases, outputs, strict=True)]
+
+
 @dataclass(frozen=True)
-class _Layer:
+class _BackwardLayer:
     """The tensors that the backward pass of a layer reads and writes.
 
     Attributes:
         delta: the gradient with respect to the layer's outputs, [m, B, out].
-        before: receives the gradient with respect to the previous layer's outputs, [m, B, in]; None if there is none.
-        entering: the layer's inputs, [m, B, in].
+        previous_delta: receives the `delta` of the previous layer, [m, B, in]; None for the first layer.
+        inputs: the layer's inputs, [m, B, in].
         weight: the layer's weights, [m, out, in].
-        left: the left factor of the weights' gradient, in the layout in which weights are stored.
+        left: the left factor of the weights' gradient, which is `left @ right`.
         right: the right factor.
         weight_out: receives the weights' gradient.
         bias_out: receives the bias's gradient, [m, 1, out].
     """
 
     delta: Tensor
-    before: Tensor | None
-    entering: Tensor
+    previous_delta: Tensor | None
+    inputs: Tensor
     weight: Tensor
     left: Tensor
     right: Tensor
     weight_out: Tensor
     bias_out: Tensor
+
+
+def _backward_layer(i: int, params: Sequence[Tensor], out: Sequence[Tensor], buffers: _Buffers) -> _BackwardLayer:
+    """Return the views for the backward pass of layer i."""
+    delta = buffers.deltas[i]
+    inputs = buffers.values[i]
+    is_head = i == len(buffers.deltas) - 1
+    if is_head:  # Its weights, and so their gradient, are stored as [out, in].
+        weight = params[2 * i]
+        left, right = delta.transpose(1, 2), inputs
+    else:  # They are stored as [in, out].
+        weight = params[2 * i].transpose(1, 2)
+        left, right = inputs.transpose(1, 2), delta
+    return _BackwardLayer(
+        delta=delta,
+        previous_delta=buffers.deltas[i - 1] if i else None,
+        inputs=inputs,
+        weight=weight,
+        left=left,
+        right=right,
+        weight_out=out[2 * i],
+        bias_out=out[2 * i + 1].unsqueeze(1),
+    )
+
+
+def _backward(layers: Sequence[_BackwardLayer], ones: Tensor, beta: float, alpha: float) -> None:
+    """Propagate the head's delta back through the layers, head first, and write their gradients as `_passes` says."""
+    for layer in layers:
+        if (previous := layer.previous_delta) is not None:
+            torch.bmm(layer.delta, layer.weight, out=previous)
+            # The derivative of ReLU: 0 wherever its output was 0.
+            torch.ops.aten.threshold_backward.grad_input(previous, layer.inputs, 0, grad_input=previous)
+        layer.weight_out.baddbmm_(layer.left, layer.right, beta=beta, alpha=alpha)
+        layer.bias_out.baddbmm_(ones, layer.delta, beta=beta, alpha=alpha)  # the sum of the deltas over the minibatch
 
 
 def _widths(model: nn.Module) -> list[int]:
