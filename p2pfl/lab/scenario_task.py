@@ -1,7 +1,8 @@
 """Loads the task of a scenario, reads its data, and refuses what a simulation cannot do with them.
 
-An ordinary task gives the examples of all peers, which `Setup` then divides. A `LoopTask`, a task with its own training
-loop, reads one peer's data at a time.
+A *scenario* has the settings of a simulation. Its *task* is the class, built in or a user's, that gives the model and
+the data. An ordinary task gives the examples of all peers, which the simulation then divides among them. A `LoopTask`,
+a task with its own training loop, reads one peer's data at a time.
 """
 
 from collections.abc import Mapping
@@ -24,21 +25,30 @@ from p2pfl.learning.vector import untrained
 
 def task_and_data(scenario: Scenario) -> tuple[Task, Data]:
     """Load a scenario's task, read its data, and check that both can be simulated."""
-    settings = scenario.data.settings
-    table = table_of(settings) if scenario.data.task == "tabular" else None
-    task = load_task(scenario.data.task, Path(), table=table).task
-    if table is not None:  # The target is in the table's terms now, and is no setting for reading.
-        settings = {key: value for key, value in settings.items() if key != TARGET}
+    task, data_settings = _task_and_settings(scenario)
     _verify_simulable(scenario, task)
     evaluate_in_batches(task, scenario.training.batch_size)
-    # A task with its own loop reads only one peer's data at a time. The first peer's stands for all.
-    data = loop_data(scenario, task, 0, scenario.seeds[0]) if isinstance(task, LoopTask) else _read(task, settings)
+    if isinstance(task, LoopTask):  # The first peer's data stands for that of all.
+        data = loop_data(scenario, task, peer=0, seed=scenario.seeds[0])
+    else:
+        data = _read(task, data_settings)
     if scenario.data.task not in BUILT_IN:
-        _hold_constants(task, data)
-        verify_copies(task, data)
+        _exclude_constants(task, data)
+        verify_copies(task, data)  # Two models with the same state must compute the same, or averages make no sense.
     if scenario.attackers.among(scenario.peers) and not data.train.is_plain and _poisons_data(scenario):
         raise InvalidConfig("attackers poison only examples that are two tensors; take an attack on the updates")
     return task, data
+
+
+def _task_and_settings(scenario: Scenario) -> tuple[Task, Mapping[str, object]]:
+    """Return the task, and the settings with which it reads its data."""
+    settings = scenario.data.settings
+    table_terms = table_of(settings) if scenario.data.task == "tabular" else None
+    task = load_task(scenario.data.task, Path(), table=table_terms).task
+    if table_terms is None:
+        return task, settings
+    # The task knows the column to predict from the table's terms, so that is no setting for reading.
+    return task, {key: value for key, value in settings.items() if key != TARGET}
 
 
 def loop_data(scenario: Scenario, task: Task, peer: int, seed: int) -> Data:
@@ -48,14 +58,18 @@ def loop_data(scenario: Scenario, task: Task, peer: int, seed: int) -> Data:
     return _read(task, {**terms.settings, **share})
 
 
-def _hold_constants(task: Task, data: Data) -> None:
-    """Leave out of vectors what training does not change. All seeds then have the same frozen parameters."""
-    model = untrained(task, 0)
-    hold(task, model, constant_buffers(task, data) if float_buffers(model) else ())
+def _exclude_constants(task: Task, data: Data) -> None:
+    """Keep frozen parameters, and buffers that a trial training does not change, out of what peers average.
+
+    They are taken from one model, and shared by all later models of the task. So they are the same for all seeds.
+    """
+    model = untrained(task, seed=0)
+    unchanged_buffers = constant_buffers(task, data) if float_buffers(model) else ()
+    hold(task, model, unchanged_buffers)
 
 
 def _verify_simulable(scenario: Scenario, task: Task) -> None:
-    """Refuse what a simulation would otherwise leave out without a word."""
+    """Refuse features of the task, and settings, that a simulation would silently ignore."""
     if type(task).for_member is not Task.for_member:
         raise InvalidConfig(
             f"{type(task).__name__}.for_member gives members different models, and simulated peers all have one; "
@@ -77,7 +91,7 @@ def _poisons_data(scenario: Scenario) -> bool:
 
 
 def _read(task: Task, settings: Mapping[str, object]) -> Data:
-    """Read a task's data. In errors, name the table that has these settings in a scenario, not that of a peer.toml."""
+    """Read a task's data. Errors name the section `[data]` of a peer.toml; a scenario has `[data.settings]`."""
     try:
         return read_data(task, settings)
     except InvalidConfig as error:
@@ -86,10 +100,10 @@ def _read(task: Task, settings: Mapping[str, object]) -> Data:
 
 
 def metric_names(task: Task, data: Data) -> list[str]:
-    """Return the names of the task's metrics."""
+    """Return the names of the task's metrics, which are found by evaluating a new model once."""
     if isinstance(task, LoopTask):
-        meter = Trainer(task, data, local_steps=1, batch_size=task.evaluation_batch or 1, clip_norm=0.0, seed=0)
-        names = list(meter.evaluate(meter.start()))
+        trainer = Trainer(task, data, local_steps=1, batch_size=task.evaluation_batch or 1, clip_norm=0.0, seed=0)
+        names = list(trainer.evaluate(trainer.start()))
         if "loss" not in names:
             raise InvalidConfig(f"{type(task).__name__}.evaluate returned no `loss`, which simulations need; add it")
         return names

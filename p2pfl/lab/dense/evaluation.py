@@ -1,6 +1,9 @@
-"""Evaluates models: the mean model, the models of some peers, and the distance between all peers.
+"""Evaluates the models of simulated peers: their mean, some single ones, and the distance between them all.
 
 Evaluating every peer would take longer than a round, so only a sample is evaluated, and not in every round.
+
+A model is a vector of P parameters. In shapes, m is a number of models, and t the number of test examples. The engine
+keeps the models of all peers in one flat tensor, from which a `Space` (`p2pfl.learning.space`) takes vectors.
 """
 
 from collections.abc import Sequence
@@ -35,7 +38,13 @@ class Evaluation:
 
 
 class Evaluator:
-    """Computes the task's loss and metrics of models on examples, in evaluation mode."""
+    """Computes the task's loss and metrics of models on examples, in evaluation mode.
+
+    Args:
+        task: gives the model's architecture, its loss and its metrics.
+        blocks: the names and shapes of the model's tensors, in their order in a vector.
+        examples: the test examples.
+    """
 
     def __init__(self, task: Task, blocks: Sequence[Block], examples: Examples) -> None:
         self._task = task
@@ -44,42 +53,49 @@ class Evaluator:
         if examples.inputs.is_floating_point():
             model = model.to(examples.inputs.dtype)
         self._outputs = stacked_outputs(model, blocks)
+        # To stay within `MAX_VALUES`, a small test set is shown to several models at once, and a large one is split.
         inputs = examples.inputs
-        self._models_at_a_time = max(1, MAX_VALUES // max(1, inputs.numel()))
-        examples_at_a_time = max(1, MAX_VALUES * len(inputs) // max(1, inputs.numel()))
-        self._pieces = torch.split(inputs, examples_at_a_time)
+        all_values = max(1, inputs.numel())
+        self._models_at_a_time = max(1, MAX_VALUES // all_values)
+        examples_at_a_time = max(1, len(inputs) * MAX_VALUES // all_values)
+        self._batches = torch.split(inputs, examples_at_a_time)
 
-    def measure(self, space: Space, x: Tensor, part: slice, sample: Tensor) -> Evaluation:
-        """Evaluate the peers of the slice `part`, and separately the models of the peers `sample`, int64 [m]."""
-        mean = space.mean(x, part)
-        return Evaluation(
-            {name: float(values[0]) for name, values in self.rows(mean[None]).items()},
-            self.rows(space.rows(x, sample)) if len(sample) else {},
-            space.consensus_distance(x, part),
-        )
+    def measure(self, space: Space, flat: Tensor, peers: slice, sample: Tensor) -> Evaluation:
+        """Evaluate the models after a round.
 
-    def outputs(self, rows: Tensor) -> Tensor:
-        """Return the outputs of the models `rows`, [m, P], for all t examples: [m, t, ...], on the CPU as tasks expect.
-
-        Raises:
-            RoundFailed: the task's model raised an exception.
+        Args:
+            space: the layout of `flat`.
+            flat: the models of all peers.
+            peers: the peers whose mean model and consensus distance are measured.
+            sample: the peers whose own models are evaluated, int64 [m].
         """
-        with blame(self._task, "model", RoundFailed):
-            return torch.cat([self._outputs(rows, piece) for piece in self._pieces], dim=1).cpu()
+        mean_model = space.mean(flat, peers)
+        of_mean = {name: float(values[0]) for name, values in self.rows(mean_model[None]).items()}
+        of_sample = self.rows(space.rows(flat, sample)) if len(sample) else {}
+        return Evaluation(of_mean, of_sample, space.consensus_distance(flat, peers))
 
-    def rows(self, rows: Tensor) -> dict[str, Tensor]:
-        """Return the loss and metrics of the models `rows`, [m, P], by name, float64 [m] each.
+    def rows(self, models: Tensor) -> dict[str, Tensor]:
+        """Evaluate each row of `models`, [m, P]; return the loss and metrics by name, float64 [m] each.
 
         Raises:
             RoundFailed: the task's code raised an exception.
         """
-        measured: list[dict[str, float]] = []
+        by_model: list[dict[str, float]] = []
         targets = self._examples.targets.cpu()
-        for chunk in torch.split(rows, self._models_at_a_time):
-            for each in self.outputs(chunk):
+        for some_models in torch.split(models, self._models_at_a_time):
+            for outputs in self.outputs(some_models):
                 with blame(self._task, "loss", RoundFailed), torch.no_grad():
-                    loss = float(self._task.loss(each, targets))
+                    loss = float(self._task.loss(outputs, targets))
                 with blame(self._task, "metrics", RoundFailed), torch.no_grad():
-                    metrics = {name: float(value) for name, value in self._task.metrics(each, targets).items()}
-                measured.append({"loss": loss} | metrics)
-        return {name: torch.tensor([one[name] for one in measured], dtype=torch.float64) for name in measured[0]}
+                    metrics = {name: float(value) for name, value in self._task.metrics(outputs, targets).items()}
+                by_model.append({"loss": loss} | metrics)
+        return {name: torch.tensor([one[name] for one in by_model], dtype=torch.float64) for name in by_model[0]}
+
+    def outputs(self, models: Tensor) -> Tensor:
+        """Return the outputs of `models`, [m, P], for all examples: [m, t, ...], on the CPU as tasks expect.
+
+        Raises:
+            RoundFailed: the task's model raised an exception.
+        """
+        with blame(self._task, "model", RoundFailed):  # `blame` turns any exception into one that names the task.
+            return torch.cat([self._outputs(models, batch) for batch in self._batches], dim=1).cpu()

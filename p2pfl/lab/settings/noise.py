@@ -1,4 +1,7 @@
-"""Differential privacy on the engine dense: updates are clipped in the L2 norm, and Gaussian noise is added.
+"""Differential privacy in simulations: each peer's update is clipped in the L2 norm, and Gaussian noise is added.
+
+This is for the engine "dense", which trains all peers at once in one tensor. `with_noise` wraps its algorithm as a
+scenario, the file that describes a simulation, asks for.
 
 The noise has the same standard deviation as that of real peers (`p2pfl.crypto.masking.noisy_words`). But it is
 continuous and drawn from the seed, so that runs are repeatable. It protects nothing.
@@ -22,6 +25,9 @@ from p2pfl.learning.space import Space
 class Noised(Algorithm):
     """An algorithm whose peers send the last average plus a clipped update plus noise.
 
+    In each round the engine calls `propose`, averages the vectors that this requests, and passes the mean to `apply`.
+    `state["x"]` holds the models of all peers in one flat tensor, and `space` computes with it peer by peer.
+
     Attributes:
         inner: the algorithm that makes the update.
         noise: the clipping norm, and the noise of each peer.
@@ -41,12 +47,14 @@ class Noised(Algorithm):
         """Make the local steps. Request the mean of the models with clipped updates and noise."""
         before = state["x"].clone()
         after, request = self.inner.propose(state, local, space)
-        update = request.vectors[0] - before
-        norms = space.dots(update, update).sqrt()
-        update = space.scale(update, (self.noise.clip / norms.clamp_min(self.noise.clip)))
-        # Drawn by rows, so that the padding in the layout stays 0.
-        drawn = space.from_rows(torch.randn(space.n, space.size, dtype=space.dtype, device=space.device))
-        return after, Request((before + update + self.noise.deviation * drawn,), request.scalars)
+        trained = request.vectors[0]
+        update = trained - before
+        norms = space.dots(update, update).sqrt()  # [peers]
+        clipped = space.scale(update, self.noise.clip / norms.clamp_min(self.noise.clip))
+        # A flat tensor may have padding, which must stay 0. So the noise is drawn as [peers, parameters], and
+        # converted.
+        normal = space.from_rows(torch.randn(space.n, space.size, dtype=space.dtype, device=space.device))
+        return after, Request((before + clipped + self.noise.deviation * normal,), request.scalars)
 
     def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
         """Adopt the mean."""
@@ -56,6 +64,9 @@ class Noised(Algorithm):
 def noise_of_scenario(scenario: Scenario) -> Noise | None:
     """Return the noise with which the whole run stays within the scenario's epsilon; None if it has none.
 
+    The peers in a sum, its *survivors*, each add a part of the noise. Colluders could take their own parts off again,
+    so those of the honest survivors must suffice.
+
     Raises:
         InvalidConfig: privacy.survivors is too small for averaging.colluders.
     """
@@ -63,12 +74,14 @@ def noise_of_scenario(scenario: Scenario) -> Noise | None:
     colluders = scenario.averaging.colluders
     if not terms.epsilon:
         return None
-    survivors = terms.survivors or min_masked(colluders)
-    if survivors < min_masked(colluders):
-        raise InvalidConfig(f"privacy.survivors is {survivors}; with averaging.colluders = {colluders} at least "
-                            f"{min_masked(colluders)} are in a sum")  # fmt: skip
+    fewest = min_masked(colluders)  # the fewest members that a masked sum may have
+    survivors = terms.survivors or fewest
+    if survivors < fewest:
+        raise InvalidConfig(
+            f"privacy.survivors is {survivors}; with averaging.colluders = {colluders} at least {fewest} are in a sum"
+        )
     multiplier = noise_for(scenario.training.rounds, terms.epsilon, terms.delta)
-    return Noise(scenario.training.clip_norm, multiplier, survivors - colluders)
+    return Noise(scenario.training.clip_norm, multiplier, honest=survivors - colluders)
 
 
 def with_noise(algorithm: Algorithm, scenario: Scenario) -> Algorithm:
@@ -84,4 +97,5 @@ def with_noise(algorithm: Algorithm, scenario: Scenario) -> Algorithm:
         raise InvalidConfig(
             f"training.clip_norm: updates are clipped for d-psgd and local-sgd, not for {algorithm.name}; leave it out"
         )
-    return Noised(algorithm, noise_of_scenario(scenario) or Noise(clip, 0.0, 1))
+    only_clipping = Noise(clip, multiplier=0.0, honest=1)
+    return Noised(algorithm, noise_of_scenario(scenario) or only_clipping)

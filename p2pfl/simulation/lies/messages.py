@@ -1,4 +1,10 @@
-"""Lies about any message: old, changed, held back, or in another member's name."""
+"""Lies about any message: old, changed, held back, or in another member's name.
+
+Simulations test the protocol with peers that misbehave. Such a peer runs the honest protocol, whose output is a list of
+*effects*, such as `Send` for a message and `SendBulk` for a message with a payload. A *lie* is a function that gets
+this list, and returns the effects that are carried out instead. The `Liar` has the peer's random generator (`draw`),
+its victims (`is_against`), and what the lie remembers between calls. A *statement* is a signed message.
+"""
 
 from dataclasses import replace
 
@@ -12,24 +18,28 @@ from p2pfl.simulation.lies.liar import OLD_MESSAGES, Liar, each_message, resigne
 
 FAR_AHEAD = 1000
 """How many rounds ahead the lie `future` claims to be."""
+REPLAY_PROBABILITY = 0.3
+STALE_PROBABILITY = 0.5
 
 
 def replay(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Send old messages again."""
     liar.sent.extend(effect for effect in effects if isinstance(effect, Send | SendBulk))
-    again = [liar.draw.choice(liar.sent)] if liar.sent and liar.draw.random() < 0.3 else []
-    return [*effects, *again]
+    if liar.sent and liar.draw.random() < REPLAY_PROBABILITY:
+        return [*effects, liar.draw.choice(liar.sent)]
+    return list(effects)
 
 
 def send_stale(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Send messages of earlier rounds again."""
     sent = [effect for effect in effects if isinstance(effect, Send | SendBulk)]
-    liar.sent.extend(sent[: OLD_MESSAGES - len(liar.sent)])
+    room = OLD_MESSAGES - len(liar.sent)  # Only the very first messages are remembered.
+    liar.sent.extend(sent[:room])
     if not sent:
         return effects
-    round = sent[-1].message.round
-    old = [each for each in liar.sent if isinstance(each, Send | SendBulk) and each.message.round < round]
-    if old and liar.draw.random() < 0.5:
+    current_round = sent[-1].message.round
+    old = [each for each in liar.sent if isinstance(each, Send | SendBulk) and each.message.round < current_round]
+    if old and liar.draw.random() < STALE_PROBABILITY:
         return [*effects, liar.draw.choice(old)]
     return effects
 
@@ -44,7 +54,7 @@ def send_nan(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def spoiled(payload: Payload) -> Payload:
-    """Return a payload of NaN, or the complement of masked words, which have no NaN."""
+    """Return a payload of NaN. A masked payload has integers, which cannot be NaN, so its bits are inverted."""
     return ~np.asarray(payload, np.uint8) if payload.dtype == np.uint8 else np.full_like(payload, np.nan)
 
 
@@ -81,7 +91,7 @@ def flip_bits(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def split_view(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Send some peers only pings."""
+    """Send the victims only greetings and pings, so that they see the liar alive but silent."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         if isinstance(effect, Send):
@@ -93,17 +103,18 @@ def split_view(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def fall_silent(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Send only pings, after the first statement of the kind that `stage` names."""
+    """Behave until the first statement of the class `liar.stage`, such as "Vote", and then send only pings.
+
+    Without a stage, the liar is silent from the start.
+    """
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         if isinstance(effect.message, Hello | Ping):
             return [effect]
         if liar.silent or not liar.stage:
             return []
-        if (
-            isinstance(effect.message, StatementMessage)
-            and type(effect.message.statement.content).__name__ == liar.stage
-        ):
+        message = effect.message
+        if isinstance(message, StatementMessage) and type(message.statement.content).__name__ == liar.stage:
             liar.silent = True  # Only the first receiver still gets this statement.
         return [effect]
 
@@ -111,7 +122,7 @@ def fall_silent(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def forge(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Also send an advert in another member's name."""
+    """With each advert, by which a member joins a round, send a changed one that names another signer."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
@@ -121,9 +132,10 @@ def forge(liar: Liar, effects: list[Effect]) -> list[Effect]:
         content = message.statement.content
         if not isinstance(content, Advert):
             return [effect]
-        keys = bytes(reversed(content.keys))
-        forged = resigned(liar, message, replace(content, keys=keys))
-        other = replace(forged.statement, signer=statement.signer ^ 1)
-        return [effect, Send(effect.peer, replace(forged, statement=other))]
+        false_keys = bytes(reversed(content.keys))
+        forged = resigned(liar, message, replace(content, keys=false_keys))  # signed with the liar's own key
+        other_member = statement.signer ^ 1  # a neighbor in the list of members
+        misattributed = replace(forged.statement, signer=other_member)
+        return [effect, Send(effect.peer, replace(forged, statement=misattributed))]
 
     return each_message(effects, change)
