@@ -292,7 +292,7 @@ class GroupMedian:
         # Signatures are dear to check. So a proof is checked once for each request, and only if it is still needed.
         if not is_answer or group.transfer is not None or group.is_whole:
             return True
-        # The checks below may raise. So the member is ruled out first, and cleared again once it has passed them.
+        # The checks below may raise. So the member is ruled out first, and readmitted once it has passed them.
         group.search.rule_out(place)
         if not proof.statements:  # It has no average.
             group.search.ask_next_at(self._now)
@@ -302,7 +302,7 @@ class GroupMedian:
         # A liar could present the true proof of an earlier round, or of another group, which would then count twice.
         if released.round != self.round or not set(released.members) <= set(group.members):
             raise Malformed("announced an average that is not its group's")
-        group.search.clear(place)
+        group.search.readmit(place)
         group.transfer = Transfer(place, released)
         group.survivors = released.survivors
         return True

@@ -1,10 +1,20 @@
-"""Who is here and who is waited for: links, heartbeats, and how the members of this peer's group seem.
+"""Keeps a peer's links alive with heartbeats, and judges whom its round should wait for.
 
-All of this is one peer's view. It decides how long to wait, never who belongs to a group. A member's `claim` is
-the latest round that it has said to be in, and the `front` the latest that more members than may collude claim.
-On an overlay a group is a *star*: a center, and its neighbors as leaves. `plan.combines` means many members, who
-average in groups and combine the groups' averages. A *cohort* is members that are always in the same group.
-`Members.claiming(some, round)` counts the linked ones among them that say that they are in that round or a later one.
+In each round, members average in small groups. The peer's machine asks `Presence` whether the others of its group are
+there, and whether they have gone on to later rounds. All of this is one peer's view. It decides how long to wait, never
+who belongs to a group.
+
+Members are named by their *place* in the roster. A member's `claim` is the latest round that it has said it is in, and
+`Members.claiming(some, round)` counts the linked ones among `some` that claim this round or a later one. Up to
+`colluders` members may lie, so a round is believed to be reached only if more of them claim it. The latest such round
+is the `front`.
+
+Two kinds of federation have rules of their own:
+
+* On an *overlay* (`plan.graph`), members have links only along a fixed graph. A group is a *star*: a center, and its
+  neighbors as leaves.
+* A *large* federation (`plan.combines`) has too many members for one sum. In most rounds, they wait only for their own
+  group. Some groups may then be a few rounds ahead of others, although nothing is wrong.
 """
 
 import math
@@ -21,8 +31,8 @@ from p2pfl.gossip.round.rules import Terms, threshold
 HEARTBEAT = "heartbeat"
 """The key of the timer that calls `Presence.on_heartbeat`."""
 LEAD = 6
-"""Among many members, how many rounds others must be ahead for a group to give up that is still together. A wait
-reaches 256 members in groups of 3 after 5 rounds."""
+"""In a large federation, how many rounds others must be ahead before a group gives up that is still together. The delay
+of a slow group spreads to 256 members in groups of 3 within 5 rounds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +76,8 @@ class Presence:
         self._heartbeat_due = 0.0
         self._cut_off_at: float | None = None
         """When the last of all links fell; None while there is one, and before the first."""
-        self._latest: tuple[object, GroupStatus] | None = None
-        """What `status` last looked at, and what it found."""
+        self._cached_status: tuple[object, GroupStatus] | None = None
+        """The cache key and the result of the last call of `status`."""
 
     # Links
 
@@ -87,7 +97,7 @@ class Presence:
 
     @property
     def gone_at(self) -> float | None:
-        """When all others count as gone, if no link stands; not at once, because links also fall for a moment."""
+        """When all others count as gone; None while there is a link. That takes a while, as links may come back."""
         return None if self._cut_off_at is None else self._cut_off_at + self._plan.deadlines.round
 
     def ping(self, place: int, round: Round) -> Effect:
@@ -95,20 +105,22 @@ class Presence:
         return Send(self._plan.roster[place], Ping(self._plan.charter, round))
 
     def announce(self, round: Round) -> list[Effect]:
-        """Tell of the round that this peer enters: all members, or among many those whose waiting depends on it.
+        """Tell the linked members that this peer enters a round.
 
-        These are the groups that wait for a member of this peer's last group, see `_lagging`. Where averages are
-        collected or a committee works, all wait for all. Any others learn it from the next heartbeat.
+        A large federation saves messages: only those are told whose waiting depends on it. The others learn it from the
+        next heartbeat.
         """
         plan = self._plan
         last = Round(max(0, round - 1))
         receivers = self._members.linked()
+        # All depend on all if each collects every group's average, or if one group, the committee, decides for all.
         do_all_wait = plan.collects(last) or plan.collects(round) or plan.has_committee(round)
         if plan.combines and not do_all_wait:
+            # A group that waits for a member of this peer's last group must know if that is done (`_lagging`).
             last_group = set(plan.terms(last).group)
             waiting_groups = [group for group in plan.groups(round) if not last_group.isdisjoint(group)]
-            near = {who for group in waiting_groups for who in group}
-            receivers = [who for who in receivers if who in near]
+            waiting = {who for group in waiting_groups for who in group}
+            receivers = [who for who in receivers if who in waiting]
         return [self.ping(place, round) for place in receivers]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
@@ -142,45 +154,56 @@ class Presence:
     def status(self, terms: Terms, round: Round) -> tuple[GroupStatus, bool]:
         """Return how the group's members seem, and whether anything changed since the last call.
 
-        Most inputs change nothing of it, so the last answer is kept.
+        `terms` describes this peer's group in the round. Most inputs change nothing, so the last answer is cached.
         """
-        looked_at = (self._members.changes, round, terms.group)
-        if self._latest is not None:
-            last_looked_at, last_status = self._latest
-            if last_looked_at == looked_at:
-                return last_status, False
+        key = (self._members.changes, round, terms.group)
+        if self._cached_status is not None:
+            cached_key, cached_status = self._cached_status
+            if cached_key == key:
+                return cached_status, False
         status = self._new_status(terms, round)
-        self._latest = looked_at, status
+        self._cached_status = key, status
         return status, True
 
     def _new_status(self, terms: Terms, round: Round) -> GroupStatus:
         members = self._members
         colluders = self._plan.colluders
-        later = Round(round + 1)
-        ahead = members.claiming(terms.group, later)
-        # All are to end with the last average, so after training a round also waits for members that are slow.
-        is_training = round < self._plan.rounds
-        expected = members.expected(terms.group, round) if is_training else members.present(terms.group)
-        expected |= self.still_connecting(terms)
-        if terms.center in (None, terms.me):
-            # Luring: colluders claim a later round, to make this peer give up its own.
-            is_behind = ahead > colluders
-        else:  # Without its center a star cannot go on.
-            is_behind = members.claiming((terms.center,), later) > 0
+        expected = self._expected(terms, round)
+        # How many others of the group are in a later round, in this one, and too far ahead to remember this one
+        ahead = members.claiming(terms.group, Round(round + 1))
         in_this_round = members.claiming(terms.group, round) - ahead
+        far_ahead = members.claiming(terms.group, Round(round + PAST_ROUNDS + 1))
+
+        is_star = terms.center is not None
+        if terms.center is not None and terms.center != terms.me:  # A leaf cannot go on without its center.
+            has_group_gone_on = members.claiming((terms.center,), Round(round + 1)) > 0
+        else:  # Colluders could claim a later round only to make this peer give up its own.
+            has_group_gone_on = ahead > colluders
         return GroupStatus(
             linked=members.linked_in(terms.group, self._plan.me),
             expected=expected,
             lagging=self._lagging(expected, round),
             may_skip=self.are_enough_here(round),
-            is_behind=is_behind or self._is_outrun(terms.group, round, in_this_round),
-            is_forgotten=members.claiming(terms.group, Round(round + PAST_ROUNDS + 1)) > colluders,
+            is_behind=has_group_gone_on or self._is_outrun(terms.group, round, in_this_round),
+            is_forgotten=far_ahead > colluders,
             is_together=self._plan.graph is None and in_this_round > 0 and ahead <= colluders,
-            is_overtaken=terms.center is None and members.front(colluders) >= max(round + 2, self._plan.rounds),
+            is_overtaken=not is_star and members.front(colluders) >= max(round + 2, self._plan.rounds),
         )
 
+    def _expected(self, terms: Terms, round: Round) -> frozenset[int]:
+        """Return the other members of the group that the round waits for."""
+        is_training = round < self._plan.rounds
+        if is_training:
+            return self._members.expected(terms.group, round) | self.still_connecting(terms)
+        # All are to end with the same average, so the rounds after training also wait for members that are slow.
+        return self._members.present(terms.group) | self.still_connecting(terms)
+
     def still_connecting(self, terms: Terms) -> frozenset[int]:
-        """Return who is waited for without a link: among many members, the last links take long to come up."""
+        """Return the members that round 0 of a large federation waits for, although they have never had a link.
+
+        With many members, the last links take long to come up. Nobody is waited for if the charter sets a time
+        (`plan.gather`) after which training begins without the absent ones.
+        """
         begins_without_all = self._plan.gather < math.inf
         if not self._plan.combines or terms.round > 0 or begins_without_all:
             return frozenset()
@@ -188,67 +211,70 @@ class Presence:
         return frozenset(who for who in others if self._members[who].heard_at == -math.inf)  # never heard
 
     def _is_outrun(self, group: tuple[int, ...], round: Round, in_this_round: int) -> bool:
-        """Return whether the others are two rounds ahead, so that this peer's group should give up its round.
-
-        Where each cohort is a group of its own, no other group waits for this one, so a liar could delay it until it
-        is outrun in every round. There it goes on while three quarters of it are in the round: this peer, and
-        `in_this_round` others.
-        """
-        plan = self._plan
+        """Return whether the federation is two rounds ahead, so that this peer's group should give up its round."""
         front = self._members.front(self._plan.colluders)
         if front < round + 2 or self.is_awaited_in(round):
             return False
-        is_working_cohort = group in plan.cohorts and 1 + in_this_round >= threshold(len(group))
-        if not is_working_cohort or plan.has_median:
-            return True
-        is_each_cohort_a_group = set(plan.groups(front)) == set(plan.cohorts)
-        return not is_each_cohort_a_group
+        # Nobody waits for an isolated group, so a liar could delay it until it is outrun in every round. Therefore it
+        # goes on as long as a quorum of it is in the round.
+        has_quorum = 1 + in_this_round >= threshold(len(group))  # with this peer
+        return not (has_quorum and self._is_isolated(group, front))
+
+    def _is_isolated(self, group: tuple[int, ...], front: Round) -> bool:
+        """Return whether no other group depends on this one: members do not change groups, and take no median of all.
+
+        Members that always stay together are a *cohort*. They change groups only if a group has several cohorts.
+        """
+        plan = self._plan
+        return group in plan.cohorts and not plan.has_median and set(plan.groups(front)) == set(plan.cohorts)
 
     def is_awaited_in(self, round: Round) -> bool:
-        """Return whether a quorum of this peer's group is still to do a round, though others may be a few rounds ahead.
+        """Return whether this peer should do a round for its group's sake, although others are a few rounds ahead.
 
-        Among many members, some groups get ahead before the wait for a slow one reaches them. If it hurried after them,
-        the groups that wait for its members would lose their rounds, and then be the slow ones.
+        That happens only in a large federation, where some groups get ahead before the delay of a slow one reaches
+        them. If the slow group hurried after them, the groups that wait for its members would lose their rounds, and
+        then be the slow ones.
         """
         plan = self._plan
         members = self._members
-        front = self._members.front(self._plan.colluders)
-        if not plan.combines or front >= min(round + LEAD, plan.rounds):
+        front = members.front(plan.colluders)
+        is_lead_small = front < round + LEAD and front < plan.rounds
+        if not plan.combines or not is_lead_small:
             return False
-        if any(plan.collects(Round(each)) for each in range(round, front)):
+        # Members that have passed a round in which all collect every group's average have stopped waiting for this one.
+        if any(plan.collects(Round(passed)) for passed in range(round, front)):
             return False
         group = plan.terms(round).group
-        staying = len(members.present(group)) - members.claiming(group, Round(round + 1))
-        return 1 + staying >= threshold(len(group))
+        not_gone_on = len(members.present(group)) - members.claiming(group, Round(round + 1))
+        return 1 + not_gone_on >= threshold(len(group))  # With this peer, they are still a quorum.
 
     def _lagging(self, expected: frozenset[int], round: Round) -> frozenset[int]:
-        """Return who of these is in an earlier round together with its group of that round."""
+        """Return the expected members that are late because their whole group of the previous round is."""
         members = self._members
-        me = self._plan.me
         late = {who for who in expected if members[who].claim < round}
         if self._plan.graph is not None or not late or round == 0:
             return frozenset()
         lagging: set[int] = set()
-        for group in self._plan.groups(Round(round - 1)):
-            if late.isdisjoint(group):
+        for previous_group in self._plan.groups(Round(round - 1)):
+            if late.isdisjoint(previous_group):
                 continue
-            # A group is still in the round before if no more of its members than may collude have reached this one.
-            arrived = members.claiming(group, round) + (me in group)
-            if arrived <= self._plan.colluders:
-                lagging |= late.intersection(group)
+            arrived = members.claiming(previous_group, round)
+            if self._plan.me in previous_group:
+                arrived += 1
+            has_finished = arrived > self._plan.colluders
+            if not has_finished:
+                lagging |= late.intersection(previous_group)
         return frozenset(lagging)
 
     def are_enough_here(self, round: Round) -> bool:
-        """Return whether so many others are in this round or a later one that this peer may pass it without a sum.
-
-        In groups, that takes as many as a sum does. On an overlay a peer may have fewer neighbors than that; there half
-        of them are enough, and those count that have left after this round: they will not come back.
-        """
-        neighbors = self._plan.neighbors
-        enough = self._plan.min_survivors - 1
+        """Return whether so many others have reached this round that this peer may pass it without a sum."""
+        others_in_a_sum = self._plan.min_survivors - 1
         if self._plan.graph is None:
-            return self._members.reached(round) >= enough
-        enough = min(enough, (len(neighbors) + 1) // 2)
+            return self._members.reached(round) >= others_in_a_sum
+        # On an overlay, a peer may have fewer neighbors than a sum needs. So half of them are enough.
+        neighbors = self._plan.neighbors
+        enough = min(others_in_a_sum, (len(neighbors) + 1) // 2)
+        # Neighbors that have done this round and then left for good count too, although they have no link.
         last_rounds = {who: self._members[who].left_after for who in neighbors}
         gone = {who for who, last in last_rounds.items() if last is not None and last >= round}
         return len(gone) + self._members.claiming(set(neighbors) - gone, round) >= enough

@@ -1,14 +1,11 @@
-"""Whom a peer asks for another group's average, and for how long. `group_median.py` has one search for each group.
+"""Decides whom a peer asks for another group's average, and when it gives up.
 
-The peer asks one member of the group after the other for the average's proof. The first that sends one is the *source*,
-from which it then gets the values. A *stage* is the usual wait for an answer.
+In some rounds, members average in small groups, and each peer then collects the averages of all groups
+(`group_median.py`). It has one `SourceSearch` for each group, which asks that group's members in turn for the
+signatures that prove the average. The first member to send them becomes the *source*, from which the peer fetches the
+values. If no source is found in time (`_Deadlines`), the peer goes on without that group's average.
 
-If no source comes, the peer gives up, and the group's average does not count. It has two deadlines for that:
-
-    the usual one   as long as others wait for a slow member. It moves on while the group is still *summing*, that is,
-                    while more of its members than may collude say that they are in this round
-    the short one   `LAST_STAGES` after most members have gone on, or too few of the group are left for a sum. Then the
-                    average is there already, or will not come
+Members are named by their index in the roster. A *stage* is the usual time to wait for an answer, in seconds.
 """
 
 from collections import Counter
@@ -22,15 +19,15 @@ from p2pfl.gossip.round.deadlines import LONGEST_SUM, REPEATS
 LAST_STAGES = 2
 """Stages in which a peer asks two members for an average that must be there by now, if it ever will. A guess."""
 LONGEST_HOLD = 40
-"""How many times `deadlines.round` a peer waits for a group that is still at its sum. In tests, one liar held a group
-for 23. An honest member's own deadlines end its sum, so the limit is for groups with more liars than may collude."""
+"""The longest wait for a group that is still summing, as a multiple of `deadlines.round`. In tests, one liar delayed a
+group for 23. An honest member's own deadlines end its sum, so this matters only with more liars than may collude."""
 
 
 class SourceSearch:
     """Looks for a member that has the average which its `group` released in `round`.
 
     Args:
-        failures: how often each member did not send what it had proved; shared by all searches.
+        failures: how often each member has failed as a source; shared by all searches.
 
     Attributes:
         has_given_up: whether this peer waits for the average no longer.
@@ -61,30 +58,23 @@ class SourceSearch:
         self._questions: Counter[int] = Counter()
         """How often each member was asked."""
         self._owing: set[int] = set()
-        """Who was asked, and has not answered since. Else a liar could become the source again and again."""
+        """The members that owe an answer. Only theirs count, or a liar could become the source again and again."""
         self._ruled_out: set[int] = set()
-        """Who has no such average, or has sent a false one."""
-        self._lost_sources: set[int] = set()
-        """Who has proved it, and did not send it in time."""
+        """The members that have no such average, or have sent a false one."""
+        self._failed_sources: set[int] = set()
+        """The members that have proved the average, and then did not send it in time."""
 
-        # How long to wait
-        self._deadline = now + plan.deadlines.round + LONGEST_SUM * stage
-        self._longest_hold = now + LONGEST_HOLD * plan.deadlines.round
-        """Up to when the deadline moves on while the group is still at its sum."""
-        self._short_deadline = inf
-        """Holds while the average is either there already or will not come; else infinity."""
-        self._was_summing = False
-        """Whether the group was still at its sum when this peer last looked."""
+        self._deadlines = _Deadlines(now, stage, round_seconds=plan.deadlines.round)
 
     @property
     def wake_times(self) -> tuple[float, ...]:
-        """When `next_to_ask` may have something new to say."""
-        return self._deadline, self._short_deadline, self._next_question_at
+        """The times at which `next_to_ask` should be called again."""
+        return self._deadlines.usual, self._deadlines.short, self._next_question_at
 
     def next_to_ask(self, now: float, *, are_most_ahead: bool) -> int | None:
         """Return the member to ask now, and count the question; None to wait, or if this search gives up.
 
-        `are_most_ahead` says whether most members of the consortium are in a later round.
+        `are_most_ahead` says whether most members of all groups are in a later round.
         """
         candidates = [who for who in self._group if who != self._plan.me and who not in self._ruled_out]
         linked = [who for who in candidates if self._members[who].linked]
@@ -99,20 +89,22 @@ class SourceSearch:
         return who
 
     def _update_deadlines(self, linked: list[int], now: float, *, are_most_ahead: bool) -> bool:
-        """Move the deadlines by what the linked candidates are doing; return whether one has passed."""
-        soon = now + LAST_STAGES * self._stage
-        # A liar can hold its group for many stages. Left behind, those members would be missing in the next groups.
+        """Move the deadlines by what the group's linked members are doing; return whether the time is over."""
+        deadlines = self._deadlines
+        # A member's `claim` is the round that it says it is in. Of more members than may collude, one tells the truth.
         in_this_round = sum(self._members[who].claim == self._round for who in linked)
         is_summing = in_this_round > self._plan.colluders
-        if is_summing or self._was_summing:  # A group that has just finished still needs time to answer.
-            self._deadline = max(self._deadline, min(soon, self._longest_hold))
-        self._was_summing = is_summing
-        # If too few are left for a sum, or most members went on, the average is there already or will not come.
-        is_decided = len(linked) < self._plan.min_survivors or are_most_ahead
-        self._short_deadline = min(self._short_deadline, soon) if is_decided else inf
-        if is_summing and not are_most_ahead:  # The group may only lack links with this peer.
-            return now >= self._deadline
-        return now >= min(self._deadline, self._short_deadline)
+        deadlines.extend_while_summing(now, is_summing=is_summing)
+
+        are_too_few_for_sum = len(linked) < self._plan.min_survivors
+        if are_too_few_for_sum or are_most_ahead:
+            deadlines.start_short(now)
+        else:
+            deadlines.cancel_short()
+
+        if is_summing and not are_most_ahead:  # The members that seem to be missing may only lack links with this peer.
+            return now >= deadlines.usual
+        return now >= min(deadlines.usual, deadlines.short)
 
     def was_asked(self, who: int) -> bool:
         """Return whether this member was ever asked."""
@@ -128,21 +120,60 @@ class SourceSearch:
         """Ask this member no more."""
         self._ruled_out.add(who)
 
-    def clear(self, who: int) -> None:
+    def readmit(self, who: int) -> None:
         """Ask a member again that was ruled out."""
         self._ruled_out.discard(who)
 
     def ask_next_at(self, time: float) -> None:
-        """Do not wait for the last question's stage to end."""
+        """Ask the next member at this time, instead of a whole stage after the last question."""
         self._next_question_at = time
 
     def lose_source(self, source: int, now: float) -> None:
         """Search again, because the source did not send the average."""
         self._failures[source] += 1
-        if source not in self._lost_sources:  # The short deadline begins anew, but only once for each source.
-            self._lost_sources.add(source)
-            self._short_deadline = inf
+        if source not in self._failed_sources:  # The short deadline begins anew, but only once for each source.
+            self._failed_sources.add(source)
+            self._deadlines.cancel_short()
         self._next_question_at = now
-        deadline = now + REPEATS * self._stage
-        # Members that count different groups have different means, so one slow sender does not shorten the wait.
-        self._deadline = max(deadline, self._deadline) if self._plan.takes_mean(self._round) else deadline
+        after_retries = now + REPEATS * self._stage
+        if self._plan.takes_mean(self._round):
+            # A peer that leaves a group out gets another mean than the rest. So a failed source never shortens the
+            # wait.
+            self._deadlines.usual = max(after_retries, self._deadlines.usual)
+        else:
+            self._deadlines.usual = after_retries
+
+
+class _Deadlines:
+    """The two times at which a search gives up.
+
+    Attributes:
+        usual: at first as late as members wait for a slow one. It is put off while the group is still summing.
+        short: is set when the average either exists already or never will, so that only a few more questions are
+            worthwhile. Infinite while it is not set.
+    """
+
+    def __init__(self, now: float, stage: float, round_seconds: float) -> None:
+        self.usual = now + round_seconds + LONGEST_SUM * stage
+        self.short = inf
+        self._last_questions_seconds = LAST_STAGES * stage
+        self._latest_extension = now + LONGEST_HOLD * round_seconds
+        self._was_summing = False
+
+    def extend_while_summing(self, now: float, *, is_summing: bool) -> None:
+        """Keep the usual deadline ahead while the group sums, and once more when it has finished, so it can answer.
+
+        A liar can delay its group for many stages. If the others went on, its members would be missing in their groups
+        of the next round.
+        """
+        if is_summing or self._was_summing:
+            extended = min(now + self._last_questions_seconds, self._latest_extension)
+            self.usual = max(self.usual, extended)
+        self._was_summing = is_summing
+
+    def start_short(self, now: float) -> None:
+        """Set the short deadline, unless it is set already."""
+        self.short = min(self.short, now + self._last_questions_seconds)
+
+    def cancel_short(self) -> None:
+        self.short = inf

@@ -1,19 +1,24 @@
-"""Receives messages on a peer's links (see `link`), and passes them on to the protocol as `LinkEvents`.
+"""Receives messages on a peer's links to its neighbors, and passes them on to the protocol as `LinkEvents`.
 
-Incoming lanes are always read, so a slow round never blocks a neighbor that sends. A message is read in one of two
-ways:
+A link has two incoming *lanes*, or one-way streams. The control lane begins with a `Hello`, and carries messages
+without a payload. The bulk lane carries those with a payload, which the protocol may accept or refuse. Both are always
+read, so a slow round never blocks a neighbor that sends. A message is read in one of two ways:
 
 * Each incoming lane has a task, `accept`, which can read anything.
 * Waking that task costs more than a small message does. So while it waits for a header, the lane shows arriving data
   to `_take_small_messages`, which handles what it can at once, and leaves the rest to the task.
 
 Records of members' addresses (`Whereabouts`) do not reach the protocol: they are stored, and sent to the other
-neighbors. Each message is charged to its sender's `Allowance` (see `budget`), which makes the reader pause if there are
-too many.
+neighbors.
+
+Each neighbor has an `Allowance` (`budget.py`), a token bucket for the processor time that it causes. The cost of its
+messages is added up. Whenever that sum reaches `SLICE`, the reader *charges* it to the bucket, and pauses so that other
+tasks can run. If the bucket is empty, the pause lasts until it has refilled.
 """
 
 from collections.abc import Mapping
 from functools import partial
+from typing import NamedTuple
 
 import trio
 
@@ -42,6 +47,13 @@ from p2pfl.node.network.link_writer import LinkWriter
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 
 
+class _Ending(NamedTuple):
+    """Why an incoming lane ended, and whether the neighbor closed it in an orderly way."""
+
+    reason: str
+    is_clean: bool = False
+
+
 class LinkReader:
     """Receives messages on a peer's links."""
 
@@ -59,8 +71,8 @@ class LinkReader:
         self._events = events
         self._versions = versions
         self._payload_memory = ReceiveCredit()
-        self._to_charge_early: set[Allowance] = set()
-        """The allowances that have used half of their `SLICE` or more; see `note_other_tasks_ran`."""
+        self._near_pause: set[Allowance] = set()
+        """The allowances whose uncharged cost is half a `SLICE` or more; see `note_other_tasks_ran`."""
 
     async def accept(self, kind: LaneKind, lane: IncomingLane) -> None:
         """Read an incoming lane until it ends. This is the transport's `LaneHandler`."""
@@ -73,19 +85,7 @@ class LinkReader:
             link.incoming[kind].cancel()  # the new lane replaces the old one
         link.incoming[kind] = reading
         link.retry_now()  # the neighbor is there, so our outgoing lanes can be opened
-        # This reason stays if `reading` is cancelled, as by the deadline for a payload.
-        reason = "sent an announced payload too slowly"
-        is_closed_cleanly = False
-        with reading:
-            try:
-                await self._read(link, kind, lane, reading)
-                reason = "closed by the neighbor"
-                is_closed_cleanly = True
-            except RemoteError as error:
-                self._events.fault(link.peer, error)
-                reason = error.reason
-            except TransportError as error:
-                reason = str(error)
+        ending = await self._read_to_end(link, kind, lane, reading)
         await lane.reset()
         if link.incoming.get(kind) is not reading:
             return  # the neighbor opened a newer lane of this kind
@@ -94,8 +94,22 @@ class LinkReader:
         if kind is LaneKind.CONTROL:
             link.greeted = False
         # If one lane is closed cleanly, the last messages on the other may still be on their way.
-        if not is_closed_cleanly or not link.incoming:
-            link.take_down(reason)
+        if not ending.is_clean or not link.incoming:
+            link.take_down(ending.reason)
+
+    async def _read_to_end(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> _Ending:
+        """Read a lane within the scope `reading`, and return how it ended."""
+        with reading:
+            try:
+                await self._read(link, kind, lane, reading)
+            except RemoteError as error:
+                self._events.fault(link.peer, error)
+                return _Ending(error.reason)
+            except TransportError as error:
+                return _Ending(str(error))
+            return _Ending("closed by the neighbor", is_clean=True)
+        # `reading` was cancelled, as by the deadline for a payload.
+        return _Ending("sent an announced payload too slowly")
 
     async def _read(self, link: Link, kind: LaneKind, lane: IncomingLane, reading: trio.CancelScope) -> None:
         """Pass on the messages of a lane until it is closed or the neighbor is banned."""
@@ -104,7 +118,7 @@ class LinkReader:
         max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
         take = partial(self._take_small_messages, link, kind is LaneKind.BULK, max_header, reading)
         while not link.is_banned:
-            lane.divert(take)  # holds until the next header arrives
+            lane.divert(take)  # Small messages go to `take` for as long as the next line waits.
             header = await read_bulk_header(lane, max_header, link.allowance, self._versions)
             if header is None:
                 break
@@ -166,23 +180,23 @@ class LinkReader:
                 self._events.message(link.peer, message)
             elif self._events.offer(link.peer, message):
                 self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
-            else:
+            else:  # The payload is refused, but receiving it has cost time.
                 link.allowance.note(len(payload) / SKIPPED_BYTES)
         if link.is_banned:
             reading.cancel()
             return len(data)  # all of it is discarded
         if not link.allowance.has_room(SLICE / 2):
-            self._to_charge_early.add(link.allowance)
+            self._near_pause.add(link.allowance)
         return taken
 
     def note_other_tasks_ran(self) -> None:
-        """Spare busy readers their next pause. The driver calls this when other tasks have had a turn.
+        """Charge the readers that are near a pause now, so that they need not make it.
 
-        A reader pauses after each `SLICE` of cost, to give them one. Now that is needless, so its cost is charged at
-        once, and its slice begins anew. A neighbor that has overdrawn its allowance still has to wait.
+        The event loop of the protocol calls this when other tasks have just had a turn, which is all that such a pause
+        is for. A neighbor that has overdrawn its allowance still has to wait.
         """
-        while self._to_charge_early:
-            self._to_charge_early.pop().charge_early(trio.current_time())
+        while self._near_pause:
+            self._near_pause.pop().charge_early(trio.current_time())
 
     def _pass_on_addresses(self, link: Link, record: Whereabouts) -> None:
         """Store an address record, and pass it on if it is new.

@@ -119,8 +119,8 @@ class Pull:
         is_star = context.terms.center is not None  # In a star, not all members have links to each other.
         others = enrolled.aggregators if is_star else enrolled.members
         candidates = [member for member in (signer, *others) if self._can_ask(member)]
-        traffic.asked += 1
-        return candidates[traffic.asked % len(candidates)] if candidates else None
+        traffic.fallback_requests += 1
+        return candidates[traffic.fallback_requests % len(candidates)] if candidates else None
 
     def _can_ask(self, member: int) -> bool:
         return member != self.context.terms.me and member in self.context.linked
