@@ -1,15 +1,18 @@
 """Finds cells with few rows by masked sums, without revealing how many rows any cell has.
 
-Each member can take its own rows off a total. So a cell is small if, for any member, the others have 1 to
-`min_rows` - 1 rows in it. Each member tests that as the *reader*. With x the others' count, and modulo `PRIME`:
+A *cell* is an entry of a table of counts. Each member can take its own rows off a total. So a cell is small if, for any
+member, the others together have 1 to `min_rows` - 1 rows in it. There is one test for each member, which is the
+*reader* of that test. With x the others' count, and modulo `PRIME`:
 
-1. The others share a key. From it they draw a factor r and a secret s for each j from 1 to `min_rows` - 1.
-2. Only the reader gets u = r (x - j) and v = s u, with the j in a secret order.
-3. If x is none of the j, then no u is 0, and the reader can compute each secret as v / u. It must show the sum of the
-   secrets to open the cell.
+1. The others get a common key (`_exchange_keys`). From it they draw a factor r and a secret s for each small count j.
+2. The reader gets u = r (x - j) and v = s u for each j, in a secret order (`_exchange_tests`). If x is one of the j,
+   that u is 0. Any other u is random, and tells nothing about x.
+3. The reader computes each secret as v / u, which it can only if no u is 0. So the sum of its secrets proves to the
+   others that the cell is not small for it. A cell may be shown only if all readers prove that (`_exchange_proofs`).
 
-The functions are steps of a study: each `yield SumRequest(...)` gives this member's part of a masked sum, and returns
-the total of all members.
+Members can only compute sums: each `yield SumRequest(...)` gives this member's part of a masked sum, and returns the
+total of all members. To receive something in private, a member adds a random *pad* to that place of the sum, and takes
+it off the total again.
 
 The method is our own, and no outsider has reviewed it. docs/design/studies.md says what it reveals.
 """
@@ -35,7 +38,7 @@ class _Tests(NamedTuple):
     Attributes:
         u: r (x - j) of its own test, uint64 [cells, number of the j].
         v: s u, of the same shape.
-        others_secrets: the sum of the secrets that the other readers must show, uint64 [cells].
+        others_secrets: the sum of the secrets that the other readers must prove to know, uint64 [cells].
     """
 
     u: Array
@@ -68,17 +71,6 @@ def large_cells(member: StudyMember, counts: Array, min_rows: int | None = None)
     return ~(yield from _cells_within(member, counts, 0, min_rows))
 
 
-def _cells_within(member: StudyMember, counts: Array, least: int, min_rows: int) -> Sums[Array]:
-    """Return for each cell whether, for any member, the others have `least` to `min_rows` - 1 rows in it."""
-    keys = yield from _keys(member)
-    tests = yield from _tests(member, keys, counts.ravel(), least, min_rows)
-    is_small = yield from _verdicts(member, tests)
-    # A cheater can make a cell open for one member only, whose counts would then be the next total. With the verdict in
-    # a label, members whose verdicts differ end the study here.
-    yield SumRequest(f"few/{np.packbits(is_small).tobytes().hex()}", np.zeros(1, np.int64))
-    return is_small.reshape(counts.shape)
-
-
 def has_rows(member: StudyMember, counts: Array) -> Sums[Array]:
     """Return for each cell whether any member has rows in it. Each member learns only whether the others have."""
     # A random word stands for any count above 0. A sum of ones would show how many members have rows.
@@ -87,26 +79,40 @@ def has_rows(member: StudyMember, counts: Array) -> Sums[Array]:
     return np.asarray(total != 0)
 
 
+def _cells_within(member: StudyMember, counts: Array, least: int, min_rows: int) -> Sums[Array]:
+    """Return for each cell whether, for any member, the others have `least` to `min_rows` - 1 rows in it."""
+    keys = yield from _exchange_keys(member)
+    tests = yield from _exchange_tests(member, keys, counts.ravel(), least, min_rows)
+    is_small = yield from _exchange_proofs(member, tests)
+    # A cheater could make a cell seem large to one member only. That member alone would add its count to the next sum,
+    # and so show it. A sum fails unless all members give it the same label, so this one checks that their verdicts
+    # agree.
+    yield SumRequest(f"few/{np.packbits(is_small).tobytes().hex()}", np.zeros(1, np.int64))
+    return is_small.reshape(counts.shape)
+
+
 def _served_reader(member: StudyMember) -> int:
-    """Return the place of the reader for whose test this member deals the key, and subtracts the j."""
+    """Return the reader that this member serves: it draws the key of that test, and subtracts the j in it.
+
+    Members are numbered by their `place`. Each serves the one before it.
+    """
     return (member.place - 1) % member.members
 
 
-def _keys(member: StudyMember) -> Sums[Array]:
-    """Return the key of each other reader's test, uint64 [readers, KEY_WORDS]."""
+def _exchange_keys(member: StudyMember) -> Sums[Array]:
+    """Send the key of one test, and return those of all, uint64 [readers, KEY_WORDS]. That of its own test is 0."""
     pads = member.random(member.members, KEY_WORDS)
     dealt = np.zeros((member.members, member.members, KEY_WORDS), np.uint64)  # [reader, recipient, word]
     reader = _served_reader(member)
     # The reader does not get the key of its own test: with r and j, it could solve u for the count.
     is_recipient = np.arange(member.members) != reader
     dealt[reader, is_recipient] = member.random(KEY_WORDS)
-    # A sum to which one member adds a pad is readable for that member only.
-    dealt[:, member.place] += pads
+    dealt[:, member.place] += pads  # Only this member can read what it receives.
     total = yield SumRequest("few/keys", dealt)
     return np.asarray(total[:, member.place] - pads)
 
 
-def _tests(member: StudyMember, keys: Array, counts: Array, least: int, min_rows: int) -> Sums[_Tests]:
+def _exchange_tests(member: StudyMember, keys: Array, counts: Array, least: int, min_rows: int) -> Sums[_Tests]:
     """Add this member's `counts` [cells] to the other readers' tests, and return its own test."""
     shape = (len(counts), min_rows - least)
     # The cap changes no verdict. Without it, a member that cheats could read large counts, too.
@@ -117,9 +123,9 @@ def _tests(member: StudyMember, keys: Array, counts: Array, least: int, min_rows
         if reader == member.place:
             continue
         factors, secrets, small_counts = _drawn(member, keys[reader], shape, least)
-        # The members' terms add up to x - j, so only one of them subtracts j.
-        term = capped - small_counts if reader == _served_reader(member) else capped
-        u = factors * (term % PRIME).astype(np.uint64) % PRIME
+        # The members' summands add up to x - j, so only one of them subtracts j.
+        summand = capped - small_counts if reader == _served_reader(member) else capped
+        u = factors * (summand % PRIME).astype(np.uint64) % PRIME
         v = secrets * u % PRIME
         # Random multiples of the prime hide how often the sum of the members' residues wraps around.
         multiples = member.random(2, *shape) >> (64 - MULTIPLE_BITS)
@@ -144,14 +150,15 @@ def _drawn(member: StudyMember, key: Array, shape: tuple[int, int], least: int) 
     return factors, secrets, small_counts
 
 
-def _verdicts(member: StudyMember, tests: _Tests) -> Sums[Array]:
-    """Return for each cell whether it is small for any reader."""
-    is_open_here = (tests.u != 0).all(1)
+def _exchange_proofs(member: StudyMember, tests: _Tests) -> Sums[Array]:
+    """Sum the proofs of all readers; return for each cell whether it is small for any of them."""
+    is_small_here = (tests.u == 0).any(1)
     own_secrets = _quotients(tests.v, tests.u).sum(1)
-    # For a small cell the reader shows a random word. So the total does not tell for whom it is small.
-    proofs = np.where(is_open_here, own_secrets, member.random(len(is_open_here)))
+    # A reader that has no proof gives a random word. So the total does not tell for whom the cell is small.
+    proofs = np.where(is_small_here, member.random(len(is_small_here)), own_secrets)
     total = yield SumRequest("few/proofs", proofs)
-    return np.asarray(~is_open_here | (total != tests.others_secrets + own_secrets))
+    is_a_proof_missing = total != tests.others_secrets + own_secrets
+    return np.asarray(is_small_here | is_a_proof_missing)
 
 
 def _quotients(v: Array, u: Array) -> Array:

@@ -1,4 +1,12 @@
-"""The study "survival": a curve for each group, and the log-rank test. The methods are in `time_to_event/`."""
+"""The study "survival": a survival curve for each group of rows, and the log-rank test of whether they differ.
+
+The fields of `Survival` are the study's options. Each member runs `compute` on its own rows. Every `yield from` in it
+computes masked sums over all members, so all get the same answer without seeing each other's rows. The groups are the
+*levels*, or values, of the column `by`. A count of only a few rows could point to single people. It is replaced by
+`HIDDEN_COUNT`, and appears as `HIDDEN` in the answer's tables.
+
+This file puts the answer together. The statistical methods are in `time_to_event/`.
+"""
 
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple
@@ -20,7 +28,7 @@ from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, Fo
 from p2pfl.studies.time_to_event.log_rank import log_rank_test
 
 MAX_EVENTS = 1_000_000
-"""The most events of a group with `every_event`. Each of 64 sums has a count for each event."""
+"""The most events of a group with `every_event`. Finding their times takes 64 sums with a count for each event."""
 MAX_TIMES = 20
 """The most `times`. Each takes two tests for small cells."""
 FEW_POINTS = 10
@@ -28,6 +36,7 @@ FEW_POINTS = 10
 MAX_POINTS_SHOWN = 30
 """A longer table of curves is only in its file."""
 ESTIMATE_HEAD = ("error", "2.5 %", "97.5 %")
+MEDIAN_HEAD = ("median time", "median 2.5 %", "median 97.5 %")
 
 
 class _Counts(NamedTuple):
@@ -41,6 +50,15 @@ class _Counts(NamedTuple):
     def all_events(self) -> int:
         """The events of both kinds, if neither is hidden."""
         return self.events + self.competing
+
+
+def _pooled_counts(member: StudyMember, groups: Mapping[str, FollowUp]) -> Sums[dict[str, _Counts]]:
+    """Return the counts of each group over all members, by its level."""
+    own_counts = [
+        [len(group.time), (group.status == EVENT).sum(), (group.status == COMPETING).sum()] for group in groups.values()
+    ]
+    pooled = yield from counts_shown(member, np.array(own_counts, np.int64))
+    return {level: _Counts(*counts) for level, counts in zip(groups, pooled.tolist(), strict=True)}
 
 
 def _items(given: object) -> object:
@@ -97,7 +115,7 @@ class Survival(Study):
         return "the curves show the time of every single event" if self.every_event else ""
 
     def expressions(self) -> tuple[str, ...]:
-        """Return the expressions of any study, and the times, start and weights. They too can aim at single rows."""
+        """Return the options that could single out rows, which a policy must list to approve the study by itself."""
         terms = {"times": self._times_text(), "start": self.start, "weights": self.weights}
         return (*super().expressions(), *(f"{key}({value})" for key, value in terms.items() if value))
 
@@ -111,12 +129,7 @@ class Survival(Study):
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the curves, each group's events and median, and with several groups their test."""
         groups, notes = yield from self._follow_ups(member, rows)
-        own_counts = [
-            [len(group.time), (group.status == EVENT).sum(), (group.status == COMPETING).sum()]
-            for group in groups.values()
-        ]
-        pooled_counts = yield from counts_shown(member, np.array(own_counts, np.int64))
-        counts = {level: _Counts(*each) for level, each in zip(groups, pooled_counts.tolist(), strict=True)}
+        counts = yield from _pooled_counts(member, groups)
         estimates = yield from self._estimates(member, groups, counts)
 
         survival = {level: estimate.survival for level, estimate in estimates.items()}
@@ -141,8 +154,9 @@ class Survival(Study):
         return ",".join(f"{time:.15g}" for time in self._given_times())
 
     def _statuses(self, column: Column) -> Array:
-        """Return how each row ends."""
-        statuses = np.where(column.labels(self.positive) > 0, EVENT, CENSORED)
+        """Return how each row ends: `EVENT`, `COMPETING` or `CENSORED`. Refuses a wrong value of --competing."""
+        has_event = column.labels(self.positive) > 0  # `positive` names the value that means the event.
+        statuses = np.where(has_event, EVENT, CENSORED)
         for level in self.competing or ():
             if level not in column.listed_levels or level == column.event(self.positive):
                 others = [each for each in column.listed_levels if each != column.event(self.positive)]
@@ -151,6 +165,7 @@ class Survival(Study):
         return statuses
 
     def _follow_up(self, member: StudyMember, rows: Rows) -> Sums[FollowUp]:
+        """Return when each of these rows enters and ends, how it ends, and its weight."""
         follow_up = FollowUp(starts_of(rows, self.start), rows[self.time].numbers(), self._statuses(rows[self.event]))
         if self.weights:
             weights = yield from pooled_weights(member, rows[self.weights])
@@ -161,7 +176,7 @@ class Survival(Study):
         """Return this member's rows of each group, and a note if groups are left out."""
         if not self.by:
             return {"all": (yield from self._follow_up(member, rows))}, []
-        # With few events in all, "0, hidden" would show their group.
+        # If there are few events in all, the counts by group would show where they are: a group with none shows 0.
         statuses = self._statuses(rows[self.event])
         for status in (EVENT, COMPETING):
             if (yield from is_small_count(member, (statuses == status).sum())):
@@ -179,15 +194,17 @@ class Survival(Study):
         levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and counts[level].all_events]
         if not levels:
             raise self._too_few_events()
-        drawn = [groups[level] for level in levels]
+        follow_ups = [groups[level] for level in levels]
         sizes = np.array([[counts[level].rows, counts[level].all_events] for level in levels])
         if self.every_event and max(counts[level].all_events for level in levels) > MAX_EVENTS:
             raise NoAnswer(f"--every-event takes at most {MAX_EVENTS:,} events; leave it out")
         method = exact_estimates if self.every_event else interval_estimates
-        estimates = yield from method(member, drawn, sizes, self._given_times(), has_competing=bool(self.competing))
+        estimates = yield from method(
+            member, follow_ups, sizes, self._given_times(), has_competing=bool(self.competing)
+        )
         if not estimates:
             raise NoAnswer(f"too few rows have an event in {self.event!r} for a curve; --every-event needs fewer")
-        return {levels[at]: estimate for at, estimate in estimates.items()}
+        return {levels[position]: estimate for position, estimate in estimates.items()}
 
     def _too_few_events(self) -> NoAnswer:
         advice = "take more rows, or agree on a lower --min-rows"
@@ -229,7 +246,7 @@ class Survival(Study):
                 notes.append(
                     f"Points are few, because each needs {member.min_rows} events of others; see --every-event."
                 )
-        if any(each.medians[0] is None for each in estimates.values()):
+        if any(each.median is None for each in estimates.values()):
             notes.append("A curve that ends above 0.5 has no median.")
         if any(HIDDEN in each.medians for each in estimates.values()):
             notes.append("A hidden median or limit lies among few events, or is not reached; --every-event tells.")
@@ -263,15 +280,19 @@ class Survival(Study):
 
     def _tables_at_times(self, column: Column, levels: list[str], estimates: Mapping[str, Estimate]) -> list[Table]:
         """Return the survival at the given times, and with competing events the incidence."""
-        hidden: list[list[Cell]] = [[HIDDEN] * CELLS_AT_A_TIME] * 3  # for survival, and for the two causes
+        hidden: list[Cell] = [HIDDEN] * CELLS_AT_A_TIME
         survival = []
         incidence = []
         for level in levels:
-            for at, time in enumerate(self._given_times()):
-                of_survival, *of_causes = estimates[level].cells_at(at, time) if level in estimates else hidden
+            for index, time in enumerate(self._given_times()):
+                if level in estimates:
+                    of_survival, *of_causes = estimates[level].cells_at(index, time)
+                else:  # The group has no curve.
+                    of_survival, of_causes = hidden, [hidden, hidden]
                 survival.append([level, time, *of_survival])
-                for cause, cells in zip(self.causes(column), of_causes, strict=False):
-                    incidence.append([level, cause, time, *cells])
+                if self.competing:
+                    for cause, cells in zip(self.causes(column), of_causes, strict=True):
+                        incidence.append([level, cause, time, *cells])
         group = self.by or "group"
         tables = [Table("times", "Survival at", [group, "time", "at risk", "survival", *ESTIMATE_HEAD], survival)]
         if self.competing:
@@ -280,16 +301,16 @@ class Survival(Study):
         return tables
 
     def _groups_table(self, counts: Mapping[str, _Counts], estimates: Mapping[str, Estimate]) -> Table:
-        head = [self.by or "group", "rows", "events", "median time", "median 2.5 %", "median 97.5 %"]
+        head = [self.by or "group", "rows", "events", *MEDIAN_HEAD]
         if self.competing:
             head.append("competing events")
         lines = []
         for level, (size, events, competing) in counts.items():
-            medians: list[Cell] = [None] * 3
+            medians: list[Cell] = [None] * len(MEDIAN_HEAD)
             if level in estimates:
                 medians = estimates[level].medians
             elif events or competing:  # It has events, but too few for a curve.
-                medians = [HIDDEN] * 3
+                medians = [HIDDEN] * len(MEDIAN_HEAD)
             line = [level, shown(size), shown(events), *medians]
             if self.competing:
                 line.append(shown(competing))
@@ -297,9 +318,9 @@ class Survival(Study):
         return Table("groups", "Events", head, lines)
 
     def plot(self, name: str, title: str, curves: Mapping[str, Curve], beginning: float) -> Plot:
-        """Return the plot of each group's curve."""
+        """Return the plot of each group's curve. Each starts at `beginning`: 1 for survival, 0 for incidence."""
         series = []
-        for level, curve in curves.items():  # Each starts at the time 0, with the share `beginning`.
+        for level, curve in curves.items():
             low, high = [beginning, *curve.low], [beginning, *curve.high]
             series.append(Series(level, [0, *curve.times], [beginning, *curve.share], low, high))
         title += " with 95 % intervals"

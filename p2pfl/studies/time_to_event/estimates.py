@@ -1,8 +1,10 @@
-"""All that a life table gives for a group: its curves, its median, and its values at given times.
+"""Estimates survival from the rows of all members: each group's curves, its median, and its values at given times.
 
-A life table has the events and the rows at risk over time (`life_tables.py`). It is *exact*, with a point at each
-event, or it has *intervals*, each with so many events that none shows. The *given times* are those of the study's
-`times`.
+The curves come from a *life table*, which has the events and the rows at risk over time (`life_tables.py`). It is
+either *exact*, with a point at each event, or it has *intervals*, each with so many events that no single one shows.
+The *given times* are those at which the study asks for the estimates, such as 180 and 365 days.
+
+Each member runs this code on its own rows, a `FollowUp` for each group. A `yield from` computes sums over all members.
 """
 
 from collections.abc import Sequence
@@ -39,13 +41,18 @@ class Estimate(NamedTuple):
     is_time_shown: Array
     rows_at_risk: Array
 
-    def cells_at(self, at: int, time: float) -> list[list[Cell]]:
-        """Return for each curve the rows at risk, the share, its error and its interval at a given time."""
+    @property
+    def median(self) -> Cell:
+        """The median time; None if the curve does not reach 0.5."""
+        return self.medians[0]
+
+    def cells_at(self, index: int, time: float) -> list[list[Cell]]:
+        """Return for each curve the rows at risk, the share, its error and its interval at the given time `index`."""
         curves = [self.survival, *self.incidences]
-        if not self.is_time_shown[at]:
+        if not self.is_time_shown[index]:
             return [[HIDDEN] * CELLS_AT_A_TIME for _ in curves]
-        at_risk = shown(self.rows_at_risk[at])
-        point = self.survival.times.searchsorted(time, "right") - 1
+        at_risk = shown(self.rows_at_risk[index])
+        point = self.survival.times.searchsorted(time, "right") - 1  # the curves' last point up to this time
         if point < 0:  # Before the first event, survival is 1 and incidence 0, without any error.
             return [[at_risk, 1.0, 0.0, 1.0, 1.0], *([at_risk, 0.0, 0.0, 0.0, 0.0] for _ in self.incidences)]
         is_beyond_follow_up = at_risk == 0 and time > self.survival.times[-1]
@@ -81,35 +88,62 @@ def exact_estimates(
 def interval_estimates(
     member: StudyMember, groups: Sequence[FollowUp], counts: Array, times: Array, *, has_competing: bool
 ) -> Sums[dict[int, Estimate]]:
-    """Return what `exact_estimates` does, from intervals with many events each. A group may have no such interval."""
+    """Return what `exact_estimates` does, from intervals with many events each.
+
+    A group is left out if it has too few events for one interval.
+    """
     groups = [group.by_time() for group in groups]
-    is_shown = yield from times_far_apart(member, groups, times, causes=2 if has_competing else 1)
-    at_risk = yield from _rows_at_risk(member, groups, times, is_shown)
-    # A time at which nobody is left would draw the curve out beyond the follow-up.
-    fixed = [times[is_observed] for is_observed in at_risk != 0]
-    all_ends = yield from interval_ends(member, groups, counts, fixed)
-    tables = {}
-    curves = {}
+    # A given time becomes the end of an interval, if enough events lie before and after it. Both are [groups, times].
+    is_usable = yield from times_far_apart(member, groups, times, causes=2 if has_competing else 1)
+    at_risk = yield from _rows_at_risk(member, groups, times, is_usable)
+    # A time at which nobody is at risk ends no interval: it would draw the curve out beyond the follow-up.
+    given_ends = [times[has_rows_at_risk] for has_rows_at_risk in at_risk != 0]
+    ends = yield from interval_ends(member, groups, counts, given_ends)
+
+    fits: dict[int, _Fit] = {}  # by the group's position
     for at, group in enumerate(groups):
-        table = yield from interval_table(member, group, all_ends[at])
+        table = yield from interval_table(member, group, ends[at])
         if len(table.times):
-            tables[at] = table
-            curves[at] = yield from _curves(group, table, has_competing=has_competing)
-    if not tables:
+            survival, *incidences = yield from _curves(group, table, has_competing=has_competing)
+            fits[at] = _Fit(group, table, survival, incidences)
+    if not fits:
         return {}
-    survivals = [survival for survival, *_ in curves.values()]
-    medians = yield from interval_medians(member, [groups[at] for at in tables], list(tables.values()), survivals)
+
+    medians = yield from interval_medians(
+        member,
+        [fit.group for fit in fits.values()],
+        [fit.table for fit in fits.values()],
+        [fit.survival for fit in fits.values()],
+    )
     estimates = {}
-    for at, median in zip(tables, medians, strict=True):
-        # Where nobody is at risk, no interval ends. The curve is then known only if it has all events before.
-        is_past_all_events = tables[at].is_complete & (times >= tables[at].times[-1])
-        is_known = is_shown[at] & ((at_risk[at] != 0) | is_past_all_events)
-        survival, *incidences = curves[at]
-        if (yield from has_rough_end(groups[at], tables[at])):
-            is_known &= times < tables[at].times[-1]
-            survival, *incidences = map(_without_last_point, curves[at])
-        estimates[at] = Estimate(survival, incidences, median, is_known, at_risk[at])
+    for (at, fit), median in zip(fits.items(), medians, strict=True):
+        estimates[at] = yield from _interval_estimate(fit, median, times, is_usable[at], at_risk[at])
     return estimates
+
+
+class _Fit(NamedTuple):
+    """A member's rows of a group, with the life table and the curves of all members' rows."""
+
+    group: FollowUp
+    table: LifeTable
+    survival: Curve
+    incidences: list[Curve]
+
+
+def _interval_estimate(fit: _Fit, median: list[Cell], times: Array, is_usable: Array, at_risk: Array) -> Sums[Estimate]:
+    """Return a group's estimate, without what its intervals cannot tell. The arrays are [given times]."""
+    last_end = fit.table.times[-1]
+    # A curve is known at a given time if an interval ends there, or if no event is left to change it.
+    ends_an_interval = at_risk != 0
+    is_past_all_events = fit.table.is_complete & (times >= last_end)
+    is_shown = is_usable & (ends_an_interval | is_past_all_events)
+    survival, incidences = fit.survival, fit.incidences
+    # If most rows are censored within the last interval, the curves' last point is too inexact to show.
+    if (yield from has_rough_end(fit.group, fit.table)):
+        is_shown &= times < last_end
+        survival = _without_last_point(survival)
+        incidences = [_without_last_point(curve) for curve in incidences]
+    return Estimate(survival, incidences, median, is_shown, at_risk)
 
 
 def _without_last_point(curve: Curve) -> Curve:
