@@ -1,4 +1,10 @@
-"""`p2pfl data`: describe and check a member's own table before it takes part."""
+"""`p2pfl data`: describe and check a member's own table before it takes part.
+
+The *charter* is what the members agree on, and lists the columns that each table must have. Reading a file raises
+questions, such as its delimiter, its decimal mark or its order of day and month. The *answers* to them are guessed from
+the file, unless the member gives them with `--read` or in its `peer.toml`. For jobs with noise, the guesses are made
+once and *kept* in the member's folder.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -23,6 +29,10 @@ data_app = typer.Typer(
     no_args_is_help=True,
     epilog="Next: p2pfl data describe FILE, and later p2pfl data check CHARTER FILE.",
 )
+
+MAX_NAMES = 20
+"""The most column names that a line lists."""
+MAX_CELL_WIDTH = 40
 
 TableFile = Annotated[
     Path, typer.Argument(metavar="FILE", help="The table: CSV, Excel, Parquet, SAS and others, or a .sql file.")
@@ -50,7 +60,7 @@ def data_describe(
     from p2pfl.tables.strict_losses import strict_losses
     from p2pfl.tables.summary import describe_table
 
-    path = output or Path(f"{Path(data.resolve().name.removesuffix('.gz')).stem}.toml")
+    path = output or _default_summary_path(data)
     options = answers_of(config, read)
     described = describe_table(data, target, options)
     if target is not None and target not in described.summary.columns:
@@ -60,14 +70,22 @@ def data_describe(
     save_summary(path, described.summary)
     for note in described.notes:
         say(f"- {note}")
-    if any(note.setting for note in described.notes):
+    if any(note.setting for note in described.notes):  # A note suggests a setting, so say how to give one.
         say(READ_HINT)
-    for loss in strict_losses(data, described.summary.columns, options) or ["all lines and cells can be read"]:
+    # Studies with noise may not refuse a table. They skip the lines and cells that they cannot read.
+    losses = strict_losses(data, described.summary.columns, options)
+    for loss in losses or ["all lines and cells can be read"]:
         say(f"for studies with noise: {loss}")
     columns = described.summary.columns.values()
     unused = sum(column.kind == "unused" for column in columns)
     say(f"{path}: {counted(len(columns), 'column')}, {len(columns) - unused} that a model can use")
     say("next: read that file, and send it to the member who writes the charter with p2pfl charter new")
+
+
+def _default_summary_path(table: Path) -> Path:
+    """Return `patients.toml`, in the current folder, for a table such as `data/patients.csv.gz`."""
+    uncompressed = Path(table.resolve().name.removesuffix(".gz"))
+    return Path(f"{uncompressed.stem}.toml")
 
 
 @data_app.command("check", epilog="Next: p2pfl charter sign, or p2pfl peer.")
@@ -83,9 +101,9 @@ def data_check(charter: CharterFile, data: TableFile, config: ReadingConfig = No
     if task.table is None:
         raise InvalidConfig(f"{charter}: describes no table (task.table), so there is nothing to check a file against")
     if task.is_tabular_3:
-        _show_translation(data, task.table, answers_of(config, read), config)
+        _check_leniently(data, task.table, answers_of(config, read), config)
     else:
-        _show_check(data, task.table, answers_of(config, read))
+        _check_strictly(data, task.table, answers_of(config, read))
     say("next: set path under [data] in peer.toml to this file, then run p2pfl doctor FOLDER")
 
 
@@ -123,7 +141,7 @@ def data_reading(
 
 
 def _overruled(options: "ReadOptions") -> Iterator[str]:
-    """Yield the member's own answers that take the place of guessed ones."""
+    """Yield the member's own answers that overrule guessed ones, as lines of peer.toml."""
     from p2pfl.tables.read_options import setting
 
     for key in ("decimal", "dates"):
@@ -134,19 +152,23 @@ def _overruled(options: "ReadOptions") -> Iterator[str]:
                 yield setting(name, key, f'"{answer}"')
 
 
-def _show_check(path: Path, terms: "TableTerms", options: "ReadOptions") -> None:
+def _check_strictly(path: Path, terms: "TableTerms", options: "ReadOptions") -> None:
+    """Check a table for a task that refuses it if any cell does not fit the charter."""
     from p2pfl.tables.check import check_table
 
     checked = check_table(path, terms, options, with_inputs=False)
     warnings = [warning for profile in checked.profiles for warning in profile.warnings]
-    _show(checked.profiles, checked.notes, warnings, checked.problems, checked.unread)
+    _print_findings(checked.profiles, checked.notes, warnings, faults=checked.problems, unread=checked.unread)
     if checked.faults:
         raise InvalidConfig(f"{path}: does not fit the charter: {counted(len(checked.faults), 'problem')}")
     say(f"{path}: fits the charter: {checked.rows} rows")
 
 
-def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None) -> None:
-    """Show a table as version 3 of the task reads it; with a member's folder, by the answers that are kept there."""
+def _check_leniently(path: Path, terms: "TableTerms", options: "ReadOptions", config: Path | None) -> None:
+    """Check a table for version 3 of the task tabular, which clips or replaces cells that do not fit.
+
+    If `config` names a member's folder, the table is read with the answers that are kept there.
+    """
     from p2pfl.node.disk.home import open_home
     from p2pfl.node.disk.kept_answers import kept_answers
     from p2pfl.tables.translate import translate_table
@@ -156,7 +178,8 @@ def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", c
         options = options.model_copy(update={"kept": {str(path): kept_answers(folder, path, options)}})
     table = translate_table(path, terms, options)
     warnings = [note for note in table.notes if note.is_warning]
-    _show(table.profiles, [note for note in table.notes if not note.is_warning], warnings, (), table.unread)
+    notes = [note for note in table.notes if not note.is_warning]
+    _print_findings(table.profiles, notes, warnings, faults=(), unread=table.unread)
     if not len(table.targets):
         raise InvalidConfig(f"{path}: no row has a usable target; see the warnings")
     if warnings:
@@ -165,14 +188,14 @@ def _show_translation(path: Path, terms: "TableTerms", options: "ReadOptions", c
         say(f"{path}: fits the charter: {len(table.targets)} rows")
 
 
-def _show(
+def _print_findings(
     profiles: Sequence["ColumnProfile"],
     notes: Sequence["Note"],
     warnings: Sequence["Note"],
     faults: Sequence["Fault"],
     unread: Sequence[str],
 ) -> None:
-    for line in _lines(profiles):
+    for line in _profile_lines(profiles):
         say(line)
     for note in notes:
         say(f"read: {note}")
@@ -188,11 +211,11 @@ def _show(
 
 def _names(names: Iterable[str]) -> str:
     listed = list(names)
-    more = f" and {len(listed) - 20} more" if len(listed) > 20 else ""
-    return ", ".join(map(repr, listed[:20])) + more
+    more = f" and {len(listed) - MAX_NAMES} more" if len(listed) > MAX_NAMES else ""
+    return ", ".join(map(repr, listed[:MAX_NAMES])) + more
 
 
-def _lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:
+def _profile_lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:
     """Yield a table with a line for each column."""
     from rich.cells import cell_len, set_cell_size
 
@@ -200,9 +223,11 @@ def _lines(profiles: Sequence["ColumnProfile"]) -> Iterator[str]:
         return
     rows = [("column", "type", "missing", "other", "the model learns from")]
     rows += [(each.name, each.kind, _percent(each.missing), _percent(each.other), each.content) for each in profiles]
-    widths = [min(40, max(map(cell_len, cells))) for cells in zip(*(row[:-1] for row in rows), strict=True)]
-    for row in rows:
-        yield "  ".join([*map(set_cell_size, row[:-1], widths), row[-1]])
+    *padded_columns, _ = zip(*rows, strict=True)  # The last column is neither padded nor cut.
+    widths = [min(MAX_CELL_WIDTH, max(map(cell_len, cells))) for cells in padded_columns]
+    for *cells, content in rows:
+        padded = [set_cell_size(cell, width) for cell, width in zip(cells, widths, strict=True)]
+        yield "  ".join([*padded, content])
 
 
 def _percent(share: float | None) -> str:

@@ -1,16 +1,20 @@
-"""Proposes the table of a charter from the members' tables, or from summaries of them.
+"""Proposes the *terms* of a table: the columns that all members must have, with their types, ranges and categories.
 
-The proposal leaves the member with the draft of the charter. So it contains no more than a summary, and a person should
-read it first.
+The terms become part of the charter, the agreement that all members see. So they are drafted from a *summary* of each
+table (`summary.py`), which leaves out rare values, and come with notes that a person should review first.
 
-`common_terms.py` finds the terms of each column. This file puts them together, and adds what a training needs: its
-settings, and the scales of the numbers.
+    draft_columns   the terms of a training, from the summaries of several members
+    draft_table     the same from one file
+    draft_terms     only the terms of single columns, from files, for studies and other jobs
+    with_scales     adds the means and deviations by which a training standardizes numbers
+
+`common_terms.py` finds the terms of each column. This file puts them together.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
@@ -46,75 +50,35 @@ class TableDraft:
     review: tuple[Note, ...]
 
 
-def training_for(terms: TableTerms) -> dict[str, Any]:
-    """Return the settings of `[training]` that suit a table."""
-    del terms  # The task scales its steps to the table.
-    return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH}
-
-
-def with_scales(table: Mapping[str, Any], path: Path | None, options: ReadOptions = NO_OPTIONS) -> dict[str, Any]:
-    """Return a table's terms with `scaling = "charter"`, which needs no sum over the members' rows.
-
-    Each number without a mean and a deviation gets those of the drafter's table, rounded, since all members see them.
+def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
+    """Propose terms that fit the tables of all members: the columns that all have, with wide ranges and common values.
 
     Args:
-        table: the keys of `TableTerms`.
-        path: the drafter's table. Without one, the scales follow from the ranges, which costs accuracy.
-        options: how to read it.
+        tables: the summary of each member's table, by the name of its file.
+        target: the column to predict.
 
     Raises:
-        InvalidConfig: the terms are wrong, or the file cannot be read.
+        InvalidConfig: a table does not have the target, or no column can be an input.
     """
-    target = validate(TargetTerms, table.get("target"), "task.table.target")
-    columns = validate(_Columns, {"columns": table.get("columns")}, "task.table").columns
-    unscaled = {name: terms for name, terms in columns.items() if terms.kind == "number" and terms.mean is None}
-    if target.classes is None and target.mean is None:
-        unscaled[target.column] = target_column(target)
-    scales = {name: _scale_of_range(terms) for name, terms in unscaled.items()}
-    if path is not None and unscaled:
-        file = read_columns(path, set(unscaled), options).named_as(unscaled)
-        for read in read_each(file, unscaled, lambda read: read):
-            # The loss counts a target's errors in deviations, and its large ones must not all be clipped.
-            tail = 0.0 if read.name == target.column else TAIL
-            scales[read.name] = _rounded_scale(read.column, tail)
-    target_scale = scales.pop(target.column, {})
-    return merged({"target": target_scale, "columns": scales}, table) | {"scaling": "charter"}
-
-
-class _Columns(Settings):
-    columns: dict[str, ColumnTerms]
-
-
-def _scale_of_range(terms: ColumnTerms) -> dict[str, float]:
-    low, high = terms.low or 0.0, terms.high or 0.0
-    return {"mean": (low + high) / 2, "deviation": (high - low) / 4}
-
-
-def _rounded_scale(column: Column, tail: float) -> dict[str, float]:
-    """Return a number's deviation to one digit, and its mean to a quarter of that.
-
-    Args:
-        column: the numbers.
-        tail: the share of the numbers at each end that count as the nearest of the others (winsorizing).
-    """
-    numbers = column.clipped()
-    numbers = numbers[np.isfinite(numbers)]
-    if len(numbers) < MIN_COUNT:
-        return _scale_of_range(column.terms)
-    numbers = np.clip(numbers, *np.quantile(numbers, [tail, 1 - tail]))
-    usual = float(np.median(numbers))
-    if np.count_nonzero(numbers != usual) < MIN_COUNT:
-        # Nearly all rows have one value. The deviation would be none, or tell what the few others hold.
-        mean, deviation = usual, _scale_of_range(column.terms)["deviation"]
-    else:
-        mean, deviation = float(numbers.mean()), float(numbers.std())
-    deviation = float(f"{deviation:.0e}") or _scale_of_range(column.terms)["deviation"]
-    step = deviation / 4
-    return {"mean": float(f"{round(mean / step) * step:.12g}"), "deviation": deviation}
+    members = [Member(file, each.summary) for file, each in tables.items()]
+    drafted_target, target_note = _draft_target(members, target)
+    drafted_inputs, input_notes = input_terms(members, target)
+    notes = [*input_notes, *_reading_notes(tables)]
+    first_file = members[0].file
+    if not drafted_inputs:
+        reasons = "; ".join(notes) or "it has none but the target"
+        raise InvalidConfig(f"{first_file}: no column can be an input; {reasons}")
+    terms = validate(TableTerms, {"target": drafted_target, "columns": drafted_inputs}, first_file)
+    review = [target_note, *notes]
+    if (width := InputLayout.of(terms).width) > MANY_INPUTS:
+        terms = terms.model_copy(update={"hidden": ()})
+        advice = "task.table.hidden adds layers, which need many more rows"
+        review.append(Note("review", f"{width:,} inputs: the model is linear; {advice}"))
+    return TableDraft(terms, tuple(review))
 
 
 def draft_table(path: Path, target: str, options: ReadOptions = NO_OPTIONS, *, stays_here: bool = False) -> TableDraft:
-    """Propose terms from a single table. With `stays_here`, as for a rehearsal, they list rare classes, too.
+    """Propose terms from a single table. With `stays_here`, no other member sees them, so they list rare classes.
 
     Raises:
         InvalidConfig: see `describe_table` and `draft_columns`.
@@ -143,41 +107,113 @@ def draft_terms(
     wanted = None if names is None else [*names, *targets]
     tables = {str(path): describe_table(path, target, options, wanted, stays_here=True) for path in paths}
     members = [Member(file, each.summary) for file, each in tables.items()]
-    proposed, review = input_terms(members, target)
+    drafted_inputs, review = input_terms(members, target)
     for name in names or ():
-        if name != target and name not in proposed:
-            for member in members:
-                member.needed(name)  # Its refusal is the more exact one, if a single file is the reason.
-            raise InvalidConfig(next(note for note in review if note.column == name))
-    terms = {name: validate(ColumnTerms, column, f"column {name!r}") for name, column in proposed.items()}
+        if name != target and name not in drafted_inputs:
+            _refuse_column(name, members, review)
+    terms = {name: validate(ColumnTerms, column, f"column {name!r}") for name, column in drafted_inputs.items()}
     if target is not None:
-        drafted, remark = target_terms([member.needed(target) for member in members], target)
-        terms[target] = target_column(validate(TargetTerms, drafted, f"target {target!r}"))
-        review.insert(0, Note("target", remark, target))
-    return terms, (*review, *(note for each in tables.values() for note in each.notes))
+        drafted_target, target_note = _draft_target(members, target)
+        terms[target] = target_column(validate(TargetTerms, drafted_target, f"target {target!r}"))
+        review.insert(0, target_note)
+    return terms, (*review, *_reading_notes(tables))
 
 
-def draft_columns(tables: Mapping[str, Described], target: str) -> TableDraft:
-    """Propose terms that fit the tables of all members: the columns that all have, with wide ranges and common values.
+def _draft_target(members: Sequence[Member], target: str) -> tuple[dict[str, Any], Note]:
+    """Return the terms of the target, and a note on them. Raises if a member lacks the column."""
+    summaries = [member.needed(target) for member in members]
+    terms, remark = target_terms(summaries, target)
+    return terms, Note("target", remark, target)
+
+
+def _reading_notes(tables: Mapping[str, Described]) -> list[Note]:
+    return [note for table in tables.values() for note in table.notes]
+
+
+def _refuse_column(name: str, members: Sequence[Member], review: Sequence[Note]) -> NoReturn:
+    """Raise the error that says why a column could not be drafted."""
+    for member in members:
+        member.needed(name)  # This raises a more exact error if the column is missing or unusable in one file.
+    raise InvalidConfig(next(note for note in review if note.column == name))
+
+
+def training_for(terms: TableTerms) -> dict[str, Any]:
+    """Return the settings of `[training]` that suit a table."""
+    del terms  # The task scales its steps to the table.
+    return {"patience": PATIENCE, "local_steps": STEPS, "batch_size": BATCH}
+
+
+def with_scales(table: Mapping[str, Any], path: Path | None, options: ReadOptions = NO_OPTIONS) -> dict[str, Any]:
+    """Return a table's terms with a fixed mean and deviation for each number (`scaling = "charter"`).
+
+    The members then need not compute them together. A number that has none yet gets those of the drafter's table,
+    rounded, since all members see them.
 
     Args:
-        tables: the summary of each member's table, by the name of its file.
-        target: the column to predict.
+        table: the keys of `TableTerms`.
+        path: the drafter's table. Without one, the scales follow from the ranges, which costs accuracy.
+        options: how to read it.
 
     Raises:
-        InvalidConfig: a table does not have the target, or no column can be an input.
+        InvalidConfig: the terms are wrong, or the file cannot be read.
     """
-    members = [Member(file, each.summary) for file, each in tables.items()]
-    drafted_target, remark = target_terms([member.needed(target) for member in members], target)
-    proposed, lines = input_terms(members, target)
-    review = [Note("target", remark, target), *lines, *(note for each in tables.values() for note in each.notes)]
-    if not proposed:
-        raise InvalidConfig(
-            f"{members[0].file}: no column can be an input; {'; '.join(review[1:]) or 'it has none but the target'}"
-        )
-    terms = validate(TableTerms, {"target": drafted_target, "columns": proposed}, members[0].file)
-    if (width := InputLayout.of(terms).width) > MANY_INPUTS:
-        terms = terms.model_copy(update={"hidden": ()})
-        advice = "task.table.hidden adds layers, which need many more rows"
-        review.append(Note("review", f"{width:,} inputs: the model is linear; {advice}"))
-    return TableDraft(terms, tuple(review))
+    target = validate(TargetTerms, table.get("target"), "task.table.target")
+    columns = validate(_Columns, {"columns": table.get("columns")}, "task.table").columns
+    unscaled = {name: terms for name, terms in columns.items() if terms.kind == "number" and terms.mean is None}
+    if target.classes is None and target.mean is None:
+        unscaled[target.column] = target_column(target)
+    scales = {name: _scale_of_range(terms) for name, terms in unscaled.items()}
+    if path is not None and unscaled:
+        scales |= _scales_in_file(path, unscaled, target.column, options)
+    target_scale = scales.pop(target.column, {})
+    # What `table` already says wins over these scales.
+    return merged({"target": target_scale, "columns": scales}, table) | {"scaling": "charter"}
+
+
+class _Columns(Settings):
+    columns: dict[str, ColumnTerms]
+
+
+def _scales_in_file(
+    path: Path, columns: Mapping[str, ColumnTerms], target: str, options: ReadOptions
+) -> dict[str, dict[str, float]]:
+    """Return the rounded mean and deviation of each of these columns that the file has, by name."""
+    file = read_columns(path, set(columns), options).named_as(columns)
+    scales = {}
+    for read in read_each(file, columns, use=lambda unchanged: unchanged):
+        # The target keeps its tails. Its errors are measured in deviations, so a narrow one would clip all large
+        # errors.
+        tail = 0.0 if read.name == target else TAIL
+        scales[read.name] = _rounded_scale(read.column, tail)
+    return scales
+
+
+def _scale_of_range(terms: ColumnTerms) -> dict[str, float]:
+    """Return a scale that needs no data: the middle of the column's range, and a quarter of its width."""
+    low, high = terms.low or 0.0, terms.high or 0.0
+    return {"mean": (low + high) / 2, "deviation": (high - low) / 4}
+
+
+def _rounded_scale(column: Column, tail: float) -> dict[str, float]:
+    """Return a number's deviation to one digit, and its mean to a quarter of that.
+
+    Args:
+        column: the numbers.
+        tail: the share of the numbers at each end that count as the nearest of the others (winsorizing).
+    """
+    numbers = column.clipped()
+    numbers = numbers[np.isfinite(numbers)]
+    if len(numbers) < MIN_COUNT:
+        return _scale_of_range(column.terms)
+    numbers = np.clip(numbers, *np.quantile(numbers, [tail, 1 - tail]))
+    usual = float(np.median(numbers))
+    if np.count_nonzero(numbers != usual) < MIN_COUNT:
+        # Nearly all rows have one value. The deviation would be none, or tell what the few others hold.
+        mean, deviation = usual, _scale_of_range(column.terms)["deviation"]
+    else:
+        mean, deviation = float(numbers.mean()), float(numbers.std())
+    one_digit = float(f"{deviation:.0e}")
+    deviation = one_digit or _scale_of_range(column.terms)["deviation"]
+    step = deviation / 4
+    rounded_mean = float(f"{round(mean / step) * step:.12g}")  # The format turns 0.30000000000000004 into 0.3.
+    return {"mean": rounded_mean, "deviation": deviation}
