@@ -2,6 +2,12 @@
 
 Members sign the charter's hash, and every message between peers carries it. A draft is a charter that some members have
 not signed yet. What concerns only one peer is in `p2pfl.core.config`.
+
+`BaseCharter` lists the members, and `Charter` adds the terms of a training. Each section of the terms checks itself
+(`p2pfl.core.terms`); the validators here refuse settings of different sections that do not work together.
+
+Members average in random groups, which none of them may be able to choose. So the randomness, the *beacon*, comes from
+a *salt* of each member: it commits to its salt when it joins the draft, and reveals it when it signs.
 """
 
 import hashlib
@@ -149,13 +155,17 @@ class BaseCharter(Settings):
     def awaited(self) -> tuple[str, ...]:
         """Return the names of those who are invited and have not joined.
 
-        Members of an earlier version are there from the start, but join when they commit to a new salt.
+        To join is to commit to a salt. The draft of a new version already lists the earlier members, but without a
+        commitment, so they too are awaited until they have drawn a new salt.
         """
         joined = {member.name for member in self.members if member.salt_commitment is not None}
         return tuple(sorted(set(self.invited or ()) - joined))
 
     def grown(self, before: int = 0) -> Self:
-        """Return a draft with the settings that its size calls for, after it had `before` members or invited ones."""
+        """Return the draft with the settings that it needs now that its `size` has grown from `before`.
+
+        Only the charter of a training has such settings.
+        """
         del before
         return self
 
@@ -191,7 +201,8 @@ class Charter(BaseCharter):
     def _check_contributions(self) -> "Charter":
         if self.contributions is None:
             return self
-        if not self.name.startswith("job-"):
+        is_job = self.name.startswith("job-")  # A consortium names the charters of its jobs like this.
+        if not is_job:
             raise ValueError("contributions need the ledger, and so a job; remove them, or use `p2pfl propose`")
         if self.task.source != "tabular" or self.task.table is None:
             raise ValueError("contributions need a training on a table; name its --target, or remove them")
@@ -199,16 +210,10 @@ class Charter(BaseCharter):
             raise ValueError("privacy does not work with contributions, whose sums have no noise; remove one of them")
         return self
 
-    def grown(self, before: int = 0) -> Self:
-        """Add `averaging.combine_groups` as the draft becomes large, and no sooner: release 0.1 refuses the key."""
-        becomes_large = before < LARGE <= self.size
-        if not (becomes_large and self.averaging.can_combine):
-            return self
-        return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
-
     @model_validator(mode="after")
     def _check_scaling(self) -> "Charter":
-        if self.task.all_member_rounds and self.averaging.topology != "groups":
+        needs_sum_of_all = self.task.all_member_rounds > 0  # to agree on the columns' means and deviations
+        if needs_sum_of_all and self.averaging.topology != "groups":
             raise ValueError(
                 "task.table.scaling = session needs a round with all members in one sum, which averaging.topology = "
                 f"{self.averaging.topology} does not have; set topology to groups, or scaling to charter"
@@ -239,12 +244,13 @@ class Charter(BaseCharter):
     @model_validator(mode="after")
     def _check_compression(self) -> "Charter":
         averaging = self.averaging
-        noise = self.privacy is not None and self.privacy.noise is not None
-        if averaging.bits == 8 and noise:
+        has_noise = self.privacy is not None and self.privacy.noise is not None
+        if averaging.bits == 8 and has_noise:
             raise ValueError("averaging.bits = 8 leaves no room for privacy.noise; set bits to 32, or remove noise")
-        if (key := averaging.parts_key) is None:
+        key = averaging.parts_key  # "parts" or "random_parts", if each round averages only a part of the model
+        if key is None:
             return self
-        if noise:
+        if has_noise:
             raise ValueError(f"averaging.{key} does not work with privacy.noise; remove one of them")
         if self.training.algorithm != "d-psgd" or self.training.patience is not None:
             raise ValueError(f"averaging.{key} needs training.algorithm = d-psgd, and no patience; remove {key}")
@@ -287,6 +293,17 @@ class Charter(BaseCharter):
                 "privacy.noise is a multiple of training.clip_norm; set clip_norm to the largest L2 norm of an update"
             )
 
+    def grown(self, before: int = 0) -> Self:
+        """Return the draft with `averaging.combine_groups`, if it had `before` members and has just reached `LARGE`.
+
+        With that setting, members need not all be in one sum. Smaller drafts do not get it, because release 0.1 refuses
+        the key.
+        """
+        becomes_large = before < LARGE <= self.size
+        if not (becomes_large and self.averaging.can_combine):
+            return self
+        return self.model_copy(update={"averaging": self.averaging.model_copy(update={"combine_groups": True})})
+
     @property
     def budget(self) -> Budget | None:
         """The privacy budget of a member's whole data; None if sums have no noise."""
@@ -305,13 +322,19 @@ class Charter(BaseCharter):
 
     @property
     def hides_examples(self) -> bool:
-        """Whether the noise hides that an example is there at all, so that no example may change what others see."""
+        """Whether the noise hides that an example is there at all, so that no example may change what others see.
+
+        That is so with `privacy.examples.rate`, under which even the number of a member's examples has noise.
+        """
         examples = None if self.privacy is None else self.privacy.examples
         return examples is not None and examples.rate is not None
 
     @property
     def hides_failures(self) -> bool:
-        """Whether no example may end the training: the others would see that, and no noise covers it."""
+        """Whether a member must go on training even with unusable data, because a failure would tell others about it.
+
+        Noise on the sums promises that only with version 3 of the task `tabular`, which reads each row by itself.
+        """
         return self.hides_examples or (self.task.is_tabular_3 and self.budget is not None)
 
     @property
@@ -330,10 +353,9 @@ class Charter(BaseCharter):
 
     @property
     def has_own_ranges(self) -> bool:
-        """Whether statistics and large parameters are averaged in ranges of their own.
+        """Whether values that are too large for a masked sum, such as running variances, are rescaled to fit into it.
 
-        See `p2pfl.learning.trainers.ranges`.
-
-        A limit on the norm of updates, and noise, are for vectors in which all values have the same unit.
+        `p2pfl.learning.trainers.ranges` does that, for charters that set `model.averaged`. It is off if updates are
+        clipped, because a limit on the norm, and noise, assume that all values of a vector have the same unit.
         """
         return self.model.averaged is not None and self.averaging.masks == "on" and not self.training.clip_norm

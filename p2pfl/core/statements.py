@@ -4,10 +4,23 @@ A signature proves who made a statement, so any member may pass it on. The body 
 exactly one valid encoding. The signature covers the charter's hash and these bytes. Statements refer to members by
 their place in the roster.
 
-The statements tell the story of one sum, which `p2pfl.gossip.round.session` outlines. Members enroll in a *session*,
-and upload their vectors in *chunks*. Each chunk is summed by one member, its *aggregator*, or else by its *deputy*; the
-sum is the chunk's *result*. The members vote on the *survivors*, whose vectors are in the sum, remove the masks, check
-the results, and adopt the average. A kind whose name begins with `Second` repeats a step after a lie was found.
+The statements tell the story of one sum of the members' vectors (`p2pfl.gossip.round.session`):
+
+1. Members enroll in a *session*: `Advert`, `Enrollment`, `Ready`.
+2. Each uploads its vector in *chunks*, one to each member: `Commitments`, `Acknowledged`.
+3. They vote on the *survivors*, the members whose vectors are in the sum: `Proposal`, `Vote`.
+4. Each chunk is summed by its *aggregator*, or else by that member's *deputy*. The sum is the chunk's `Result`.
+5. Members check the results with random checksums (`Challenge`, `Products`), or else by summing again (`Recount`).
+6. They adopt the average: `Adopted`. It is their *base* in the next round, and they may send only the change from it.
+
+*Masks* hide the single vectors, as in secure aggregation. A member adds one mask for each other member, drawn from
+their *pair key*, and these cancel in the sum. It also adds a *self mask*, drawn from a seed. Pair keys come from the
+members' *mask keys* by Diffie-Hellman. Before the upload, each member *deals* secret shares of its seed and its private
+mask key to the others (`Deal`), encrypted by means of a second key pair, its *wrap key*. After the vote, the masks that
+do not cancel are removed (`Reveal`, `ReturnedShares`). Each masked chunk begins with a *header* of a few numbers, such
+as the member's weight, which are summed with it.
+
+A kind whose name begins with `Second` repeats a step after a lie was found.
 
 All kinds are in one file, because a review of the protocol begins with what can be said. The encoding follows from the
 fields. To add a kind of statement, write its class, and add checks of new fields to `_CHECKS`.
@@ -35,7 +48,8 @@ MAX_ATTEMPTS = 3
 MAX_BODY_BYTES = 20 * 1024
 """The deal of a group of 64 members has 17 kB."""
 MAX_KEPT_BYTES = 19 * 1024
-"""Longer bodies are ignored, because two of them may not fit into a proof. Older versions pass them on."""
+"""A peer ignores longer bodies, although older versions pass them on. To prove that a signer has contradicted itself,
+two of its statements must fit into one message."""
 MAX_KEYS_BYTES = 256
 MAX_SEALED_BYTES = 256
 MAX_CHECKSUMS_BYTES = 80
@@ -119,7 +133,7 @@ class Commitments:
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """The signer has received its chunk from these uploaders, and accepts no more."""
+    """The signer has received the chunk that it sums from these uploaders, and accepts no more."""
 
     kind: ClassVar[int] = 5
     round: Round
@@ -158,9 +172,9 @@ class Result:
     """The digest of a chunk's sum over the certified survivors; without masks, of its average.
 
     Attributes:
-        summands: the SHA-256 over the survivors and what each has signed of its upload of this chunk. So the signer
-            answers only for the sum of what it was given. Empty, and not encoded, below `averaging.protection = 3`
-            and where members never compare results with uploads.
+        summands: names what was summed: the SHA-256 over the survivors and what each has signed of its upload of this
+            chunk. So the signer cannot be blamed if an uploader has signed something else for others. Empty, and not
+            encoded, below `averaging.protection = 3` and where members never compare results with uploads.
     """
 
     kind: ClassVar[int] = 8
@@ -228,7 +242,7 @@ class ReturnedShares:
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """Under masks: the signer has a signed result of every chunk. The nonces determine random words to check them with.
+    """Under masks: the signer has a signed result of every chunk. All nonces together seed the checksums' randomness.
 
     Attributes:
         digests: the digests of the results, in the chunks' order.
@@ -246,17 +260,17 @@ class Challenge:
 
 @dataclass(frozen=True, slots=True)
 class Products:
-    """The signer's checksums: inner products of its upload, without its masks, with the random words.
+    """The signer's checksums: inner products of its upload, without its masks, with random vectors.
 
-    Saved traces name the class and its fields, so these say "products".
-
-    See `p2pfl.crypto.masking.checksums`.
+    The survivors' checksums must add up to that of the result; see `p2pfl.crypto.masking.checksums`. The class is not
+    called `Checksums` because saved traces contain its name.
 
     Attributes:
-        products: of the signer, in the chunks' order; empty for a chunk that is not checked, or was not computed in
-            time.
-        witnessed: those of the member that signed the chunk's result, if the signer could have signed it too and so has
-            that member's upload; else empty.
+        products: the checksum of each chunk of the signer's upload; empty for a chunk that is not checked, or was not
+            computed in time.
+        witnessed: for each chunk, the checksum of the upload of the member that summed it, which could otherwise fit
+        its
+            own checksum to a false sum. Only the other one of aggregator and deputy has that upload; else it is empty.
     """
 
     kind: ClassVar[int] = 13
@@ -285,7 +299,8 @@ class Adopted:
     """What the signer adopted in this round. Signatures of more members than may collude prove it to everybody.
 
     Attributes:
-        session: the session; or the digest of a base that needed no sum, see `p2pfl.gossip.round.stages.common_base`.
+        session: the session. If all members had the same base after training, and so needed no sum, the digest of that
+            base; see `p2pfl.gossip.round.stages.common_base`.
         results: the SHA-256 over the digests of all results, in the chunks' order, with zeros for a chunk that is lost;
             zeros if nothing was summed.
         unchecked: bit i is set if the signer does not know whether the result of chunk i is right.
@@ -334,7 +349,9 @@ class Headers:
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """What takes the masks off one member's headers, and off nothing else. Both lists are in the members' order.
+    """The keys that unmask one member's headers, but not its vector, to see whether it has sent a wrong one.
+
+    Both lists are in the members' order.
 
     Attributes:
         owner: whose headers these are.
@@ -380,8 +397,8 @@ class Recount:
 
     Attributes:
         digests: the digests of the results that it found to be right, in the chunks' order; zeros for all others.
-        unchecked: bit i is set if the signer could not compare the result of chunk i, because the uploads of several
-            members are gone, and not that of the result's signer.
+        unchecked: bit i is set if the signer could not sum chunk i again, because it could no longer get the uploads of
+            several members. If the upload of the result's own signer is among the missing ones, the bit is not set.
     """
 
     kind: ClassVar[int] = 23
@@ -479,7 +496,11 @@ KINDS: tuple[type[Content], ...] = (
 )  # fmt: skip
 """The kinds that members sign with `averaging.protection = 2`."""
 ALL_KINDS: tuple[type[Content], ...] = (*KINDS, Projection, Mismatch)
-"""The same in rounds in which they also prove the length of their updates. `FalseSum` comes with `protection = 3`."""
+"""The kinds of rounds in which members also prove the length of their updates.
+
+Members tell each other which statements they have by one bit mask for each kind, in the order of these three lists.
+`FalseSum`, which is signed only with `protection = 3`, has no such mask.
+"""
 _KIND_BY_NUMBER: dict[int, type[Content]] = {kind.kind: kind for kind in (*ALL_KINDS, FalseSum)}
 
 
@@ -511,7 +532,7 @@ def message_to_sign(charter: bytes, body: bytes) -> bytes:
 
 def encode_body(content: Content) -> bytes:
     """Return the body of a statement."""
-    values = _VALUES[content.kind](content)
+    values = _GET_VALUES[content.kind](content)
     if isinstance(content, Result) and not content.summands:
         values = values[:-1]  # empty summands, the last field, are not encoded
     body: bytes = msgpack.packb(values)
@@ -562,7 +583,7 @@ def _digests(name: str, value: object) -> tuple[bytes, ...]:
     return tuple(fixed_bytes(name, each, DIGEST_BYTES) for each in items(name, value))
 
 
-def _short(name: str, value: object, maximum: int) -> tuple[bytes, ...]:
+def _short_items(name: str, value: object, maximum: int) -> tuple[bytes, ...]:
     return tuple(short_bytes(name, each, maximum) for each in items(name, value))
 
 
@@ -570,10 +591,10 @@ def _digest_or_empty(name: str, value: object) -> bytes:
     return b"" if value == b"" else fixed_bytes(name, value, DIGEST_BYTES)
 
 
-# By a kind's number: the names of its fields, and what reads the number and these fields from a statement.
+# By a kind's number: the names of its fields, and a function that returns (number, *fields) of a content.
 _FIELD_NAMES = {number: [field.name for field in fields(kind)] for number, kind in _KIND_BY_NUMBER.items()}
-_VALUES = {number: attrgetter("kind", *names) for number, names in _FIELD_NAMES.items()}
-# By a field's name, in whatever kind: what checks a received value, and returns it.
+_GET_VALUES = {number: attrgetter("kind", *names) for number, names in _FIELD_NAMES.items()}
+# By a field's name, in whatever kind: a function that returns a received value, or raises `Malformed`.
 _CHECKS: dict[str, Callable[[str, object], object]] = {
     "round": lambda name, value: Round(integer(name, value, MAX_ROUND)),
     "attempt": lambda name, value: integer(name, value, MAX_ATTEMPTS - 1),
@@ -584,11 +605,11 @@ _CHECKS: dict[str, Callable[[str, object], object]] = {
     "deals": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "of_seed": _digests,
     "of_key": _digests,
-    "pairs": lambda name, value: _short(name, value, DIGEST_BYTES),
-    "sealed": lambda name, value: _short(name, value, MAX_SEALED_BYTES),
+    "pairs": lambda name, value: _short_items(name, value, DIGEST_BYTES),
+    "sealed": lambda name, value: _short_items(name, value, MAX_SEALED_BYTES),
     "seed": lambda name, value: short_bytes(name, value, DIGEST_BYTES),
     "owners": _places,
-    "shares": lambda name, value: _short(name, value, MAX_SEALED_BYTES),
+    "shares": lambda name, value: _short_items(name, value, MAX_SEALED_BYTES),
     "members": _places,
     "adverts": _digests,
     "session": lambda name, value: fixed_bytes(name, value, SESSION_BYTES),
@@ -599,8 +620,8 @@ _CHECKS: dict[str, Callable[[str, object], object]] = {
     "chunk": lambda name, value: integer(name, value, MAX_GROUP - 1),
     "nonce": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "by_deputy": lambda name, value: integer(name, value, 2**MAX_GROUP - 1),
-    "products": lambda name, value: _short(name, value, MAX_CHECKSUMS_BYTES),
-    "witnessed": lambda name, value: _short(name, value, MAX_CHECKSUMS_BYTES),
+    "products": lambda name, value: _short_items(name, value, MAX_CHECKSUMS_BYTES),
+    "witnessed": lambda name, value: _short_items(name, value, MAX_CHECKSUMS_BYTES),
     "digest": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "results": lambda name, value: fixed_bytes(name, value, DIGEST_BYTES),
     "unchecked": lambda name, value: integer(name, value, 2**MAX_GROUP - 1),
@@ -610,6 +631,6 @@ _CHECKS: dict[str, Callable[[str, object], object]] = {
     "headers": lambda name, value: tuple(fixed_bytes(name, each, MASKED_HEADER_BYTES) for each in items(name, value)),
     "projections": lambda name, value: tuple(fixed_bytes(name, each, PROJECTION_BYTES) for each in items(name, value)),
     "owner": place,
-    "header_keys": lambda name, value: _short(name, value, KEY_BYTES),
-    "key_digests": lambda name, value: _short(name, value, DIGEST_BYTES),
+    "header_keys": lambda name, value: _short_items(name, value, KEY_BYTES),
+    "key_digests": lambda name, value: _short_items(name, value, DIGEST_BYTES),
 }

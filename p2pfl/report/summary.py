@@ -3,6 +3,12 @@
 `summarize` computes them from the peers' traces and models (`run_folder.py`), and from the models that the run is
 compared with (`baselines.py`). They become `summary.json`: each field of the classes here is a key of that file.
 A number that cannot be computed is None.
+
+The *baselines* are models that each peer trains alone on its *share* of the data, and a central one that is trained on
+all data. A `Curve` has a model's metrics by round. Peers average either in *groups*, which are drawn in each round, or
+with their neighbors in a fixed graph, the *overlay*. After training, they go on averaging without local steps until
+their models agree, which is called *settling*. A peer's trace has an event for each round that it ended, in which
+`heard` lists the other members whose updates were in its average.
 """
 
 import math
@@ -60,7 +66,7 @@ class PeerSummary:
     lower_is_better: InitVar[bool] = False
 
     def __post_init__(self, lower_is_better: bool) -> None:
-        # Kept beside the fields, because each field is a key of summary.json.
+        # This is not a field, because each field becomes a key of summary.json. The class is frozen, hence `object`.
         object.__setattr__(self, "_lower_is_better", lower_is_better)
 
     @property
@@ -230,7 +236,7 @@ def summarize(run: Run, baselines: Baselines, shares: Mapping[str, Data] | None)
         bytes_per_value=bytes_per_value(run),
         classes=baselines.classes,
         masked=run.charter.averaging.masks == "on",
-        records=records(run),
+        records=rounds_by_outcome(run),
         missing=baselines.missing,
         further=_further(baselines, together, metric),
         privacy=privacy_summary(run, baselines, metric),
@@ -272,10 +278,10 @@ def overlay_summary(run: Run) -> OverlaySummary:
 def groups_summary(run: Run) -> GroupsSummary:
     """Describe the charter's groups, and how their rounds ended."""
     charter = run.charter
-    plan = GroupPlan.for_peer(charter, charter.roster()[0])
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])  # Every member draws the same groups.
     count = len(plan.groups(Round(0)))
     contraction = (count - 1) / max(1, len(charter.members) - 1)
-    return GroupsSummary(plan.group_size, count, contraction, records(run), _absences(run.peers))
+    return GroupsSummary(plan.group_size, count, contraction, rounds_by_outcome(run), _absences(run.peers))
 
 
 def privacy_summary(run: Run, baselines: Baselines, metric: str) -> PrivacySummary | None:
@@ -291,13 +297,13 @@ def privacy_summary(run: Run, baselines: Baselines, metric: str) -> PrivacySumma
 
 def _uploads(peer: PeerRun, rounds: int) -> int:
     """Return in how many rounds a peer may have uploaded: all but those that it skipped."""
-    unspent = sum(event.round < rounds and event.outcome == Outcome.SKIP for _, event in peer.rounds_ended())
-    return min(peer.outcome.rounds, rounds) - unspent
+    skipped = sum(event.round < rounds and event.outcome == Outcome.SKIP for _, event in peer.rounds_ended())
+    return min(peer.outcome.rounds, rounds) - skipped
 
 
-def records(run: Run) -> dict[str, int]:
-    """Count the rounds by outcome. Only rounds in groups and stars have one."""
-    counted = Counter(record.outcome for peer in run.peers for _, record in peer.rounds_ended() if record.outcome)
+def rounds_by_outcome(run: Run) -> dict[str, int]:
+    """Count the rounds of all peers by outcome. Rounds of unmasked averaging on an overlay have none."""
+    counted = Counter(event.outcome for peer in run.peers for _, event in peer.rounds_ended() if event.outcome)
     return {str(outcome): counted[outcome] for outcome in Outcome}
 
 
@@ -314,12 +320,12 @@ def _reported_reasons(peers: Sequence[PeerRun]) -> dict[tuple[str, int], Counter
     """Return, by absent member and round, how many peers gave each reason for the absence."""
     votes: dict[tuple[str, int], Counter[str]] = defaultdict(Counter)
     for peer in peers:
-        for _, record in peer.rounds_ended():
+        for _, event in peer.rounds_ended():
             # A peer without an average in that round does not know who was absent.
-            if record.outcome and record.heard:
-                for name, why in record.absent.items():
-                    reason = why.partition(";")[0]  # The member's standing follows, which changes from round to round.
-                    votes[name, record.round][reason] += 1
+            if event.outcome and event.heard:
+                for name, why in event.absent.items():
+                    reason = why.partition(";")[0]  # The rest, such as whether it is late, differs between rounds.
+                    votes[name, event.round][reason] += 1
     return votes
 
 
@@ -354,7 +360,7 @@ def _peer_summary(
 ) -> PeerSummary:
     share = baselines.shares.get(peer.name)
     if share is None and peer.started is not None:  # Without the peer's data, its trace still tells how much it had.
-        share = Share(peer.started.examples, None, {})
+        share = Share(examples=peer.started.examples, classes=None, curve={})
     bytes_in, bytes_out = peer.traffic()
     return PeerSummary(
         name=peer.name,
@@ -377,7 +383,7 @@ def seconds_per_round(peers: Sequence[PeerRun]) -> float | None:
     """Return the median time from a training round's start to the next round's, over all peers, in seconds."""
     times = []
     for peer in peers:
-        starts = {event.round: at - event.seconds for at, event in peer.rounds_ended()}
+        starts = {event.round: ended_at - event.seconds for ended_at, event in peer.rounds_ended()}
         is_settling = {event.round: event.settling for _, event in peer.rounds_ended()}
         for earlier, later in pairwise(sorted(starts)):
             if later == earlier + 1 and not is_settling[earlier]:
@@ -388,15 +394,14 @@ def seconds_per_round(peers: Sequence[PeerRun]) -> float | None:
 def bytes_per_value(run: Run) -> float | None:
     """Return how many bytes a peer received for each parameter of the model. A float32 alone has 4.
 
-    Between neighbors, this is for each update that it received. In groups, it is for each round, in which a peer
-    receives a part of all updates and the whole average. With masks on a fixed graph, peers sum in stars. Then it is
-    None: those few sums are small beside the rounds of settling that follow.
+    On an overlay, this is for each update that it received from a neighbor. In groups, it is for each round, in which a
+    peer receives a part of all updates and the whole average. It is None on an overlay with masks, where the traffic of
+    training is small beside that of the settling that follows.
     """
     in_groups = run.charter.averaging.topology == "groups"
-    in_stars = run.charter.averaging.masks == "on" and not in_groups
-    if in_stars:
+    if run.charter.averaging.masks == "on" and not in_groups:
         return None
-    heard = [event.heard for peer in run.peers for _, event in peer.rounds_ended() if event.heard]
-    updates = len(heard) if in_groups else sum(map(len, heard))
+    senders_by_round = [event.heard for peer in run.peers for _, event in peer.rounds_ended() if event.heard]
+    vectors = len(senders_by_round) if in_groups else sum(map(len, senders_by_round))
     received = sum(bytes_in for bytes_in, _ in map(PeerRun.traffic, run.peers))
-    return received / (updates * run.charter.model.parameters) if updates else None
+    return received / (vectors * run.charter.model.parameters) if vectors else None

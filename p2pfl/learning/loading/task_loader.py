@@ -1,8 +1,10 @@
 """Loads a task from its file, and calls its methods with checks on what they return.
 
-`load_task` gives the task, and `load_agreed_task` also applies a charter's terms to it. `make_model` and `read_data`
-are the checked calls of `Task.model` and `Task.data`. Users' code runs inside `blame`, which turns its exceptions into
-one line. What p2pfl notes about a task or a model is kept in attributes of theirs that begin with `_p2pfl`.
+A *task* is the class, built in or a user's, that gives a training its model and its data. `load_task` loads it, and
+`load_agreed_task` also applies the terms of a *charter*, on which the members have agreed. `make_model` and `read_data`
+are the checked calls of `Task.model` and `Task.data`. A `LoopTask` has its own training loop, and keeps its data to
+itself. Users' code runs inside `blame`, which turns its exceptions into one line. What p2pfl notes about a task or a
+model is kept in attributes of theirs that begin with `_p2pfl`.
 
 The file is read once: the bytes whose hash is compared with the charter are the bytes that are executed.
 """
@@ -95,9 +97,9 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
         InvalidConfig: see `load_task`.
     """
     loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
-    start_from(loaded.task, base / charter.model.file)
+    start_from(loaded.task, base / charter.model.file)  # All members begin with the charter's initial model.
     evaluate_in_batches(loaded.task, charter.training.batch_size)
-    if charter.hides_failures:  # To refuse the data would tell the others something about it.
+    if charter.hides_failures:  # Under such noise, even a refusal of the data would tell the others too much about it.
         vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
 
@@ -118,7 +120,8 @@ def copy_of(task: T) -> T:
     twin = copy.copy(task)
     for name, value in vars(task).items():
         with suppress(Exception):  # such as an open file, or a loader without a length
-            if not name.startswith("_p2pfl") and not callable(value) and _estimated_bytes(value) <= MAX_COPIED:
+            is_shared = name.startswith("_p2pfl") or callable(value)
+            if not is_shared and _estimated_bytes(value) <= MAX_COPIED:
                 vars(twin)[name] = copy.deepcopy(value)
     return twin
 
@@ -161,7 +164,10 @@ def read_data(task: Task, settings: Mapping[str, object]) -> Data:
     """
     if isinstance(task, LoopTask):
         opened, count = open_loop(task, settings)
-        return Data(LoopData(opened, count), LoopData(opened, 0))
+        # These are placeholders: they have no examples, but pass the opened task on to the trainer.
+        return Data(train=LoopData(opened, count), test=LoopData(opened, count=0))
+    # The key `reading` says how to read tables. It is taken out of the settings, and applies to each table that the
+    # task reads within this block. Notes on these tables are collected.
     with reading_of(settings) as task_settings, files_read() as notes_by_file, blame(task, "data"):
         data = task.data(task_settings)
     name = f"{type(task).__name__}.data"
@@ -243,15 +249,16 @@ def make_model(task: Task) -> Module:
         model = task.model()
     if not isinstance(model, nn.Module):
         raise InvalidConfig(f"{type(task).__name__}.model returned {type(model).__name__}; return a torch.nn.Module")
-    mark(task, model)
-    # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
+    mark(task, model)  # It gets the task's frozen tensors, and a note that these are not averaged.
+    # `CARRIED` has the metadata for the model's files, such as the tokenizer of a pretrained model. Both are written to
+    # `vars`, because wrappers such as torch.compile would pass a setattr on to the module in them.
     vars(model).update({EVALUATION_BATCH: task.evaluation_batch, CARRIED: carried_by(task)})
     return model
 
 
 def _built_in(name: str, version: str | None) -> LoadedTask:
     versions = BUILT_IN[name]
-    version = version or next(reversed(versions))
+    version = version or next(reversed(versions))  # The newest is the last.
     if version not in versions:
         raise InvalidConfig(
             f"the charter asks for version {version[:12]}… of the task {name}, which this p2pfl does not have; "
@@ -268,7 +275,7 @@ def _built_in(name: str, version: str | None) -> LoadedTask:
 
 
 def _from_file(source: str, base: Path, sha256: str | None) -> LoadedTask:
-    if not is_own(source):
+    if not is_own(source):  # It does not have the form file.py:ClassName.
         known = ", ".join(sorted(BUILT_IN))
         raise InvalidConfig(f"unknown task {source!r}; use one of {known}, or your own as file.py:ClassName")
     file = ClassFile.read(source, base, "task")
