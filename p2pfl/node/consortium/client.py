@@ -101,7 +101,7 @@ class Consortium:
         settings = self._config.read_bytes()
         # A new version of the charter changes the settings, too. And a notebook may have changed its directory.
         has_changed_directory = self._file.home.path.absolute() != self._config.parent
-        if settings != self._settings or has_changed_directory:
+        if settings != self._settings or has_changed_directory or self._file.is_replaced:
             self._file = LedgerFile(self._current_home(self._config), saves_memory=self._saves_memory)
             self._settings = settings
         self._file.person = self._person if self._file.home.config.page.record_names else ""

@@ -88,6 +88,10 @@ class LedgerFile:
         self.ledger = Ledger(self._on_disk)
         self._offset = 0
         """How many bytes of the file are in `ledger`."""
+        self._last_line = b""
+        """The last line of those bytes, with its line feed."""
+        self._intact_stamp = (0, 0, 0)
+        """The file's inode, size and time of change when `is_replaced` last found that line in its place."""
         self._derived: dict[Hashable, Any] = {}
         self._derived_from = (0, "")
         """The number of entries and the present version for which `_derived` holds."""
@@ -137,12 +141,36 @@ class LedgerFile:
         own_membership(self.home, self.charter, signer.identity)
         return signer
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the last line that was read has left its place, as after a restore. Only a new reader can go on."""
+        if not self._last_line:
+            return False
+        try:
+            status = self._path.stat()
+            stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
+            if stamp == self._intact_stamp:  # so an idle peer needs no free descriptor
+                return False
+            with self._path.open("rb") as file:
+                file.seek(self._offset - len(self._last_line))
+                line = file.read(len(self._last_line))
+        except FileNotFoundError:
+            return True
+        if line != self._last_line:
+            return True
+        self._intact_stamp = stamp
+        return False
+
     def refresh(self) -> None:
         """Read the entries that have been added since the last call.
 
         Raises:
-            InvalidConfig: the file is damaged.
+            InvalidConfig: the file is damaged, or `is_replaced`.
         """
+        if self.is_replaced:
+            raise InvalidConfig(
+                f"{self._path}: was replaced or cut short since it was read; stop `p2pfl serve`, and start it again"
+            )
         is_collecting = gc.isenabled()
         gc.disable()  # entries have no cycles, and looking for some would take a third of the time
         try:
@@ -183,7 +211,8 @@ class LedgerFile:
                 place = self.ledger.add(entry)
                 if self._on_disk is not None:
                     self._on_disk.locate(place, self._offset, line)
-            self._offset += len(line) + 1
+            self._last_line = line + b"\n"
+            self._offset += len(self._last_line)
 
     def _read_versions(self) -> None:
         for path in (self.folder / VERSIONS_FOLDER).glob("[0-9a-f]*"):

@@ -117,6 +117,26 @@ def test_a_line_that_has_changed_on_the_disk_is_not_used(banks):
         file.ledger.job(job)
 
 
+@pytest.mark.parametrize("change", ["moved away", "cut back", "fetched again in another order"])
+def test_a_reader_does_not_go_on_in_a_file_that_was_replaced(banks, change):
+    bank = standing(banks, "bank-a")
+    for _ in range(2):
+        banks.propose()
+    file = bank.file
+    path = file.folder / "entries"
+    lines = path.read_bytes().splitlines(keepends=True)
+    path.unlink()
+    kept = {"moved away": [], "cut back": lines[:1]}.get(change, lines[::-1])
+    if kept:
+        path.write_bytes(b"".join(kept))
+    # Else the peer would sign into the shorter file, and its new marker would hide that entries are missing.
+    with pytest.raises(InvalidConfig, match="was replaced"), file.locked():
+        pass
+    # A notebook and the page read the new file.
+    assert [entry.line + b"\n" for entry in bank.file.ledger.entries] == kept
+    assert bank.file.is_restored == (kept != lines[::-1])
+
+
 @pytest.mark.parametrize("text", ["", "zz", "0" * 63])
 def test_a_text_that_is_no_id_names_no_job(banks, text):
     assert standing(banks).file.ledger.job(text) is None
