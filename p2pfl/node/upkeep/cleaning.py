@@ -7,6 +7,7 @@ member's contribution, by which members pay each other.
 
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
@@ -14,11 +15,13 @@ from pathlib import Path
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, End, Refuse
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, State, job_status, proposal_of
+from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, State, duty, job_status, proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import LOCK_FILE, is_held, write_quickly
 
+MARK_FILE = "expires"
+"""In the folder of a job that `retention.py` has marked. The time of its last change is when the operator was told."""
 REMOVED = {
     "answer": ("answer", "endings", "chain.txt", "draws.secret"),
     "model and checkpoints": ("run", "received.safetensors", "script.state", "peer.toml"),
@@ -26,7 +29,7 @@ REMOVED = {
     "counts for monitoring": ("reference.json", "accepted.json", "scored"),
     "ids": ("common.csv", "scoring.bin", "table-of-*.bin"),
     "progress and errors": ("progress.json", "problem.txt", "traceback.txt", "log.txt*", "*.log", "*.log.[0-9]*"),
-    "notes of the peer": ("result.json", "cause.txt", "expires", LOCK_FILE),  # the ledger has the result and the cause
+    "notes of the peer": ("result.json", "cause.txt", MARK_FILE, LOCK_FILE),  # the ledger has the result and the cause
     "files of a killed process": (".*.tmp", "tmp????????"),
 }
 """The files and folders in a job's folder that go, by what they hold."""
@@ -74,6 +77,7 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             continue
         status = job_status(file.ledger, job, file.me)
         ended_at = _ended_at(job, file.me, folder)
+        is_recent = now - ended_at < APPROVAL_SECONDS
         members = set() if status.participants is None else status.participants.members.keys()
         unfinished = sorted(members - job.firsts(End).keys())
         still_scores = status.state is State.DONE and _still_scores(job, file.me, folder)
@@ -82,9 +86,11 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             needed_for = "its model still scores; `p2pfl refuse` ends that"
         elif is_held(folder.path):
             needed_for = "a process of it still runs"
+        elif is_recent and duty(file.ledger, job, file.me, now) is not None:  # A late signature can still start it.
+            needed_for = "`p2pfl serve` has yet to end it"
         elif job.id in continued:
             needed_for = "an open job continues it"
-        elif status.state is State.DONE and unfinished and now - ended_at < APPROVAL_SECONDS:
+        elif status.state is State.DONE and unfinished and is_recent:
             needed_for = f"{', '.join(unfinished)} may still fetch its result"
         leftovers.append(Leftovers(job.id, proposal_of(job).kind, folder, ended_at, paths, needed_for, still_scores))
     return leftovers
@@ -115,7 +121,17 @@ def _removable(folder: JobFolder) -> Iterator[tuple[Path, str]]:
 def _ended_at(job: JobEntries, me: str, folder: JobFolder) -> float:
     """Return the time of this member's last entry about a job. The times in others' entries may be anything."""
     own_times = [entry.body.at for entry in job.entries if entry.author == me]
-    return max(own_times) if own_times else folder.path.stat().st_mtime
+    return max(own_times) if own_times else _last_change(folder)
+
+
+def _last_change(folder: JobFolder) -> float:
+    """Return when a job's files last changed. The folder's own time will not do, since marking the job renews it."""
+    times = []
+    for path in folder.path.iterdir():
+        if path.name != MARK_FILE:
+            with suppress(FileNotFoundError):  # the peer has removed or replaced it meanwhile
+                times.append(path.lstat().st_mtime)
+    return max(times, default=0.0)
 
 
 def remove(leftovers: Leftovers) -> None:

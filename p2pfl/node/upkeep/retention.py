@@ -8,10 +8,7 @@ import os
 from typing import NamedTuple
 
 from p2pfl.gossip.consortium.rules import DAY
-from p2pfl.node.upkeep.cleaning import Leftovers
-
-MARK_FILE = "expires"
-"""In a job's folder. The time of its last change is when the operator was told."""
+from p2pfl.node.upkeep.cleaning import MARK_FILE, Leftovers
 
 
 class Expiring(NamedTuple):

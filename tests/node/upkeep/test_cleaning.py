@@ -1,6 +1,7 @@
 """Cleaning removes results, ids and checkpoints after showing them, and leaves what guards and auditors need."""
 
 import json
+import os
 import time
 
 import pytest
@@ -8,15 +9,17 @@ import trio
 import trio.testing
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs import study, study_history
 from p2pfl.node.jobs.vertical import answerer, files
 from p2pfl.node.jobs.vertical import job as vertical
 from p2pfl.node.upkeep import caretaker
 from p2pfl.node.upkeep.caretaker import Caretaker
-from p2pfl.node.upkeep.cleaning import all_leftovers
-from p2pfl.node.upkeep.retention import MARK_FILE, mark_expiring
+from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers
+from p2pfl.node.upkeep.retention import mark_expiring
 from tests.living import BANKS, Living, make_consortium
 from tests.studies.test_history import checked, finished_study
 from tests.vertical.test_jobs import write_tables
@@ -109,6 +112,37 @@ def test_what_is_still_needed_stays(banks, p2pfl):
         assert "a process of it still runs" in p2pfl("clean", member, job.id, "--yes")
     assert present(folder) == GOES | STAYS
     assert (member / "jobs" / waiting.id / "files/payload").exists()
+
+
+def test_a_signed_job_stays_until_the_peer_has_ended_it(banks, p2pfl):
+    """A late signature can still bring it into force. It would then run, and its result would count as removed."""
+    job = banks.propose(approvers=BANKS[1:3])
+    for name in ("bank-a", "bank-a", "bank-b"):  # the start, and two signatures
+        banks.step(name, job)
+    job.withdraw()
+    banks.carry()
+    member = banks.folders["bank-b"]
+    assert "has yet to end it" in p2pfl("clean", member, job.id, "--yes")
+    assert (member / "jobs" / job.id / "files/payload").exists()
+    bank = banks["bank-b"]
+    assert [each.needed_for for each in all_leftovers(bank.file, time.time() + 15 * DAY)] == [""]
+    decisions.end(bank.file, bank.signer, bank.file.find(job.id), End(job=job.id, outcome="lapsed"))
+    p2pfl("clean", member, job.id, "--yes")
+    assert not (member / "jobs" / job.id / "files/payload").exists()
+
+
+def test_a_job_that_this_member_never_answered_expires_too(banks):
+    job = banks.propose()
+    job.withdraw()
+    banks.carry()
+    folder = banks.folders["bank-b"] / "jobs" / job.id
+    (folder / "problem.txt").write_text("it quotes a row")
+    now = time.time()
+    for path in [*folder.iterdir(), folder]:
+        os.utime(path, (now - 40 * DAY, now - 40 * DAY))
+    file = banks["bank-b"].file
+    assert len(mark_expiring(all_leftovers(file, now), 30, now).marked) == 1
+    assert len(mark_expiring(all_leftovers(file, now + 2 * DAY), 30, now + 2 * DAY).expired) == 1
 
 
 def test_a_longer_retention_time_takes_an_announcement_back(banks):
