@@ -103,12 +103,15 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
     own = done_job(file, job)
     kind = kind_named(own.kind)
     shared = kind.shared_result
+    folder = JobFolder(own.folder)
     tensors = None
-    if shared and shared.endswith(".safetensors") and not JobFolder(own.folder).is_cleaned:
+    if shared and shared.endswith(".safetensors") and not folder.is_cleaned:
         tensors = sorted(tensors_in(own.folder / shared))
     terms = read_bytes(own.files / TERMS_FILE, "the job's terms").decode()
     files = {path.name: sha256_in(path) for path in exported}
-    passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors, consents=kind.consents(own))
+    # A folder from a backup made before the job began may lack the options with which it ran.
+    consents = kind.consents(own) if folder.has_begun else None
+    passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors, consents=consents)
     versions = _versions(file, file.ledger.versions[job.version].charter.version)
     return _sealed(file, signer, versions, passport, _proof(file, job))
 

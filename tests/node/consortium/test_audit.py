@@ -9,6 +9,7 @@ from p2pfl.core.ledger import read_entry
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium import audit as audit_module
 from p2pfl.node.consortium.audit import NotVerified, audit, read_audit_file
+from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.disk.tensor_file import tensors_digest
 
@@ -83,6 +84,15 @@ def test_a_passport_holds_only_with_the_terms_that_all_signed_and_its_files(bank
             resealed(banks, path, entries, passport.model_copy(update={"tensors": ["w"]})),
             tmp_path / "other.safetensors",
         )
+
+
+def test_a_folder_from_before_the_job_began_vouches_for_no_consents(banks, done, tmp_path, monkeypatch):
+    monkeypatch.setattr(type(done.implementation), "consents", lambda *_: ())
+    folder = JobFolder.of(banks["bank-a"].file.home, done.id)
+    folder.begin()
+    assert audit(done.passport(tmp_path / "passport")).consents == ()
+    (folder.path / "begun").unlink()
+    assert audit(done.passport(tmp_path / "passport")).consents is None
 
 
 def test_a_result_is_named_by_its_tensors_and_not_by_metadata(tmp_path):
