@@ -51,7 +51,7 @@ def measure(side: Side, model: Model, joint: Joint, sample: Sample) -> Measured:
     total_gain = gain(metrics(together), metrics(alone)) or 0
     if len(side.partners) == 1 and (added[side.partners[0]] or 0) < total_gain - VISIBLE_GAIN:
         notes.append(
-            f"trees of the joint form beat alone also with only the columns of {side.name}, so what "
+            f"other trees with only the columns of {side.name} beat alone too, so what "
             f"{side.partners[0]} adds is measured against these"
         )
     if total_gain < 0:

@@ -9,11 +9,14 @@ from p2pfl.studies.boosting.forest import Forest
 from p2pfl.vertical import scoring
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
+from p2pfl.vertical.joint_trees.credit import rivals_of
 from p2pfl.vertical.joint_trees.losses import GRADIENT, Targets, derivatives_at, held_out_loss
 from p2pfl.vertical.joint_trees.tree import MAX_STEP, STEP_FRACTION, STEPS
 from p2pfl.vertical.models import LEAF_FRACTION
+from p2pfl.vertical.regression import Joint
 from p2pfl.vertical.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.trees import OwnTrees
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 from tests.vertical.pair import joined, run_pair, split
 from tests.vertical.test_trees import grow
@@ -48,6 +51,40 @@ def test_a_useful_partner_keeps_its_credit_and_one_with_noise_gets_none_after_it
     assert report.added_interval["shop"][0] > 0
     assert report.added["telco"] < 0.005
     assert report.added_interval["telco"][0] <= 0
+
+
+def members_whose_shop_knows_the_target():
+    """The bank's columns tell the same as the shop's, but worse. The telco has noise."""
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(1000, 8))
+    signs = np.sign(x.sum(axis=1))
+    return {
+        "bank": people_of(range(1000), x, 3 * signs + 0.3 * rng.normal(size=1000)),
+        "shop": people_of(range(1000), signs[:, None]),
+        "telco": people_of(range(1000), rng.normal(size=(1000, 1))),
+    }
+
+
+@pytest.mark.long
+def test_a_partner_with_noise_gets_no_credit_after_one_that_outdoes_the_label_holders_columns():
+    report = run(terms_of(model="trees", trees=2, depth=1, rate=1), members_whose_shop_knows_the_target())[
+        "bank"
+    ].report
+    assert report.added["shop"] > 0.5
+    assert report.added["telco"] < 0.005
+
+
+@pytest.mark.parametrize("part_of_start", [0, 0.5])
+def test_a_later_turn_gets_no_credit_for_keeping_a_perfect_model_or_for_taking_back_the_start(part_of_start):
+    terms = terms_of(model="trees", trees=2, depth=1, rate=1)
+    _, sample = matched(terms, members_whose_shop_knows_the_target())["bank"]
+    own_trees = OwnTrees(terms, sample, list("abcdefgh"))
+    start = play({"bank": own_trees.grow(2)})["bank"]
+    margins, y = start.of(sample.x[:, sample.held_out]), sample.y[sample.held_out]
+    before = {"shop": margins, "telco": y + part_of_start * (margins - margins.mean())}
+    joint = Joint(start, {}, before, kept_trees={"shop": 1, "telco": 1})
+    rivals = play({"bank": rivals_of(terms, joint, own_trees, sample)})["bank"]
+    assert rivals.without["telco"] == pytest.approx(y)
 
 
 @pytest.mark.long

@@ -7,11 +7,17 @@ therefore repeats each turn by itself, with as many trees, in two ways:
 * it goes on with its ordinary trees, if the joint ones continue them;
 * it grows trees of the joint form in the clear (`clear_trees.py`).
 
-Each way gives a *change* of the held-out margins. A turn's *rival* is the margins before it, plus the best change.
+Each way gives a *change* of the held-out margins. A turn's *rival* is the margins before it, plus the best change, or
+none if all do harm.
+
+A later turn can also gain by taking back what the start has guessed from the label holder's columns, once an earlier
+partner has told it better. So after the first turn, changes that take back a part of the start compete too.
 """
 
 from functools import partial
 from typing import NamedTuple
+
+import numpy as np
 
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
@@ -23,6 +29,9 @@ from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.trees import OwnTrees, constant_model
+
+PARTS_TAKEN_BACK = (0.25, 0.5, 0.75, 1.0)
+"""Of the start's margins, less their mean. They are few, since each try on the held-out rows errs against a partner."""
 
 
 class Rivals(NamedTuple):
@@ -47,9 +56,12 @@ def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: S
     # holder cannot tell, since the margins in training are shared. So the changes of earlier turns compete too.
     changes = []
     margins = clear_trees.held_out_margins()
+    start_deviations = margins - np.average(margins, weights=sample.weights[sample.held_out])
     without = {}
-    for partner, count in joint.kept_trees.items():
+    for place, (partner, count) in enumerate(joint.kept_trees.items()):
         before = joint.without[partner]
+        if place == 1:
+            changes += [-part * start_deviations for part in PARTS_TAKEN_BACK]
         if not joint.starts_anew:
             alone = yield from own_trees.grow(count)
         earlier_margins = margins
@@ -58,7 +70,9 @@ def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: S
         changes.append((yield from clear_trees.grow(count)))
 
         has_changed_nothing = count == 0 and not joint.starts_anew
-        candidates = [before] if has_changed_nothing else [before + change for change in changes]
+        candidates = [before]  # Each change does harm if an earlier partner's columns have told the same already.
+        if not has_changed_nothing:
+            candidates += [before + change for change in changes]
         without[partner] = yield from computed(partial(max, candidates, key=partial(_main_metric, sample)))
     return Rivals(alone, without)
 

@@ -150,6 +150,7 @@ def _notes_on_turns(offers: dict[str, Offer], turns: dict[str, Turn]) -> list[st
             notes.append(f"no trees with {partner} lowered the held-out loss, so none stay")
     if len(offers) > 1:
         notes.append(f"partners took turns, and each adds to those before it: {', '.join(offers)}")
+        notes.append("what a later partner adds is approximate; to be sure, compare with a job without it")
     declining = [partner for partner, offer in offers.items() if not offer.consents]
     if 0 < len(declining) < len(offers):
         notes.append(f"the leaves stay shared, because {', '.join(declining)} gave no --consent trees")
