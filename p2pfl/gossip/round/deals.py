@@ -1,11 +1,17 @@
-"""What the members of a session know of each other's secrets, and how they check what they are dealt.
+"""The public side of a masked sum's secrets: how members announce them, share them, and check each other's shares.
 
-A member has two secrets: the seed of its self mask, and its private mask key, from which its *pair key* with each other
-member follows. Its *advert* announces its public keys. Its *deal* gives each member a sealed share of both secrets, so
-that the others can remove its masks if it falls silent.
+The scheme is that of secure aggregation (Bonawitz et al. 2017). In a *session*, which is one masked sum, each member
+adds two kinds of masks to its vector, and so has two secrets:
 
-Every secret is committed to before anything depends on it. So whoever opens such a commitment later proves what was
-behind it, and needs no trust. `Secrets` has this peer's own side.
+* the *seed* of its self mask, which only this member adds;
+* its private *mask key*. With each other member's public one it gives a *pair key*, for a mask that cancels in the sum.
+
+A member announces its public keys in a signed *advert*. It then sends a *deal*, with an encrypted Shamir share of both
+secrets for each member, so that the others can remove its masks if it drops out. Adverts and deals also have hash
+commitments to the seed, the pair keys and the shares. A value that is revealed later is checked against its commitment.
+
+Members are named by their index in the *roster*, the list of all members. This peer's own secrets are in
+`session_secrets.py`.
 """
 
 from collections.abc import Sequence
@@ -22,10 +28,14 @@ from p2pfl.crypto.suite import Suite
 
 SEED = "self-mask"
 PAIR = "pair"
+"""Labels that are hashed into commitments, so that one to a seed cannot pass for one to a pair key."""
 
 
 def about_attempt(charter: bytes, round: Round, attempt: int) -> bytes:
-    """Return what names an attempt to enroll in its commitments, so that those of another attempt are invalid."""
+    """Return the bytes that identify one attempt to start a session, given the hash of the charter.
+
+    They are hashed into commitments, so that a commitment cannot be replayed in another attempt.
+    """
     return canonical([charter, round, attempt])
 
 
@@ -76,7 +86,7 @@ def verify_keys(suite: Suite, keys: bytes, peer: PeerId) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What the commitments of a session refer to.
+    """The public facts of one session, and the commitments and checks that depend on them.
 
     Attributes:
         suite: the charter's cryptographic algorithms.
@@ -84,7 +94,9 @@ class Setting:
         attempt: the result of `about_attempt`.
         session: the session's id.
         members: of the session, ascending.
-        opens_headers: whether headers have masks of their own, so that they can be opened if their sum is wrong.
+        opens_headers: whether headers are masked with separate keys. A *header* is a few numbers before each chunk of
+            a vector, such as the member's weight. If their sum is wrong, members can then reveal these keys to find
+            the liar, and the vectors stay hidden.
     """
 
     suite: Suite
@@ -94,13 +106,14 @@ class Setting:
     members: tuple[int, ...]
     opens_headers: bool
     _header_keys: dict[bytes, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The cache of `header_key`, by pair key."""
 
     def about(self, who: int) -> bytes:
-        """Return what a member's commitments are about."""
+        """Return the bytes that bind a commitment to this attempt and to the member `who`."""
         return canonical([self.attempt, self.roster[who]])
 
     def header_key(self, pair_key: bytes) -> bytes:
-        """Return the key that masks the headers of two members; empty if that is their pair key."""
+        """Return the key that masks the headers of two members; empty unless `opens_headers` is set."""
         if self.opens_headers and pair_key not in self._header_keys:
             self._header_keys[pair_key] = header_mask_key(self.suite, pair_key, self.session)
         return self._header_keys.get(pair_key, b"")
@@ -110,7 +123,10 @@ class Setting:
         return self.commit_to_digests(one, other, self.suite.hash(pair_key), self.header_key(pair_key))
 
     def commit_to_digests(self, one: int, other: int, key_digest: bytes, header_key: bytes) -> bytes:
-        """Return the same commitment, from the hash of the pair key and the header key."""
+        """Return `commit_to_pair` from the hash of the pair key and the header key.
+
+        So a header key that is revealed can be checked without the pair key itself.
+        """
         low, high = sorted((self.roster[one], self.roster[other]))
         digest = self.suite.hash(key_digest + header_key) if header_key else key_digest
         return commit(self.suite, PAIR, canonical([self.session, low, high]), digest)
@@ -128,7 +144,8 @@ class Setting:
 
         Args:
             dealer: whose deal it is.
-            deal: what it dealt.
+            deal: what it dealt. Each of its lists has an entry for each member: the encrypted shares (`sealed`), and
+                the commitments to these shares (`of_seed`, `of_key`) and to the pair key (`pairs`).
             me: the member that opens its shares.
             pair_key: the pair key of the two, as that member computes it.
             wrap_secret: the secret that their wrap keys agree on.
@@ -138,11 +155,11 @@ class Setting:
         """
         members = self.members
         peer = self.roster[dealer]
-        # Malformed deal: a short list would make this peer fail in place of the dealer.
+        # A short list must count as the dealer's fault, and not raise an IndexError below.
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key, deal.pairs, deal.sealed)):
             raise Malformed("dealt shares for another number of members", peer)
         place = members.index(me)
-        # False commitment: the dealer could later reveal another pair key, and spoil the sum.
+        # With a false commitment, the dealer could later reveal another pair key, and spoil the sum.
         if deal.pairs[place] != self.commit_to_pair(dealer, me, pair_key):
             raise RemoteError("committed to another pair key than this peer has", peer)
         opened = unseal(self.suite, wrap_secret, self.session, peer, self.roster[me], deal.sealed[place])
@@ -150,7 +167,8 @@ class Setting:
             raise Malformed(f"dealt {len(opened)} bytes instead of two shares of {SHARE_BYTES}", peer)
         seed = Share.from_bytes(opened[:SHARE_BYTES], peer)
         key = Share.from_bytes(opened[SHARE_BYTES:], peer)
-        # False shares: the dealer's masks could not be removed once it falls silent.
-        verify_share(self.suite, self.about(dealer) + b"seed", seed, place + 1, deal.of_seed, peer)
-        verify_share(self.suite, self.about(dealer) + b"key", key, place + 1, deal.of_key, peer)
+        share_number = place + 1  # Shamir shares are numbered from 1.
+        # With false shares, the dealer's masks could not be removed if it drops out.
+        verify_share(self.suite, self.about(dealer) + b"seed", seed, share_number, deal.of_seed, peer)
+        verify_share(self.suite, self.about(dealer) + b"key", key, share_number, deal.of_key, peer)
         return seed, key

@@ -54,6 +54,7 @@ from p2pfl.core.upload_log import SESSION_BYTES
 from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics, Totals
+from p2pfl.gossip.round import incoming_chunks
 from p2pfl.gossip.round.audit import Refuted, Verdict
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.checks.check import Check
@@ -255,7 +256,9 @@ class Session:
             TooLarge: it is longer than such a chunk can be.
             Malformed: it has another wrong length, or the sender may not send it.
         """
-        refusal = "it belongs to another session" if self._holdings is None else self._holdings.refusal(sender, chunk)
+        refusal: str | None = "it belongs to another session"
+        if self._holdings is not None:
+            refusal = incoming_chunks.refusal(self._holdings, sender, chunk)
         if refusal and self._forward is not None and self._forward.awaits(sender, chunk):
             return None  # an upload that this peer is to forward
         return refusal
@@ -270,8 +273,8 @@ class Session:
         """Take an accepted chunk that arrived."""
         self._context.traffic.coming.pop(sender, None)
         self._context.traffic.has_new_payload = True
-        if self._holdings is not None and self._holdings.refusal(sender, chunk) is None:
-            return self._holdings.receive(sender, chunk, payload)
+        if self._holdings is not None and incoming_chunks.refusal(self._holdings, sender, chunk) is None:
+            return incoming_chunks.receive(self._holdings, sender, chunk, payload)
         if self._forward is not None and self._forward.awaits(sender, chunk):
             return self._forward.receive(sender, chunk, payload)
         return []  # it is not wanted any more

@@ -27,6 +27,7 @@ from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.incoming_chunks import receive, refusal
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.session import Session
@@ -134,21 +135,21 @@ def offer(dealt, part, chunk=0):
 
 def test_uploads_go_only_from_members_to_members(dealt):
     upload = offer(dealt, Part.UPLOAD)
-    assert dealt.holdings.refusal(1, upload) is None
+    assert refusal(dealt.holdings, 1, upload) is None
     with pytest.raises(Malformed, match="not a member"):
-        dealt.holdings.refusal(OUTSIDER, upload)
-    assert "not a member" in Holdings(dealt.context, dealt.enrolled, is_member=False).refusal(1, upload)
+        refusal(dealt.holdings, OUTSIDER, upload)
+    assert "not a member" in refusal(Holdings(dealt.context, dealt.enrolled, is_member=False), 1, upload)
 
 
 def test_a_member_delivers_a_result_only_one_at_a_time_and_a_few_times(dealt):
     holdings, result = dealt.holdings, offer(dealt, Part.RESULT, 1)
     for _ in range(MAX_COPIES):
-        assert holdings.refusal(1, result) is None
-        (hashing,) = holdings.receive(1, result, bytearray(result.length))
-        assert holdings.refusal(1, result) == "it has already arrived"
+        assert refusal(holdings, 1, result) is None
+        (hashing,) = receive(holdings, 1, result, bytearray(result.length))
+        assert refusal(holdings, 1, result) == "it has already arrived"
         holdings.take_result(1, *hashing.work())
-    assert holdings.refusal(1, result) == "it has already arrived"
-    assert holdings.refusal(2, result) is None, "the deputy still may"
+    assert refusal(holdings, 1, result) == "it has already arrived"
+    assert refusal(holdings, 2, result) is None, "the deputy still may"
 
 
 def test_commitments_to_too_few_chunks_cover_no_upload(dealt):
@@ -223,12 +224,12 @@ def test_no_chunk_is_sent_again_that_was_not_sent_before(dealt, upload):
 
 def test_a_payload_of_another_session_length_or_kind_is_refused(dealt):
     upload = offer(dealt, Part.UPLOAD)
-    assert "another session" in dealt.holdings.refusal(1, replace(upload, session=OTHER))
-    assert "did not ask" in dealt.holdings.refusal(1, replace(upload, part=Part.FORWARDED, uploader=2))
-    assert "another aggregator" in dealt.holdings.refusal(1, replace(upload, chunk=2))
+    assert "another session" in refusal(dealt.holdings, 1, replace(upload, session=OTHER))
+    assert "did not ask" in refusal(dealt.holdings, 1, replace(upload, part=Part.FORWARDED, uploader=2))
+    assert "another aggregator" in refusal(dealt.holdings, 1, replace(upload, chunk=2))
     for length, error in ((upload.length + 4, TooLarge), (upload.length - 4, Malformed)):
         with pytest.raises(error, match="instead of"):
-            dealt.holdings.refusal(1, replace(upload, length=length))
+            refusal(dealt.holdings, 1, replace(upload, length=length))
 
 
 def test_a_deputy_s_early_result_counts_only_if_an_honest_member_checks_it(dealt):

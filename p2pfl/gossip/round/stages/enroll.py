@@ -1,17 +1,27 @@
-"""Enroll: find out who takes part in a session, and wait until all its members are ready.
+"""The first stage of a round: the members of a group agree who takes part in its sum, which is called a *session*.
 
-`Session` calls these steps again and again, and each does what is due:
+`Session` calls these steps whenever something arrives or a deadline passes. Each does what has become possible, and
+returns the messages to send as effects:
 
 1. `advertise`: each member signs an *advert*, which says that it takes part.
 2. `propose`: a leader proposes the members of a session, in an *enrollment*. If it stays silent, the next one does.
 3. `get_ready`: a member joins one proposed session. Under masks it *deals* shares of its secrets. Once it has all
-   deals, it signs `Ready`. When all members are ready with the same deals, the session has begun (`Began`).
+   deals, it signs `Ready`. When all members are ready with the same deals, the session has begun (`Began`). They then
+   upload their vectors and sign `Commitments`, so such a statement shows that its signer has seen the session begin.
 
 If a member does not get ready, the others enroll anew without it, in the next *attempt*; nothing of anybody's vector
 has left by then. A peer may `go_back` to a session that it has given up, or `follow` one that it is not in.
 
+Much of the code defends against dishonest members. The charter says how many may collude, so any larger set of members
+has an honest one. `terms.guards` says which defenses are on; older charters have fewer. A *suspect* has broken the
+protocol in this round. A *barred* member sits the round out, for example after causing earlier ones to fail.
+
+Deadlines are named by `Wait`. `deadlines.set` does nothing if that deadline is set already, so steps can repeat it.
+Their units are the *stage*, which is the measured time for one step of the protocol, and the *patience*, which is how
+many seconds the charter lets members wait for each other. Members are named by their index.
+
 This file has what a peer signs and sends. `p2pfl.gossip.round.enrolling` says who is awaited (`Attendance`), which
-enrollments count (`Judge`), and who made an attempt fail (`Blame`). Waits are counted in stages; see `deadlines.py`.
+enrollments are valid (`Judge`), and who made an attempt fail (`Blame`).
 """
 
 import hashlib
@@ -32,6 +42,9 @@ from p2pfl.gossip.round.rules import Began, Enrolled
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import content_as
 
+_NO_DEALS = bytes(32)
+"""What `Ready` has in place of the digest of all deals, if vectors are not masked."""
+
 
 class Enroll:
     """The first stage of a round.
@@ -42,7 +55,8 @@ class Enroll:
         began: the proof that the session began; None before, and for a session that this peer only follows.
         secrets: this peer's secrets in this attempt; None without masks.
         training_ends: when this peer expects to have trained; None while that is too far away to say so.
-        given_up: the sessions of earlier attempts that this peer had joined. Others may begin them all the same.
+        given_up: the sessions of earlier attempts that this peer had joined, each with its secrets. Others may begin
+            them all the same.
     """
 
     def __init__(self, context: Context) -> None:
@@ -56,12 +70,12 @@ class Enroll:
         self.secrets: Secrets | None = None
         self.training_ends: float | None = None
         self.given_up: list[tuple[Enrolled, Secrets | None]] = []
-        self._leaders = 0
-        """How many adverts were here when this peer last began to wait for an enrollment."""
+        self._leader_count = 0
+        """How many members had adverted, and so could lead, at the last call of `_await_leaders`."""
         self._joined_at: float | None = None
         """When this peer joined its session; `measure` counts from then."""
         self._is_hashing = False
-        """Whether the digest of the base has been asked for."""
+        """Whether this peer has begun to hash its base, for the advert."""
         # Each of these is passed on at most once in an attempt.
         self._are_deals_shown = False
         self._is_enrollment_shown = False
@@ -83,14 +97,18 @@ class Enroll:
         return is_over and not self.attendance.are_enough and not self.attendance.awaits_more
 
     def took_part(self, who: int) -> bool:
-        """Return whether a member adverted in an attempt that there was, or is in the session."""
+        """Return whether a member has adverted in any attempt so far, or is in this peer's session."""
         adverts = (self.context.statements.signed(Advert, attempt) for attempt in range(self.attempt + 1))
         return (self.enrolled is not None and who in self.enrolled.members) or any(who in each for each in adverts)
 
     # Adverts
 
     def advertise(self) -> list[Effect]:
-        """Sign this peer's advert, once it is known when local training ends and what the base's digest is."""
+        """Sign this peer's advert, as soon as its contents are known.
+
+        An advert says how long the member still trains, and has its public keys for masking. It may also have the hash
+        of its *base*, the last average that it adopted. The first call starts to compute that hash in the background.
+        """
         context = self.context
         base = self.context.last_average
         effects: list[Effect] = []
@@ -126,6 +144,7 @@ class Enroll:
             deadlines.set(Wait.ALONE, 4 * deadlines.stage + lag)
             return
         deadlines.set(Wait.ALONE, max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage))
+        # After a failed round, a liar may still keep honest members busy in it. They are awaited for longer.
         have_rounds_failed = suspended.for_standstill is not None or suspended.follows_failure
         if have_rounds_failed:
             deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
@@ -134,7 +153,7 @@ class Enroll:
         """Check the keys of another member's advert, while that member can still be left out.
 
         Raises:
-            WrongKeys: they are none.
+            WrongKeys: they are not valid public keys. The signer then is a suspect.
         """
         signer = statement.signer
         content = statement.content
@@ -144,15 +163,16 @@ class Enroll:
                 verify_keys(masks.suite, content.keys, self.context.terms.roster[signer])
             except WrongKeys:
                 if signer not in self.context.suspects:
-                    self.context.grounds.append(statement)
+                    self.context.grounds.append(statement)  # the evidence, which `show_suspects` passes on
                 self.context.suspects.add(signer)
                 raise
 
     def show_suspects(self) -> list[Effect]:
-        """Pass on why members are suspects, and adverts that an enrollment names differently.
+        """Send the group the evidence against new suspects, and each advert that an enrollment contradicts.
 
-        A member that signs other adverts for some than for the rest would keep them from agreeing on any enrollment.
-        This way all see two of them, and go on without it. That convicts nobody: who restarts also signs again.
+        A member that sends different adverts to different members would keep them from agreeing on any enrollment. If
+        these are passed on, all see two of them, and go on without that member. This is no proof of a lie, because a
+        member that restarts also signs a second advert.
         """
         context = self.context
         grounds = context.grounds
@@ -160,14 +180,20 @@ class Enroll:
         if self.began is not None or not context.terms.guards.proves_lies:
             return []
         adverts = context.statements.signed(Advert, self.attempt)
-        doubted: set[int] = set()
-        if self.enrolled is None:
-            for enrollment in context.statements.of(Enrollment, self.attempt).values():
-                digests = zip(enrollment.members, enrollment.adverts, strict=False)
-                doubted |= {who for who, each in digests if who in adverts and adverts[who].digest() != each}
-        new = [adverts[who] for who in sorted(doubted) if (self.attempt, who) not in self._shown_adverts]
+        disputed = sorted(self._disputed_adverts(adverts))
+        new = [adverts[who] for who in disputed if (self.attempt, who) not in self._shown_adverts]
         self._shown_adverts |= {(self.attempt, each.signer) for each in new}
         return context.pass_on([*grounds, *new], context.terms.group)
+
+    def _disputed_adverts(self, adverts: Mapping[int, Statement]) -> set[int]:
+        """Return the members for whom an enrollment names another advert than this peer has, unless it is enrolled."""
+        disputed: set[int] = set()
+        if self.enrolled is None:
+            for enrollment in self.context.statements.of(Enrollment, self.attempt).values():
+                for who, advert_digest in zip(enrollment.members, enrollment.adverts, strict=False):
+                    if who in adverts and adverts[who].digest() != advert_digest:
+                        disputed.add(who)
+        return disputed
 
     # Enrollments
 
@@ -175,19 +201,22 @@ class Enroll:
         """Propose who begins a session, when it is this peer's turn.
 
         Args:
-            expected: members of the group that are linked and keep step.
+            expected: members of the group that have a link to this peer, and have not fallen behind.
             lagging: those of them that are in an earlier round, together with their group.
         """
         context = self.context
         if self.attempt == 0:
-            # Members that were not late into this round are waited for as long as their training takes, not longer.
-            self.attendance.late = self.attendance.late & expected if context.deadlines.is_due(Wait.LATE) else lagging
+            # Lagging members get more time for their adverts. Once the deadline has passed, no more are added to them.
+            if context.deadlines.is_due(Wait.LATE):
+                self.attendance.late &= expected
+            else:
+                self.attendance.late = lagging
         if self.enrolled is not None or self._follow_attempts():
             return []
-        if (
-            self.attendance.is_strict and self.attempt > 0
-        ):  # Who has come to this round keeps step, whatever it missed before.
-            expected |= context.linked.intersection(context.statements.signed(Advert, 0)) - {context.terms.me}
+        if self.attendance.is_strict and self.attempt > 0:
+            # Nobody may be left out without cause. So all who came to the first attempt are expected in later ones.
+            came_first = context.linked.intersection(context.statements.signed(Advert, 0))
+            expected |= came_first - {context.terms.me}
         self.attendance.expected = expected
         self.attendance.note_arrivals()
         if not self._gather_adverts():
@@ -200,7 +229,7 @@ class Enroll:
         terms = self.context.terms
         deadlines = self.context.deadlines
         adverts = self.context.statements.signed(Advert, self.attempt)
-        # Isolation: colluders alone must not start the clock after which honest members are left out.
+        # Colluders alone must not start the clock after which honest members are left out.
         if terms.me not in adverts or len(adverts) <= terms.colluders:
             return False
         if self.attempt == 0:
@@ -208,15 +237,16 @@ class Enroll:
             deadlines.set(Wait.CLOSE_FOR_LATE, terms.patience + LONGEST_SUM * deadlines.stage)
         else:
             deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
-        knows_whom_to_await = terms.center in (None, terms.me)  # In a star only the center does.
+        knows_whom_to_await = terms.center in (None, terms.me)  # If one center sums for all, only it knows.
         are_all_here = knows_whom_to_await and attendance.expected - attendance.barred() <= set(adverts)
-        if not (are_all_here or attendance.is_closed) or not attendance.are_enough or attendance.awaits_more:
+        is_wait_over = are_all_here or attendance.is_closed
+        if not is_wait_over or not attendance.are_enough or attendance.awaits_more:
             return False
         attendance.stop_waiting()
         return True
 
     def _lead(self) -> list[Effect]:
-        """Wait for this peer's turn as the leader, and then propose a session, unless another enrollment counts."""
+        """Wait for this peer's turn as the leader, and then propose a session, unless a valid one is proposed."""
         attendance = self.attendance
         context = self.context
         terms = context.terms
@@ -236,26 +266,34 @@ class Enroll:
         if any(self.judge.counts(leader, enrollment) for leader, enrollment in proposed.items()):
             return []
         members = tuple(sorted(attendance.to_propose(adverts)))
-        # Small session: in a sum of few members, colluders subtract their own updates and see the rest.
+        # In a sum of few members, colluders could subtract their own updates and see the rest.
         if terms.me not in members or not terms.may_begin(members) or attendance.leaves_many_behind(members):
             return []
         digests = tuple(adverts[member].digest() for member in members)
         return context.publish(Enrollment(terms.round, self.attempt, members, digests, attendance.common_base(members)))
 
     def _await_leaders(self, leaders: int) -> None:
-        """Set the time by which each of so many leaders has had its turn."""
+        """Set the deadline for an enrollment: each of so many possible leaders has a stage for its turn."""
         terms = self.context.terms
         deadlines = self.context.deadlines
         seconds = (leaders + 1) * deadlines.stage
-        if self.attendance.is_strict and leaders > self._leaders:
-            # Others may wait for a member that this peer does not expect. Their turns begin when that wait ends.
-            wait = 2 * deadlines.stage if self.attempt else terms.patience + LONGEST_SUM * deadlines.stage
-            deadlines.restart(Wait.ENROLLMENT, seconds + (wait if self.attendance.unheard else 0.0))
-        self._leaders = leaders
+        if self.attendance.is_strict and leaders > self._leader_count:  # A new advert has come, so the wait restarts.
+            # Others may still wait for a member that has not adverted. Their turns begin only when that wait ends.
+            if not self.attendance.unheard:
+                wait_for_adverts = 0.0
+            elif self.attempt == 0:
+                wait_for_adverts = terms.patience + LONGEST_SUM * deadlines.stage
+            else:
+                wait_for_adverts = 2 * deadlines.stage
+            deadlines.restart(Wait.ENROLLMENT, seconds + wait_for_adverts)
+        self._leader_count = leaders
         deadlines.set(Wait.ENROLLMENT, seconds)
 
     def _wait_while_barred(self) -> list[Effect]:
-        """Give up the attempt if the others find no session: some of them may think that they are barred, too."""
+        """Wait for the others to begin a session without this peer, and go to the next attempt if they do not in time.
+
+        Members can disagree on who is barred. So the others may be waiting for this peer.
+        """
         deadlines = self.context.deadlines
         proposed = self.context.statements.of(Enrollment, self.attempt).values()
         is_joined = any(len(self.attendance.joined(each)) > self.attendance.most_liars for each in proposed)
@@ -266,7 +304,7 @@ class Enroll:
     def _follow_attempts(self) -> bool:
         """Go to a later attempt if more members than can collude are in it; return whether there is one."""
         for attempt in range(MAX_ATTEMPTS - 1, self.attempt, -1):
-            # Luring: colluders alone could draw this peer out of a session that is about to begin.
+            # Colluders alone must not be able to draw this peer out of a session that is about to begin.
             if len(self.context.statements.signed(Advert, attempt)) > self.context.terms.colluders:
                 self._go_to(attempt)
                 return True
@@ -285,13 +323,13 @@ class Enroll:
         self._joined_at = None
         self._are_deals_shown = False
         self._is_enrollment_shown = False
-        self._leaders = 0
+        self._leader_count = 0
         self.context.deadlines.keep_only(Wait.SKIP)
 
     def _try_again(self) -> list[Effect]:
         """Give up this attempt and advert in the next one; after the last, let the round fail."""
         deadlines = self.context.deadlines
-        deadlines.patience = deadlines.patience.in_vain()
+        deadlines.patience = deadlines.patience.in_vain()  # The stages may have been too short.
         if self.attempt + 1 == MAX_ATTEMPTS:
             deadlines.restart(Wait.FAILED)
             return []
@@ -311,14 +349,17 @@ class Enroll:
                 if deals is not None:
                     return context.publish(Ready(context.terms.round, enrolled.id, deals))
             if self._have_enough_uploaded(enrolled) and self._find_began(enrolled) is not None:
-                # `follow` returns to that attempt; then this peer takes its place as a member again.
-                self.follow(enrolled)
-                self.is_member = True
-                self.secrets = secrets
-                self._joined_at = None
-                self.given_up = []
-                return context.show((Ready, Commitments), enrolled.id, enrolled.members)
+                return self._rejoin(enrolled, secrets)
         return []
+
+    def _rejoin(self, enrolled: Enrolled, secrets: Secrets | None) -> list[Effect]:
+        """Become a member of a session again that was given up, and show its members that it has begun."""
+        self.follow(enrolled)  # returns to the attempt of that session
+        self.is_member = True
+        self.secrets = secrets
+        self._joined_at = None
+        self.given_up = []
+        return self.context.show((Ready, Commitments), enrolled.id, enrolled.members)
 
     def _take_earlier_deals(self, enrolled: Enrolled, secrets: Secrets | None) -> bytes | None:
         """Do `_take_deals` for a session that was given up, with the secrets of its attempt."""
@@ -331,21 +372,23 @@ class Enroll:
     def _have_enough_uploaded(self, enrolled: Enrolled) -> bool:
         """Return whether so many members have uploaded in a session that was given up that this peer returns to it.
 
-        Whoever signs the last `Ready` chooses when each member begins, so there may be only a few uploads. These are
-        enough while this peer has joined no other session, and an uploader is in none of the later ones that it has
-        given up. Else the uploads may all be a lure, which calls some back to one session and some to another.
+        Liars could upload only to lure some members back to one session, and some to another. So as a rule this needs
+        more uploaders than there can be liars. But a liar that signs the last `Ready` chooses when each member begins,
+        and can keep the honest uploaders few. So one fewer is enough if a return risks little: this peer is in no other
+        session, and some uploader is in none of the later sessions that this peer has joined.
         """
         uploaders = self.context.statements.signed(Commitments, enrolled.id).keys() & enrolled.members
         in_later_sessions: set[int] = set()
         for later, _ in self.given_up:
             if later.attempt > enrolled.attempt:
                 in_later_sessions.update(later.members)
-        if self.is_member or uploaders <= in_later_sessions:
+        may_be_lure = self.is_member or uploaders <= in_later_sessions
+        if may_be_lure:
             return len(uploaders) > self.attendance.most_liars
         return len(uploaders) >= self.attendance.most_liars
 
     def follow(self, enrolled: Enrolled) -> None:
-        """Follow a session that this peer is not in, for its average."""
+        """Switch to a session that this peer is not in, only to fetch its average."""
         self.attendance.attempt = enrolled.attempt
         self.enrolled = enrolled
         self.is_member = False
@@ -372,15 +415,18 @@ class Enroll:
         return []
 
     def _may_be_refused(self, enrollment: Enrollment) -> bool:
-        """Return whether this peer has proposed to leave out a member, and no honest one need have agreed yet.
+        """Return whether this peer should not yet join an enrollment of its own that leaves somebody out.
 
-        Until then it stays free to join the session of a later leader: each member joins only one in an attempt.
+        A member can join only one session in an attempt, and honest members may refuse this one. So this peer stays
+        free for a later leader's session until an honest member *backs* this one, by joining it or proposing the same.
         """
         terms = self.context.terms
         backers = self.judge.backers(enrollment)
         if terms.me not in backers or len(enrollment.members) == len(terms.group):
             return False
-        return len(backers) <= self.attendance.most_liars + 1 and len(backers) < len(enrollment.members)
+        other_backers = len(backers) - 1
+        may_all_be_liars = other_backers <= self.attendance.most_liars
+        return may_all_be_liars and len(backers) < len(enrollment.members)
 
     def _join(self, enrolled: Enrolled) -> list[Effect]:
         """Join a session: deal under masks, and set the deadlines for getting ready."""
@@ -402,11 +448,15 @@ class Enroll:
         return [*effects, *self._await_ready(enrolled)]
 
     def _take_deals(self, enrolled: Enrolled) -> bytes | None:
-        """Check the deals that arrived; return the digest of all deals once they are here, zeros without masks."""
+        """Check the deals that have arrived, and return the digest of all deals, which `Ready` names.
+
+        None means that this peer cannot get ready: a deal is missing or wrong.
+        """
         if self.secrets is None:
-            return bytes(32) if self.context.masks is None else None
+            return _NO_DEALS if self.context.masks is None else None
         deals = self.context.statements.signed(Deal, enrolled.id)
         if self.context.terms.guards.proves_lies and self.context.deadlines.is_due(Wait.DEALS):
+            # Note once whose deals were late. They are blamed if this attempt fails.
             self.blame.overdue.setdefault(enrolled.id, set(enrolled.members) - deals.keys())
         for dealer in enrolled.members:
             if dealer in deals and dealer not in self.secrets.accepted and dealer not in self.context.suspects:
@@ -421,7 +471,9 @@ class Enroll:
         return hashlib.sha256(b"".join(deals[dealer].digest() for dealer in enrolled.members)).digest()
 
     def _complain(self, enrolled: Enrolled, deal: Statement) -> bool:
-        """Prove that a member dealt something wrong, by keys with which this peer will never mask anything.
+        """Prove that a member's deal is wrong, by publishing the keys of this peer with which anybody can open it.
+
+        That is safe, because this peer will never mask anything with these keys.
 
         Returns:
             Whether this peer did; then it never gets ready for this session.
@@ -436,7 +488,7 @@ class Enroll:
         return True
 
     def _show_deals(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> list[Effect]:
-        """Show all what this peer holds, if members are ready with different deals: somebody may have signed two."""
+        """Send the group all deals, if members are ready with different ones. That exposes a dealer who signed two."""
         context = self.context
         do_deals_differ = len({each.deals for each in ready.values()}) > 1
         if self._are_deals_shown or not context.terms.guards.proves_lies or not do_deals_differ:
@@ -445,10 +497,10 @@ class Enroll:
         return context.show((Deal, Ready), enrolled.id, context.terms.group)
 
     def _show_enrollment(self, enrolled: Enrolled) -> list[Effect]:
-        """Show the enrollment to members that have not joined in time, before the attempt counts against them.
+        """Send the adverts and enrollments to members that have not joined, a stage before their deals are overdue.
 
-        Its leader may have signed another one for them. Then they would never ask for this one. And a liar may have
-        hidden its advert from a member that asks only at long intervals. This leaves a stage until a deal is overdue.
+        They may be honest, and should not be blamed. The leader may have sent them another enrollment, so that they
+        never ask for this one. Or a liar may have hidden its advert from them, without which they cannot join.
         """
         context = self.context
         signed = self.context.statements.signed
@@ -464,13 +516,14 @@ class Enroll:
         convictions = [each for each in self.context.convictions.values() if each.is_about(enrolled.attempt)]
         # The last statement of such a proof is the complaint.
         complained = {each.proof[-1].signer for each in convictions if each.lie in (Lie.DEAL, Lie.COMPLAINT)}
-        return not complained.intersection(enrolled.members) <= ready.keys()
+        return any(who in complained and who not in ready for who in enrolled.members)
 
     def _find_began(self, enrolled: Enrolled) -> Began | None:
-        """Return the proof that a session began. Make room for the `Ready` that a suspect has signed for others."""
+        """Return the proof that a session has begun, which is the same `Ready` from all members; None if it has not."""
         context = self.context
         ready = self.context.statements.of(Ready, enrolled.id)
-        # Equivocation: a false `Ready` for this peer alone would keep it out of a session that has begun.
+        # A liar could keep this peer out of a session that has begun, by sending it another `Ready` than the others
+        # got. So once somebody has uploaded, a suspect's differing `Ready` is dropped, and the right one can come in.
         if context.terms.me in ready and context.statements.signed(Commitments, enrolled.id):
             for who in context.suspects & ready.keys():
                 if ready[who] != ready[context.terms.me]:
@@ -492,6 +545,7 @@ class Enroll:
         self.began = self._find_began(enrolled)
         if self.began is not None:
             adverts = context.statements.of(Advert, self.attempt)
+            # The uploads are due when the slowest member has trained.
             training = max(min(adverts[member].seconds, terms.patience) for member in enrolled.members)
             context.set_for_transfer(Wait.COLLECT, enrolled, training + 2 * deadlines.stage, vectors=1)
             return effects
@@ -500,30 +554,43 @@ class Enroll:
     def _wait_or_give_up(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> list[Effect]:
         """Go on waiting for the members that are not ready, or go to a later attempt."""
         context = self.context
-        terms = context.terms
         deadlines = context.deadlines
         # Members that have uploaded have seen that all are ready, and will pass that on to this peer.
         others_began = bool(context.statements.signed(Commitments, enrolled.id))
-        # A liar can claim an upload, to keep this peer out of the next attempt.
-        uploaders = context.statements.signed(Commitments, enrolled.id).keys() & ready.keys() & set(enrolled.members)
-        has_credible_upload = any(ready[who] == ready.get(terms.me) for who in uploaders)
-        if not has_credible_upload and self._follow_attempts():
+        if not self._has_credible_upload(enrolled, ready) and self._follow_attempts():
             return []
         if not others_began and self._is_hopeless(enrolled, ready):
             return self._try_again()
-        # Others pass on what a dead member said. Waiting longer for it would take longer than those that are through
-        # with this round wait in the next one for members that live.
-        silent = set(enrolled.members) - set(ready) - {terms.me}
-        is_gone = any(who not in context.reached or context.is_ahead(who) for who in silent)
-        was_gone = deadlines.lasts(Wait.SILENT_GONE, is_gone, deadlines.stage)
-        is_over = deadlines.is_due(Wait.READY_ANYWAY) or (deadlines.is_due(Wait.READY) and was_gone)
+        is_over = self._has_waited_enough(enrolled, ready)
         if is_over and (not others_began or deadlines.is_due(Wait.OTHERS_BEGAN)):
             return self._try_again()
         if others_began:
             deadlines.set(Wait.OTHERS_BEGAN, 3 * deadlines.stage)
         return []
 
+    def _has_credible_upload(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> bool:
+        """Return whether a member has uploaded that signed the same `Ready` as this peer.
+
+        Any other upload may be a liar's, made to keep this peer out of the next attempt.
+        """
+        context = self.context
+        uploaders = context.statements.signed(Commitments, enrolled.id).keys() & ready.keys() & set(enrolled.members)
+        return any(ready[who] == ready.get(context.terms.me) for who in uploaders)
+
+    def _has_waited_enough(self, enrolled: Enrolled, ready: Mapping[int, Ready]) -> bool:
+        """Return whether the wait for `Ready` is over. It is shorter if a member that is not ready is gone.
+
+        Such a member has lost its link, or is in a later round. By the earlier deadline, others have passed on what it
+        had signed. Waiting longer would make this peer late for the next round.
+        """
+        context = self.context
+        deadlines = context.deadlines
+        not_ready = set(enrolled.members) - set(ready) - {context.terms.me}
+        is_one_gone = any(who not in context.reached or context.is_ahead(who) for who in not_ready)
+        was_gone_for_a_stage = deadlines.lasts(Wait.SILENT_GONE, is_one_gone, deadlines.stage)
+        return deadlines.is_due(Wait.READY_ANYWAY) or (deadlines.is_due(Wait.READY) and was_gone_for_a_stage)
+
     def measure(self, now: float) -> None:
-        """Measure how long another member took to get ready."""
+        """Note how long another member took to get ready. The length of a stage is estimated from such times."""
         if self._joined_at is not None:
             self.context.deadlines.patience = self.context.deadlines.patience.after(now - self._joined_at)

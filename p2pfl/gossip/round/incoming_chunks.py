@@ -1,0 +1,112 @@
+"""Decides which of the payloads that other members offer a peer accepts, and has the accepted ones hashed.
+
+A member first announces a payload by a small `Chunk` message. `Session` asks `refusal` whether to read the bytes, and
+passes them to `receive` once they are here. Hashing runs in the background, and `Session` stores its outcome in
+`Holdings`. `Chunk.part` says what the payload is:
+
+    UPLOAD      one chunk of the sender's vector, for this peer to sum
+    RESULT      the sum of one chunk over all members
+    SUMMANDS    the uploads behind a result, which this peer has asked for to check that sum
+    FORWARDED   a third member's upload, which `stages/forward.py` asks for and receives
+"""
+
+import numpy as np
+
+from p2pfl.core.errors import Malformed, TooLarge
+from p2pfl.core.machine import Block, Compute, Effect, Payload
+from p2pfl.core.statements import Result
+from p2pfl.core.wire import Chunk, Part
+from p2pfl.gossip.round.chunks import digest, sane_digest
+from p2pfl.gossip.round.context import Step
+from p2pfl.gossip.round.holdings import MAX_COPIES, STAR_CHUNK, Holdings
+
+_FLOAT32_BYTES = 4
+
+
+def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
+    """Return why a payload that a member offers is refused; None to accept it.
+
+    Raises:
+        TooLarge: it is longer than such a chunk can be.
+        Malformed: it is shorter, or the sender may not send it.
+    """
+    number = chunk.chunk
+    if chunk.session != holdings.enrolled.id:
+        return "it belongs to another session"
+    if chunk.part is Part.SUMMANDS:
+        return _summands_refusal(holdings, sender, chunk)
+    if number >= len(holdings.chunks):
+        raise Malformed(f"offered chunk {number}, but there are only {len(holdings.chunks)} chunks")
+    size = holdings.enrolled.format.size(number)
+    # The length is checked before anything is allocated, so that a sender cannot exhaust the memory.
+    if chunk.length != size:
+        kind = TooLarge if chunk.length > size else Malformed
+        raise kind(f"offered a chunk of {chunk.length} bytes instead of {size}")
+    if chunk.part is Part.FORWARDED:
+        return "this peer did not ask for it"
+    if chunk.part is Part.RESULT:
+        return _result_refusal(holdings, sender, number)
+    return _upload_refusal(holdings, sender, number)
+
+
+def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
+    # In a group, the uploads of all members in the sum come together. The center of a star shows one at a time.
+    uploads = 1
+    if not holdings.context.are_uploads_shown and holdings.certificate:
+        uploads = len(holdings.certificate.survivors)
+    is_asked = (chunk.chunk, sender) in holdings.asked and chunk.length == uploads * holdings.size(chunk.chunk)
+    return None if is_asked else "this peer did not ask for it"
+
+
+def _result_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
+    if holdings.is_result_coming(number) or holdings.has_result(number):
+        return "it has already arrived"
+    if holdings.result_copies[number, sender] >= MAX_COPIES:
+        return "it has already arrived"
+    # The signature travels apart from the payload. Only the two members that may sum the chunk can send before it.
+    is_signed = number in holdings.context.statements.signed(Result, holdings.enrolled.id)
+    return None if is_signed or sender in holdings.enrolled.holders(number) else "its result is not signed yet"
+
+
+def _upload_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
+    if sender not in holdings.enrolled.members:
+        raise Malformed("uploaded to a session of which it is not a member")
+    if not holdings.is_member:
+        return "this peer is not a member of the session"
+    if not holdings.needs_uploads(number):
+        return "the chunk is already summed"
+    if holdings.has_upload(number, sender):
+        return "it has already arrived"
+    if holdings.is_closed and not holdings.is_missing(number, sender):
+        return "this peer has already signed its acknowledgement"
+    return None if holdings.is_for_me(number, sender) else "it is for another aggregator"
+
+
+def receive(holdings: Holdings, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
+    """Note that an accepted payload has arrived, and return the background work that hashes it."""
+    context = holdings.context
+    number = chunk.chunk
+    data = holdings.enrolled.format.read(payload)
+    if chunk.part is Part.RESULT:
+        holdings.hashing_results.add(number)
+        holdings.result_copies[number, sender] += 1
+        return [Compute(context.key(Step.RESULT, number), lambda: (data, digest(data)), data.nbytes)]
+    if chunk.part is Part.SUMMANDS:
+        return _receive_summands(holdings, sender, number, data)
+    holdings.hashing_uploads.add((number, sender))
+    key = context.key(Step.UPLOAD, number, sender)
+    return [Compute(key, lambda: (data, holdings.commitment_to(data)), data.nbytes)]
+
+
+def _receive_summands(holdings: Holdings, sender: int, number: int, data: Payload) -> list[Effect]:
+    context = holdings.context
+    holdings.asked.discard((number, sender))
+    holdings.answered.add((number, sender))
+    if context.are_uploads_shown:  # A star's center has sent one upload, and `number` is the position of its uploader.
+        key = context.key(Step.SHOWN, STAR_CHUNK, holdings.enrolled.members[number])
+        return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
+    values = holdings.enrolled.format.size(number) // _FLOAT32_BYTES
+    uploads = np.asarray(data, np.float32).reshape(-1, values)
+    min_weight = context.terms.min_weight
+    key = context.key(Step.SUMMANDS, number, sender)
+    return [Compute(key, lambda: tuple((each, sane_digest(each, min_weight)) for each in uploads), data.nbytes)]
