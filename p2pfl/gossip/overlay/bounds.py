@@ -1,8 +1,14 @@
-"""How far neighbors can move a peer's model on a fixed graph. `machine.py` has each round's average computed here.
+"""Limits how far dishonest neighbors can move a peer's model, when peers average on a fixed graph.
 
-The *norm bound* is how far one round may move a model (`gossip/norm_bound.py`). Distances are counted in such bounds,
-and beyond `FAR` of them a vector is almost certainly false. In training, each round has its own bound. The rounds after
-it, in which peers only *settle* on one model, share a single one.
+In each round, `machine.py` hands the neighbors' vectors to `Bounds.adopted`, which averages and clips them. The *norm
+bound* is the L2 distance by which one round may move a model: a few honest training steps (`gossip/norm_bound.py`).
+
+* In a training round, the average is clipped to a ball around this peer's present model.
+* After training, peers only average until their models agree, which is called *settling*. All averages of these rounds
+  are clipped to one ball, around the model with which this peer ended its training.
+
+`clipped` also returns how far a vector was from the center, in radii of the ball. Above 1 it was outside. Above `FAR`
+it is *far*: almost certainly false.
 """
 
 from collections.abc import Mapping
@@ -30,31 +36,43 @@ class Bounds:
 
     Attributes:
         missed: in how many rounds this peer has averaged with nobody, so that the others may be farther away.
-        steps: this peer's own steps, and the norm bound that follows from them.
+        steps: gives the norm bound. If the charter sets none, it follows from the lengths of this peer's updates.
     """
 
     def __init__(self, plan: Plan, initial: Vector) -> None:
         self.missed = 0
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._plan = plan
-        # Steps are in every average from their own round on, so the bound counts one step for each round.
+        # A second limit, on the distance from the initial model. On a graph, an honest average moves by at most one
+        # training step in each round, which `shares=1.0` says.
         self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._after_training: Vector | None = None
         """This peer's model at the end of training; None before."""
         self._far_neighbors: set[PeerId] = set()
-        """The neighbors whose vectors were far from it, and count no more."""
-        self._spare_bounds = 0.0
-        """How many bounds of skipped rounds this peer has not used yet."""
+        """The neighbors that sent a far vector while settling. They are left out of all later averages."""
+        self._catch_up = 0.0
+        """The distance that this peer may move in addition to a round's norm bound, in norm bounds; see `skip`."""
 
     def skip(self, rounds: int) -> None:
-        """Count rounds that this peer jumps over. Without their bounds, it would draw its neighbors back to itself."""
+        """Note that this peer has fallen behind, and jumps over some rounds.
+
+        Its neighbors have trained on meanwhile, so it may move one more norm bound for each of these rounds. Otherwise
+        its old model would pull them back.
+        """
         self.missed += rounds
-        self._spare_bounds += rounds
+        self._catch_up += rounds
 
     def adopted(
         self, own: Vector, others: Mapping[PeerId, Vector], weights: Mapping[PeerId, float], round: Round
     ) -> Average:
-        """Return the average that this peer takes over in a round; see `average` for the arguments."""
+        """Return the weighted average of this peer's vector and its neighbors', clipped to the bounds.
+
+        Args:
+            own: this peer's vector, float32 [parameters].
+            others: the vectors that its neighbors have sent.
+            weights: the mixing weight of each neighbor.
+            round: the round's number. From `plan.rounds` on, peers settle.
+        """
         result = average(own, others, weights)
         bound = self.steps.bound
         vector = result.vector
@@ -64,67 +82,80 @@ class Bounds:
                 vector = self._in_training(bound, vector, own, heard, weights)
             else:
                 vector = self._in_settling(bound, vector, own, heard, weights)
-            vector = self._with_near_statistics(bound, vector, own)
+            vector = self._with_clipped_statistics(bound, vector, own)
         if self._total_bound is not None:
             vector = self._total_bound.limit(vector, round)
         return replace(result, vector=vector)
 
-    def _with_near_statistics(self, bound: NormBound, mean: Vector, own: Vector) -> Vector:
-        """Limit statistics such as those of batch norm. Only models that were trained under masks have this bound."""
+    def _in_training(
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Clip the average `mean` of a training round to a ball around this peer's vector."""
+        bounds_allowed = 1 + self._catch_up
+        radius = bound.radius(bounds_allowed)
+        mean, radii_away = clipped(mean, own, radius, bound.values)
+        self._use_catch_up(bounds_allowed, radii_away)
+        self.steps.note_average(radii_away)
+        if radii_away > FAR:
+            # A false vector dominates the average. Clip each vector by itself, so that the honest ones still count.
+            near = {peer: step_toward(vector, own, radius, bound.values)[0] for peer, vector in others.items()}
+            mean = average(own, near, weights).vector
+        if radii_away > 1:
+            # With gradient tracking, half of the vector is a tracker, in which false values would stay for ever.
+            return bound.without_tracker(mean)
+        return mean
+
+    def _use_catch_up(self, bounds_allowed: float, radii_away: float) -> None:
+        """Reduce the extra distance from skipped rounds after a move. It stays 0 if no rounds were skipped."""
+        bounds_away = radii_away * bounds_allowed
+        if bounds_away > 1:  # This peer is still catching up, and keeps the share of the radius that it did not use.
+            self._catch_up = bounds_allowed * max(0.0, 1 - radii_away)
+        elif radii_away != 0:  # It has caught up. A distance of 0 would only mean that no neighbor was heard.
+            self._catch_up = 0.0
+
+    def _in_settling(
+        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
+    ) -> Vector:
+        """Clip the average `mean` of a settling round to a ball around this peer's model at the end of training.
+
+        The ball does not move with the model. Otherwise a neighbor that always sends the same vector would draw all
+        models to it, round by round, and no training would undo that. Honest peers still reach one model if their balls
+        overlap. A neighbor that sends a far vector is dropped for good, since it would hold the model at the edge.
+        """
+        if self._after_training is None:
+            self._after_training = own
+        radius = bound.radius(self._mixing_time + self.missed)
+        clip = partial(clipped, center=self._after_training, radius=radius, values=bound.values)
+        mean, mean_radii_away = clip(mean)
+        if mean_radii_away <= 1 and not self._far_neighbors:
+            return mean
+        for peer, vector in others.items():
+            _, radii_away = clip(vector)
+            if radii_away > FAR:
+                self._far_neighbors.add(peer)
+        near = {peer: vector for peer, vector in others.items() if peer not in self._far_neighbors}
+        mean, _ = clip(average(own, near, weights).vector)
+        return mean
+
+    def _with_clipped_statistics(self, bound: NormBound, mean: Vector, own: Vector) -> Vector:
+        """Clip values such as the running means of batch norm, if the bound has separate limits for them.
+
+        Only models that were trained with masked sums have such limits; see `gossip/statistics_bound.py`.
+        """
         statistics = bound.statistics
         if statistics is None:
             return mean
         center = own if self._after_training is None else self._after_training
         rounds = self._mixing_time + self.missed
-        allowed = statistics.allowed(center, statistics.of(center), rounds, bound.radius(rounds))
-        return statistics.limited(mean, center, allowed)
-
-    def _in_training(
-        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
-    ) -> Vector:
-        """Limit an average. If it is far, limit each neighbor's vector instead, so that the honest ones still count."""
-        rounds = 1 + self._spare_bounds
-        radius = bound.radius(rounds)
-        mean, distance = clipped(mean, own, radius, bound.values)
-        # Ordinarily there are no spare bounds, `rounds` is 1, and the next lines leave it so.
-        bounds_away = distance * rounds  # `distance` is in radii
-        if bounds_away > 1:  # The neighbors are still more than one round's bound away: keep what was not used.
-            self._spare_bounds = rounds * max(0.0, 1 - distance)
-        elif distance != 0:  # This peer has reached its neighbors, so the rest expires.
-            self._spare_bounds = 0.0
-        self.steps.note_average(distance)
-        if distance > FAR:
-            near = {peer: step_toward(vector, own, radius, bound.values)[0] for peer, vector in others.items()}
-            mean = average(own, near, weights).vector
-        return bound.without_tracker(mean) if distance > 1 else mean
-
-    def _in_settling(
-        self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
-    ) -> Vector:
-        """Limit an average after training.
-
-        A neighbor that always sends the same vector would draw all models to it, and no steps would undo that. So all
-        these rounds have one bound together. Honest peers still agree if any model is within the bounds of all. A far
-        neighbor cannot be reached, so it does not count from then on: on its way back it would use up the bound.
-        """
-        if self._after_training is None:
-            self._after_training = own
-        radius = bound.radius(self._mixing_time + self.missed)
-        limited = partial(clipped, center=self._after_training, radius=radius, values=bound.values)
-        mean, distance = limited(mean)
-        if distance <= 1 and not self._far_neighbors:
-            return mean
-        for peer, vector in others.items():
-            _, radii_away = limited(vector)
-            if radii_away > FAR:
-                self._far_neighbors.add(peer)
-        near = {peer: vector for peer, vector in others.items() if peer not in self._far_neighbors}
-        mean, _ = limited(average(own, near, weights).vector)
-        return mean
+        max_changes = statistics.allowed(center, statistics.of(center), rounds, floor=bound.radius(rounds))
+        return statistics.limited(mean, center, max_changes)
 
     @cached_property
     def _mixing_time(self) -> float:
-        """How many steps apart honest models can be: 1 / gap, as each round takes that share off their differences."""
+        """By how many rounds of training honest models can differ: 1 / the spectral gap of the mixing matrix.
+
+        Each round adds a step to their differences, and averaging takes the share `gap` off them.
+        """
         graph = self._plan.graph
         weights = np.zeros((len(graph), len(graph)))
         for one, other in graph.edges:
