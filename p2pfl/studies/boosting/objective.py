@@ -1,7 +1,20 @@
-"""The loss that trees lower, and its gradients as integers: log loss for classes, and squared error for a number.
+"""The loss function of gradient-boosted trees: squared error for a numeric target, and log loss for classes.
 
-A row has one margin, or with more than two classes one for each. Powers of two keep the integers in range for any
-unit of the target and the weights, and change no digit.
+The study "trees" first calls `pooled_objective`, in which all members find the target's mean and scale together. Each
+member then keeps the `Predictions` for its own rows, and gets from them the gradients for the next tree.
+
+A *margin* is the raw score that the trees give a row. What it means depends on `classes`:
+
+    classes   the target is     margins of a row   prediction
+    0         a number          1                  the margin itself
+    2         a class of two    1                  its sigmoid, the probability of the second class
+    more      a class           one per class      their softmax
+
+Members add up gradients in masked sums of integers, so these are fixed-point numbers, in which `UNIT` stands for 1. To
+keep them in range, the target and the weights are divided by powers of two, which causes no rounding.
+
+A function that returns `Sums[T]` is a generator that all members run in step. It yields this member's numbers, gets
+back their *pooled* sum over all members, and finally returns a T.
 """
 
 import math
@@ -18,15 +31,15 @@ from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.sums import total_of
 
 LARGEST_SLOPE = 2.0**35
-"""Integer gradients are cut off here: at 30,000 deviations of a number, or such a weight."""
+"""Fixed-point gradients are clipped here: at an error of 30,000 standard deviations, or 30,000 mean weights."""
 LARGEST_LOSS = 2.0**50
-"""A row's integer loss is cut off here: the square of these 30,000 deviations."""
+"""A row's fixed-point loss is clipped here: at the square of such an error."""
 LOWEST_MARGIN = -60
 """Keeps `exp` finite."""
 LEAST_PROBABILITY = 1e-15
 """Keeps the log loss of a certain, wrong prediction finite."""
 LEAST_COUNTED_WEIGHT = 1 / 16
-"""As a share of the mean weight. Lighter rows are no cover for a heavy one in a weighted sum."""
+"""A row with less than this share of the mean weight does not help to hide the other rows of a weighted sum."""
 
 
 @dataclass(frozen=True)
@@ -34,9 +47,9 @@ class Predictions:
     """A member's rows with the margins that the trees so far give them.
 
     Attributes:
-        classes: their number; 0 if the target is a number.
-        truth: float64 [margins, rows]: the scaled number, or 1 for the row's class.
-        weights: [rows], in units of the histograms.
+        classes: the number of classes; 0 if the target is a number.
+        truth: float64 [margins, rows]: what should be predicted: the scaled number; or 1 for the row's class, else 0.
+        weights: [rows], in fixed point: a row of about the mean weight has `UNIT`.
         margins: float64 [margins, rows]. Whoever grows a tree adds its outputs.
     """
 
@@ -70,12 +83,12 @@ class Predictions:
         return slopes
 
     def loss(self) -> int:
-        """Return the weighted sum of the log losses or of the squared errors, in units of the histograms."""
+        """Return the weighted sum of the log losses or of the squared errors, in fixed point."""
         means = self._means()
         if not self.classes:
             losses = (means - self.truth)[0] ** 2
         elif self.classes == 2:
-            of_true_class = np.abs(1 - self.truth[0] - means[0])
+            of_true_class = np.abs(1 - self.truth[0] - means[0])  # p where the truth is 1, and else 1 - p
             losses = -np.log(of_true_class.clip(LEAST_PROBABILITY))
         else:
             of_true_class = (means * self.truth).sum(0)
@@ -88,12 +101,13 @@ class Objective:
     """What all members know of the target before the first tree.
 
     Attributes:
-        classes: their number; 0 if the target is a number.
+        classes: the number of classes; 0 if the target is a number.
         rows: the pooled numbers of training and of held-out rows.
-        total_weights: of these two.
+        total_weights: the pooled weights of training and of held-out rows, [2].
         weight_scale: a power of two near the mean weight, by which weights are divided.
-        base: see `Forest`.
-        first_margins: each margin without trees.
+        base: the prediction without trees, as the model file stores it: about the mean of a number, or the share of the
+            second of two classes. The file has room for one value only, so with more classes it is 0.
+        first_margins: the margins with which every row begins, [margins].
         target_scale: a power of two near the deviation of a number, by which it is divided.
     """
 
@@ -124,7 +138,7 @@ class Objective:
     def in_target_units(self, trees: list[list[Node]]) -> list[list[Node]]:
         """Undo the scaling in the trees, and return them."""
         for number, tree in enumerate(trees):
-            # With more than two classes, the first tree of each carries its first margin; see `Forest.base`.
+            # With more than two classes, `base` cannot hold the first margins. Each goes into its class's first tree.
             carries_first_margin = self.classes > 2 and number < self.classes
             shift = float(self.first_margins[number]) if carries_first_margin else 0.0
             for node in tree:
@@ -135,35 +149,36 @@ class Objective:
 
 
 def pooled_objective(
-    member: StudyMember, target: str, y: Array, weights: Array, is_held: Array, classes: int
+    member: StudyMember, target: str, y: Array, weights: Array, is_held_out: Array, classes: int
 ) -> Sums[Objective]:
     """Return the objective for all members' rows.
 
     Args:
-        member: gives `min_rows`.
-        target: its name.
+        member: this member.
+        target: the name of the target column, for messages.
         y: this member's numbers, or positions of classes; float64 [rows].
         weights: [rows].
-        is_held: which rows are held out.
-        classes: their number; 0 if the target is a number.
+        is_held_out: which rows are held out.
+        classes: the number of classes; 0 if the target is a number.
 
     Raises:
         NoAnswer: the target is constant, or too few rows have a weight.
     """
-    own_rows = np.bincount(is_held, minlength=2)
-    own_weights = np.bincount(is_held, weights, 2)
-    # No floor guards the sums below, or the loss. A few rows must outweigh neither the rest of their members' rows, nor
-    # those of all members.
-    yield from _verify_enough_rows(member, weights, is_held, own_weights / own_rows.clip(1))
-    rows = (yield SumRequest("rows", own_rows)).tolist()
-    total_weights = yield from total_of("weights", own_weights)
+    # The counts and sums here are pairs: first for the training rows, then for the held-out rows.
+    local_rows = np.bincount(is_held_out, minlength=2)
+    local_weights = np.bincount(is_held_out, weights, 2)
+    # All members see the weighted sums below, and the loss. If a few rows had nearly all the weight, these would reveal
+    # their values. That is tested twice: against each member's own mean weight, and then against the pooled one.
+    yield from _verify_enough_rows(member, weights, is_held_out, local_weights / local_rows.clip(1))
+    rows = (yield SumRequest("rows", local_rows)).tolist()
+    total_weights = yield from total_of("weights", local_weights)
     training_rows, held_rows = rows
     training_weight, held_weight = total_weights
     if not training_weight or (held_rows and not held_weight):
         raise NoAnswer("no training or no held-out row has a weight above 0; use more rows")
-    yield from _verify_enough_rows(member, weights, is_held, total_weights / np.maximum(rows, 1))
+    yield from _verify_enough_rows(member, weights, is_held_out, total_weights / np.maximum(rows, 1))
     weight_scale = _power_of_two_near(training_weight / training_rows)
-    y, weights = y[~is_held], weights[~is_held]
+    y, weights = y[~is_held_out], weights[~is_held_out]
 
     if not classes:
         base, target_scale = yield from _base_and_scale(target, y, weights, training_weight)
@@ -175,13 +190,14 @@ def pooled_objective(
     return Objective(classes, rows, total_weights, weight_scale, 0.0, _as_float32(np.log(shares)))
 
 
-def _verify_enough_rows(member: StudyMember, weights: Array, is_held: Array, mean_weights: Array) -> Sums[None]:
-    """Raise `NoAnswer` if the training rows that have a real weight are a small cell, or the held-out ones.
+def _verify_enough_rows(member: StudyMember, weights: Array, is_held_out: Array, mean_weights: Array) -> Sums[None]:
+    """Raise `NoAnswer` if too few training rows, or too few held-out rows, have a weight that is not negligible.
 
-    `mean_weights` [2] are those of the training and of the held-out rows. Far lighter rows do not count.
+    `mean_weights` [2] are those of the training and of the held-out rows. `small_cells` tests whether a pooled count is
+    below the study's minimum, without revealing it.
     """
-    is_counted = weights > LEAST_COUNTED_WEIGHT * mean_weights[is_held.astype(int)]
-    has_few_training, has_few_held = yield from small_cells(member, np.bincount(is_held[is_counted], minlength=2))
+    is_counted = weights > LEAST_COUNTED_WEIGHT * mean_weights[is_held_out.astype(int)]
+    has_few_training, has_few_held = yield from small_cells(member, np.bincount(is_held_out[is_counted], minlength=2))
     if has_few_training:
         raise NoAnswer(f"too few training rows carry the weight; use more rows or other --weights, or {LOWER_MIN_ROWS}")
     if has_few_held:
@@ -208,7 +224,7 @@ def _base_and_scale(target: str, y: Array, weights: Array, total_weight: float) 
     if deviation <= ROUNDING * abs(mean):
         raise _constant_target(target)
     scale = _power_of_two_near(deviation)
-    # On a coarse grid, the random last bits of the mean do not reach the model.
+    # The last bits of a pooled mean are random. Rounding to 1/1024 of the scale keeps them out of the model.
     base = float(np.float32(round(mean / scale * 1024) / 1024 * scale))
     return base, scale
 
@@ -223,6 +239,7 @@ def _as_float32(values: Array) -> Array:
 
 
 def _power_of_two_near(size: float) -> float:
-    """Return a power of two near `size`. The factor keeps sizes such as exactly 1 away from where rounding decides."""
+    """Return a power of two near `size`."""
+    # This rounds down. With the factor of about sqrt(2), both 0.9999 and 1.0001 give 1, in spite of rounding errors.
     _, exponent = math.frexp(1.4 * size)
     return 2.0 ** (exponent - 1)

@@ -20,7 +20,8 @@ import numpy as np
 
 from p2pfl.core.study import Array, Sums
 from p2pfl.studies.answer import Answer, Cell, Table
-from p2pfl.studies.kinds.describe import Describe, Key
+from p2pfl.studies.column_summaries import Key
+from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.noisy.cells import groups_of
 from p2pfl.studies.noisy.describe_groups import Groups, large_groups
 from p2pfl.studies.noisy.errors import STANDS_OUT, Estimate, count_note, estimate_of, intervals_table, quantile_of
