@@ -1,11 +1,21 @@
-"""Finds the terms of a column that fit all members, from their summaries of it (`summary.py`). `draft.py` uses them.
+"""Proposes one description of each column that fits the tables of all members, for a new charter (`draft.py`).
 
-Terms are returned as the keys of a charter's `ColumnTerms` or `TargetTerms`, with lines for a person to review.
+Members do not show their rows. Each sends a `ColumnSummary` of each column, of which this file uses:
+
+    kind        "number", "category", or "unused" if it cannot be an input; `why` then has the reason
+    low, high   a wide range around the numbers; `beyond` says whether a few lie outside
+    size        the typical magnitude of the numbers
+    values      the values of a category, or of a number with only a few; `rare` says whether rarer ones are left out
+    exact       values whose spelling counts, so that they are not merged with similar ones
+    codes       cells that stand for a missing value
+
+The common description, the column's *terms*, is a dict with the keys of `ColumnTerms` or `TargetTerms`. It comes with
+remarks for a person to review. Texts are compared `folded`: without letter case and other differences of notation.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -52,53 +62,74 @@ class Member:
         return self.summary.columns[same[0]] if len(same) == 1 else None
 
 
+class _Input(NamedTuple):
+    """The terms of a column that becomes an input of the model, and remarks to review."""
+
+    terms: dict[str, Any]
+    remarks: list[str]
+
+
+class _LeftOut(NamedTuple):
+    """Why a column cannot be an input."""
+
+    reason: str
+
+
 def input_terms(members: Sequence[Member], target: str | None) -> tuple[dict[str, dict[str, Any]], list[Note]]:
     """Return the terms of all columns but the target that all members have, and what to review."""
-    review: list[Note] = []
+    names, review = _column_names(members, target)
     proposed: dict[str, dict[str, Any]] = {}
-    # Names that differ only in letter case are one column, which keeps the first spelling.
-    names = {} if target is None else {folded(target): target}
-    for member in members:
-        for name in member.summary.columns:
-            spelling = names.setdefault(folded(name), name)
-            if spelling != name and spelling in member.summary.columns:
-                review.append(
-                    Note("column_left_out", f"left out: {member.file} also has {spelling!r}; rename one", name)
-                )
-    for name in (name for name in names.values() if name != target):
-        column, lines = _input(name, members)
-        if column is None:
-            review += [Note("column_left_out", f"left out: {line}", name) for line in lines]
-        else:
-            proposed[name] = column
-            review += [Note("review", line, name) for line in lines]
+    for name in names:
+        match _input(name, members):
+            case _LeftOut(reason):
+                review.append(Note("column_left_out", f"left out: {reason}", name))
+            case _Input(terms, remarks):
+                proposed[name] = terms
+                review += [Note("review", remark, name) for remark in remarks]
     return proposed, review
 
 
-def _input(name: str, members: Sequence[Member]) -> tuple[dict[str, Any] | None, list[str]]:
-    """Return the terms of a column that all members have, and what to review; or None, and why it is no input."""
+def _column_names(members: Sequence[Member], target: str | None) -> tuple[list[str], list[Note]]:
+    """Return the names of all members' columns but the target, and a note on each name that clashes with another.
+
+    Names that differ only in letter case are one column, which keeps the first spelling.
+    """
+    clashes: list[Note] = []
+    first_spellings = {} if target is None else {folded(target): target}
+    for member in members:
+        for name in member.summary.columns:
+            first = first_spellings.setdefault(folded(name), name)
+            if first != name and first in member.summary.columns:
+                clashes.append(Note("column_left_out", f"left out: {member.file} also has {first!r}; rename one", name))
+    return [name for name in first_spellings.values() if name != target], clashes
+
+
+def _input(name: str, members: Sequence[Member]) -> _Input | _LeftOut:
+    """Return the terms of a column, or why the members' tables cannot share it."""
     columns = {}
     for member in members:
         column = member.find(name)
         if column is None:
-            return None, [f"{member.file} does not have it"]
+            return _LeftOut(f"{member.file} does not have it")
         if column.kind == "unused":
             where = f" ({member.file})" if len(members) > 1 else ""
-            return None, [f"it {column.why}{where}"]
+            return _LeftOut(f"it {column.why}{where}")
         columns[member.file] = column
     summaries = list(columns.values())
     has_empty_cells = any(column.missing for column in summaries)
     missing = {"missing": "zero" if has_empty_cells else "refuse", **_missing_codes(summaries)}
     if all(column.kind == "number" for column in summaries) or _is_flag(summaries):
-        return {"kind": "number", **_range(summaries), **missing}, _unit_warnings(columns)
-    if with_numbers := [each for each, column in columns.items() if not column.values]:
-        return None, [f"it holds numbers in {with_numbers[0]}, and text in others"]
+        return _Input({"kind": "number", **_range(summaries), **missing}, _unit_warnings(columns))
+    # Some member has a category. A column of numbers can join it only if its summary lists its values.
+    files_without_values = [file for file, column in columns.items() if not column.values]
+    if files_without_values:
+        return _LeftOut(f"it holds numbers in {files_without_values[0]}, and text in others")
     values, lines = _united_values(summaries)
     terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing}
     if any(column.rare for column in summaries):
         terms |= {"other": True}
         lines.append("values in few rows count as other; add those that all members use")
-    return terms, lines
+    return _Input(terms, lines)
 
 
 def target_terms(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
@@ -107,10 +138,16 @@ def target_terms(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[st
     all_list_values = all(column.values for column in summaries)
     is_binary = all(_are_yes_and_no(column.values) for column in summaries)
     has_rare_values = any(column.rare for column in summaries) and not is_binary
+    # A numeric target with only a few values, all of which the summaries list, is taken for classes.
     if are_numbers and (has_rare_values or not all_list_values):
         return {"column": name, **_range(summaries), **_missing_codes(summaries)}, "the target, a number"
     if not all_list_values:
         raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
+    return _class_terms(summaries, name, are_numbers=are_numbers)
+
+
+def _class_terms(summaries: Sequence[ColumnSummary], name: str, *, are_numbers: bool) -> tuple[dict[str, Any], str]:
+    """Return the terms of a target with classes, and a line for review."""
     values, lines = _united_values(summaries)
     if len(values) < 2:
         what = f"target {name!r} has {len(values)} value in {'this file' if len(summaries) == 1 else 'these files'}"
@@ -119,16 +156,19 @@ def target_terms(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[st
             hint = f"; describe the tables with --target {name}, which tells both of two classes"
         raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
     # Numbers ascend, and yes comes after no, so that it is class 1.
-    classes = sorted(values, key=lambda value: (_size_of(value) if are_numbers else 0, value.casefold() in YES, value))
+    classes = sorted(
+        values, key=lambda value: (_number_in(value) if are_numbers else 0, value.casefold() in YES, value)
+    )
     remark = f"the target, {len(classes)} classes"
     if len(classes) == 2:
         remark += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
     return {"column": name, "classes": classes, **_missing_codes(summaries)}, "; ".join([remark, *lines])
 
 
-def _size_of(text: str) -> float:
-    """Return a number in any notation, to order classes by."""
-    return float(np.nan_to_num(read_numerals(text_array([text])).values["."][0]))
+def _number_in(text: str) -> float:
+    """Return the number that a text stands for, with a point as the decimal mark; 0 if it is no number."""
+    by_decimal_mark = read_numerals(text_array([text])).values
+    return float(np.nan_to_num(by_decimal_mark["."][0]))
 
 
 def _missing_codes(summaries: Sequence[ColumnSummary]) -> dict[str, Any]:
@@ -141,8 +181,10 @@ def _range(summaries: Iterable[ColumnSummary]) -> dict[str, Any]:
     """Return the terms for a range that holds the numbers of all members, but for a few that are far away."""
     numbers = [column for column in summaries if column.kind == "number"]
     low, high = min(column.low or 0.0 for column in numbers), max(column.high or 0.0 for column in numbers)
-    # Members whose tables the draft has not seen have a few such numbers, too. But a flag of 2 is an error.
-    clips = (low, high) != (0, 1) or any(column.beyond for column in numbers)
+    # Outliers are clipped, not refused: members that join later will have a few, too. The exception is a column that
+    # has only 0 and 1 so far, in which a 2 would be an error.
+    is_zero_or_one = (low, high) == (0, 1)
+    clips = not is_zero_or_one or any(column.beyond for column in numbers)
     notation = next((column.notation for column in numbers if column.notation), None)
     return {"low": low, "high": high, "outside": "clip" if clips else None, "notation": notation}
 
@@ -170,13 +212,18 @@ def _unit_warnings(columns: Mapping[str, ColumnSummary]) -> list[str]:
 
 
 def _united_values(summaries: Sequence[ColumnSummary]) -> tuple[list[str], list[str]]:
-    """Return the values of all members, each once, although they may write it differently; and what to review."""
+    """Return the union of the members' values, with one spelling for each; and remarks on what was merged.
+
+    If all values mean yes or no, such as "Y", "ja" and "0", only two are left. Otherwise values are merged if they are
+    equal when folded.
+    """
     values = [value for column in summaries for value in column.values]
     noes = [value for value in values if value.casefold() in NO | {"0"}]
     yeses = [value for value in values if value.casefold() in YES | {"1"}]
     if not (noes and yeses and _mean_yes_and_no(summaries)):
         return _first_spellings(values, _exact_values(summaries))
     remarks = []
+    # Members may well use different words. A remark is only needed if one table has several for the same answer.
     if any(len(column.values) > 2 for column in summaries):
         for spellings in (noes, yeses):
             different = tuple(dict.fromkeys(spellings))
@@ -186,7 +233,10 @@ def _united_values(summaries: Sequence[ColumnSummary]) -> tuple[list[str], list[
 
 
 def _mean_yes_and_no(summaries: Sequence[ColumnSummary]) -> bool:
-    """Return whether all values are ways to say yes or no. In a single table, letters may be codes: F, N and T."""
+    """Return whether all values are ways to say yes or no.
+
+    If there is only one table, and it has only single letters such as F, N and T, these may be codes for other things.
+    """
     if not all(_are_yes_and_no(column.values) and not column.exact for column in summaries):
         return False
     return len(summaries) > 1 or any(len(value) > 1 for value in summaries[0].values)

@@ -1,7 +1,8 @@
-"""Drafts a training that is like an earlier proposal, for `p2pfl propose --like`. Needs torch.
+"""Drafts the proposal of a training that repeats an earlier one, for `p2pfl propose --like`. Needs torch.
 
-It has that proposal's task, table and initial model. The proposer may change the noise, the *sections* of the charter,
-such as `[training]`, and the terms of the table, such as a column's range.
+A training's settings are a `Charter`. The new one keeps the earlier task and initial model. The proposer may change the
+privacy budget `epsilon`, the charter's sections such as `[training]`, and the description of the table, such as a
+column's range. The `Request` has these changes, the invited members, and the folder for the new proposal's files.
 """
 
 import shutil
@@ -29,12 +30,7 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     """
     given = job_file_of(request)
     before = earlier.charter
-    fixed = given.model_fields_set - {"epsilon", "task", *SECTIONS}
-    fixed |= {f"task.{key}" for key in given.task.model_fields_set - {"table"}}
-    if given.task.table is not None and before.model.seed is None:  # another table needs another model
-        fixed.add("task.table")
-    if fixed:
-        raise InvalidConfig(f"the job: {min(fixed)} does not apply with --like, which keeps the task and the model")
+    _verify_changeable(given, before)
     values = changed_terms(before, given)
     if given.task.table is not None:
         values = merged(values, {"task": {"table": given.task.table}})
@@ -42,9 +38,8 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     model = _write_files(request, earlier, draft)
     draft = draft.model_copy(update={"model": model, "invited": tuple(request.invited)})
     if draft.invited != before.invited:
-        draft = draft.grown(len(before.invited or ()))
-        if "regroup" not in (given.averaging or {}):
-            draft = with_cohorts(draft, range(request.min_members, len(request.invited) + 1))
+        draft = _for_other_members(draft, before, request, given)
+    # The fields of `BaseCharter`, such as the members, are not part of a proposal's terms.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     if before.contributions is not None:
         terms["contributions"] = before.contributions.model_dump()
@@ -52,10 +47,32 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     return title_of(draft), terms
 
 
-def _write_files(request: Request, earlier: Job[Charter], draft: Charter) -> ModelTerms:
-    """Write the proposal's files, and return the terms of its initial model.
+def _verify_changeable(given: JobFile, before: Charter) -> None:
+    """Raise `InvalidConfig` if the proposer has given a setting that `--like` cannot change."""
+    refused = given.model_fields_set - {"epsilon", "task", *SECTIONS}
+    refused |= {f"task.{key}" for key in given.task.model_fields_set - {"table"}}
+    # Another table needs another initial model, which can only be made if the earlier one came from a seed.
+    if given.task.table is not None and before.model.seed is None:
+        refused.add("task.table")
+    if refused:
+        raise InvalidConfig(f"the job: {min(refused)} does not apply with --like, which keeps the task and the model")
 
-    A member keeps no large file of a job that never ran or was cleaned. So that model may have to be made again.
+
+def _for_other_members(draft: Charter, before: Charter, request: Request, given: JobFile) -> Charter:
+    """Return a draft with the defaults that depend on the number of members, which may have changed."""
+    draft = draft.grown(before=len(before.invited or ()))  # adds the settings of a large consortium
+    if "regroup" in (given.averaging or {}):  # The proposer has chosen how groups are formed.
+        return draft
+    # Members stay in fixed groups (cohorts), if that works however many of the invited ones take part.
+    possible_sizes = range(request.min_members, len(request.invited) + 1)
+    return with_cohorts(draft, possible_sizes)
+
+
+def _write_files(request: Request, earlier: Job[Charter], draft: Charter) -> ModelTerms:
+    """Copy the earlier proposal's files to the new one, and return the terms of the initial model.
+
+    The model's file may be gone: a member keeps no large file of a job that never ran, or was cleaned up. It is then
+    made again.
     """
     before = earlier.charter
     model = request.files / before.model.file
@@ -66,24 +83,33 @@ def _write_files(request: Request, earlier: Job[Charter], draft: Charter) -> Mod
             _verify_same(earlier, request.files / name, sha256)
     if before.model.seed is not None and (draft.task != before.task or not model.exists()):
         return _drawn_model(request, draft, before.model.seed)
-    if not model.exists() and request.continues is not None:
-        continued_training(request, request.continues, JobFile())
-    elif not model.exists():  # These terms name no seed, so only the hash shows whether it was the usual one.
-        _drawn_model(request, draft, JobFile().seed)
+    if not model.exists():
+        _restore_model(request, draft)
     _verify_same(earlier, model, before.model.sha256)
     return before.model
 
 
+def _restore_model(request: Request, draft: Charter) -> None:
+    """Try to write a lost initial model whose terms name no seed. The caller compares its hash with the earlier one."""
+    if request.continues is not None:  # It was the final model of a still earlier job.
+        continued_training(request, request.continues, JobFile())
+    else:  # It may have come from the default seed.
+        _drawn_model(request, draft, JobFile().seed)
+
+
 def _drawn_model(request: Request, draft: Charter, seed: int) -> ModelTerms:
-    """Write the model that a seed gives the draft's task, and return its terms."""
+    """Write an initial model for the draft's task, with random weights from a seed, and return its terms."""
     task = draft.task.source
     if task in BUILT_IN:
-        task += f"@{list(BUILT_IN[task]).index(draft.task.sha256) + 1}"
+        # Keep the version of a built-in task, as in "tabular@2". `BUILT_IN` lists the versions' hashes in order.
+        version = list(BUILT_IN[task]).index(draft.task.sha256) + 1
+        task += f"@{version}"
     names_seed = draft.model.seed is not None
     data = request.dataset.data
     return draft_charter(request.files, "job", task, {}, seed, draft.task.table, data, names_seed=names_seed).model
 
 
 def _verify_same(earlier: Job[Charter], path: Path, sha256: str) -> None:
+    """Raise `InvalidConfig` unless a file exists, and has the hash that the earlier proposal names."""
     if not path.exists() or sha256_of(path, "a file of the proposal") != sha256:
         raise InvalidConfig(f"job {earlier.id[:8]}: its file {path.name} is no longer here; propose it without --like")

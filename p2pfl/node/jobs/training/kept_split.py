@@ -1,12 +1,13 @@
-"""Keeps the rows that a training has held out apart from those that it has trained on, when the table changes.
+"""Keeps a member's split into training rows and held-out rows stable when its table changes.
 
-A task splits a member's table anew each time it reads it, often by position. After the next export, most of its
-held-out rows may be ones that the model was trained on. So a run keeps a *record*: a hash of each row on either side.
+A task splits the table anew each time it reads it, often by position, into `data.train` and `data.test`. If the member
+has exported the table again since, most of the new test rows may be ones that the model was trained on, and the model
+would look too good. So a run keeps a *record*, with a hash of each row on either *side*: trained, or held out.
 
-* A training that starts again, or continues another, calls `for_training`, and then `keep_record`.
-* All that measures a trained model calls `for_measuring`.
+* A training calls `for_training` to restore the recorded split, and then `keep_record` to add the new rows.
+* Whatever evaluates a trained model calls `for_measuring`.
 
-The record stays in the run folder: whoever has it can test whether a row is in the table.
+The record must not leave the run folder: whoever has it can test whether a row is in the table.
 """
 
 import hashlib
@@ -41,7 +42,8 @@ _MAY_BE_TRAINED = "the held-out rows may include some that the model was trained
 class Record(NamedTuple):
     """The sorted hashes of the rows on both sides, uint64 [rows]. Equal rows each have an entry.
 
-    Examples that are not two tensors in memory cannot be hashed cheaply. Their files stand in for them, as trained.
+    Some data sets, such as those that are read lazily, cannot be hashed row by row. Then `trained` has a single hash of
+    their files, which only shows whether anything has changed, and `held_out` is empty.
     """
 
     trained: Hashes
@@ -66,9 +68,11 @@ def for_training(data: Data, run: Path, charter: Charter, settings: Mapping[str,
     if rows.are_as_in(record):
         return data
     was_trained, was_held_out = rows.former_sides(record)
+    # Known rows return to their side. New rows stay where the task has put them.
     is_held_out = was_held_out | (rows.is_test & ~was_trained)
     change = "the data has changed since this model's training began"
-    # Under noise no row may depend on another, and the number of training rows is part of the terms.
+    # With differential privacy, a row's side must not depend on other rows, and the charter counts on the number of
+    # training rows. So the task's split stays then, and the member only gets a warning.
     may_move_rows = rows.can_move and charter.privacy is None
     if may_move_rows and _leaves_both_sides(is_held_out):
         data = rows.split(is_held_out)
@@ -82,25 +86,29 @@ def keep_record(data: Data, run: Path, charter: Charter, settings: Mapping[str, 
     """Add the examples with which a training starts to its record. The arguments are those of `for_training`."""
     rows = _Rows(data, charter, settings)
     record = rows.record()
-    if (before := _read_record(run)) is not None and rows.are_hashed:
+    before = _read_record(run)
+    if before is not None and rows.are_hashed:
+        # A row that was trained on stays in the record as trained, even if it has left the table.
         was_trained, _ = rows.former_sides(before)
         newly_trained = rows.hashes[~rows.is_test & ~was_trained]
         held_out = rows.hashes[rows.is_test & ~was_trained]
         record = Record(np.sort(np.concatenate([before.trained, newly_trained])), np.sort(held_out))
     content = io.BytesIO()
     np.savez(content, trained=record.trained, held_out=record.held_out)
-    with suppress(InvalidConfig):  # its size depends on the rows, which must not end a training with noise
+    # A failure to write, as on a full disk, depends on the number of rows. It is ignored, because a training with
+    # differential privacy must not reveal that number by stopping.
+    with suppress(InvalidConfig):
         write_atomic(run / HELD_OUT_FILE, content.getvalue(), KEY_MODE)
 
 
 def for_measuring(data: Data, run: Path, charter: Charter, settings: Mapping[str, Any]) -> Data:
-    """Return a member's examples with only those held out that the training has held out, and a warning of changes.
+    """Return a member's examples for evaluation: the test rows are those that the training has held out.
 
-    New rows are not measured on, because they cannot be told from trained rows with a corrected cell. The arguments
-    are those of `for_training`.
+    If the data has changed, the result has a warning. New rows are not tested on, because they cannot be told from
+    trained rows with a corrected cell. The arguments are those of `for_training`.
 
     Raises:
-        InvalidConfig: the model is a table's, and that table has none of the held-out rows any more.
+        InvalidConfig: the model was trained on a table, which has none of the held-out rows any more.
     """
     record = _read_record(run)
     if record is None:
@@ -118,6 +126,7 @@ def for_measuring(data: Data, run: Path, charter: Charter, settings: Mapping[str
             f"{settings.get('path')}: has changed since the training, and has none of the rows that were held out; "
             "bring back that table, or name a file with new rows to p2pfl evaluate"
         )
+    # The split cannot be restored, so the task's split stays, with a warning.
     if rows.are_hashed and "test_path" in settings:
         equal = counted(int((rows.is_test & was_trained).sum()), "held-out row")
         return _with_warning(data, f"{change}; the model was trained on rows that equal {equal}")
@@ -156,9 +165,9 @@ class _Rows:
 
     Attributes:
         are_hashed: whether `hashes` are those of the examples. Otherwise there is one, of the data set's files.
-        can_move: whether an example may change sides. With `test_path`, the operator has chosen them.
+        can_move: whether an example may change sides. It may not if the member names a test file (`test_path`).
         hashes: uint64 [rows].
-        is_test: the side on which the task has put each, bool [rows].
+        is_test: whether the task has put each example into `data.test`, bool [rows].
     """
 
     def __init__(self, data: Data, charter: Charter, settings: Mapping[str, Any]) -> None:
@@ -179,7 +188,8 @@ class _Rows:
 
     def are_as_in(self, record: Record) -> bool:
         """Return whether both sides have the rows of a record, in any order."""
-        return all(map(np.array_equal, self.record(), record))
+        now = self.record()
+        return np.array_equal(now.trained, record.trained) and np.array_equal(now.held_out, record.held_out)
 
     def former_sides(self, record: Record) -> tuple[Flags, Flags]:
         """Return which rows a record has as trained, and which as held out, each bool [rows]. The others are new.
@@ -191,7 +201,8 @@ class _Rows:
         order = np.argsort(self.hashes, kind="stable")
         ordered = self.hashes[order]
         copy_number = np.empty(len(order), np.int64)
-        copy_number[order] = np.arange(len(order)) - np.searchsorted(ordered, ordered)
+        first_copy_at = np.searchsorted(ordered, ordered)
+        copy_number[order] = np.arange(len(order)) - first_copy_at
         held_out_copies = _copies_in(record.held_out, self.hashes)
         known_copies = held_out_copies + _copies_in(record.trained, self.hashes)
         was_held_out = copy_number < held_out_copies
@@ -228,7 +239,8 @@ def _hashes(examples: Examples, charter: Charter) -> Hashes:
     targets = examples.targets
     table = charter.task.table
     if table is not None and not table.target.classes and targets.is_floating_point():
-        # Training clips all targets, and reports only the trained ones. A row needs the same hash in both.
+        # For a training, the task clips all numeric targets to their range. For an evaluation it leaves those of the
+        # test rows as they are. Clipping here gives a row the same hash in both cases.
         targets = targets.clamp(table.target.low, table.target.high)
     digests = bytearray()
     for inputs, target in zip(_bytes_of(examples.inputs), _bytes_of(targets), strict=True):
