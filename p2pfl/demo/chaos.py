@@ -1,11 +1,12 @@
 """`p2pfl demo --chaos`: peers are killed and restarted, frozen, and disconnected while they train.
 
-A seed determines the faults and their order, which does not depend on the speed of the machine. A peer counts as faulty
-until it is back: it has adopted the average of a round that it began after its fault ended. Faults may overlap, for up
-to `max_faulty` different peers. The next one waits for room among these, and for its number of calm rounds, in which no
-fault began and no peer came back.
+`draw_faults` makes a sequence of faults from a seed. `Chaos` follows the peers' *traces*, their logs of events, and
+decides when each fault begins and ends. `LocalActions` carries that out. To disconnect a peer it closes its *gate*, a
+TCP proxy through which the others reach it.
 
-This module only reads the peers' traces; it has no influence on what they compute.
+A peer counts as faulty until it is *back*: it has adopted the average of a round that it began after its fault ended.
+Up to `max_faulty` peers may be faulty at once. The next fault also waits for a few *calm* rounds, in which no fault
+began and no peer came back.
 """
 
 import random
@@ -15,7 +16,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import cycle
-from math import inf
 from typing import Protocol
 
 from p2pfl.core.charter import Charter
@@ -36,7 +36,7 @@ before a killed peer has restarted; with it, a round takes a third of a second o
 DOWN_ROUNDS = (3, 6)
 """The number of rounds after which a killed peer is restarted: from, to."""
 FROZEN_SECONDS, CUT_SECONDS = (2.0, 4.0), (2.0, 3.0)
-"""How long a peer is frozen or disconnected: longer than `CHAOS_DEADLINES`, so that the others continue without it."""
+"""How long a peer is frozen or disconnected: from, to. That is long enough for the others to go on without it."""
 CALM_ROUNDS = (2, 4)
 """Rounds without faults between two faults, so that the records show the cost of each."""
 FINAL_ROUNDS = 24
@@ -81,31 +81,35 @@ def draw_faults(names: Sequence[str], seed: int) -> Iterator[Fault]:
     A kill comes first, because a killed peer takes longest to return.
     """
     chance = random.Random(seed)  # noqa: S311 - draws a schedule, nothing secret
-    last = ""
+    peer = ""
     for kind in cycle(Kind):
-        last = chance.choice([name for name in names if name != last])
+        peer = chance.choice([name for name in names if name != peer])
         calm = chance.randint(*CALM_ROUNDS)
         match kind:
             case Kind.KILL:
-                yield Fault(kind, last, chance.randint(*DOWN_ROUNDS), calm)
+                yield Fault(kind, peer, chance.randint(*DOWN_ROUNDS), calm)
             case Kind.FREEZE:
-                yield Fault(kind, last, round(chance.uniform(*FROZEN_SECONDS), 1), calm)
+                yield Fault(kind, peer, round(chance.uniform(*FROZEN_SECONDS), 1), calm)
             case Kind.CUT:
-                yield Fault(kind, last, round(chance.uniform(*CUT_SECONDS), 1), calm)
+                yield Fault(kind, peer, round(chance.uniform(*CUT_SECONDS), 1), calm)
 
 
 def max_at_once(charter: Charter) -> int:
     """Return how many peers may have a fault at the same time, so that every group can still complete its rounds.
 
-    Groups are drawn at random, so all of these peers may be in the smallest one. The rest of that group must be enough
-    for a certificate, and for the masked sum of the next round.
+    Peers average in groups, which are drawn at random. So all faulty peers may be in the smallest one. The rest of that
+    group must still be a quorum for the vote on the present sum, and be enough to begin the next one.
     """
-    plan = GroupPlan.for_peer(charter, charter.roster()[0])
-    first_round_in_groups = Round(plan.all_member_rounds)
+    plan = GroupPlan.for_peer(charter, charter.roster()[0])  # Any peer's plan has the same groups.
+    first_round_in_groups = Round(plan.all_member_rounds)  # Rounds before it have all members in one sum.
     smallest = min(map(len, plan.groups(first_round_in_groups)))
-    spare_votes = smallest - threshold(smallest)
-    allows = plan.terms(first_round_in_groups).allows
-    return max((lost for lost in range(1, spare_votes + 1) if allows(range(smallest - lost))), default=0)
+    quorum = threshold(smallest)
+    terms = plan.terms(first_round_in_groups)
+    for faulty in range(smallest - quorum, 0, -1):
+        remaining_members = range(smallest - faulty)  # Only their number matters.
+        if terms.allows(remaining_members):
+            return faulty
+    return 0
 
 
 def verify_chaos(charter: Charter) -> None:
@@ -155,13 +159,17 @@ class _ActiveFault:
 
     Attributes:
         fault: what it is.
-        until: when to end it: a round of the other peers for a kill, else in seconds of `now`.
-        ended_at: when it ended, in seconds since 1970; None before.
+        until: when to end it, on the clock of `Chaos._clock`.
+        ended_at: when it ended, in seconds since 1970 like the times in traces; None before.
     """
 
     fault: Fault
     until: float
     ended_at: float | None = None
+
+    def ended_before(self, at: float) -> bool:
+        """Return whether the fault had ended before a time in a trace."""
+        return self.ended_at is not None and self.ended_at < at
 
 
 class Chaos:
@@ -191,15 +199,19 @@ class Chaos:
         self._is_training_over = False
 
     def step(self, new: Mapping[str, Sequence[Entry]], now: float) -> list[PeerNote]:
-        """Take what is new in the traces; begin and end what is due.
+        """Read the new entries of the traces, end and begin the faults that are due, and return what happened.
 
         Args:
-            new: by peer.
+            new: by peer, the entries of its trace since the last call.
             now: seconds of a clock that only goes forward.
         """
-        happened = [each for name, entries in new.items() for entry in entries if (each := self._note(name, entry))]
+        happened = []
+        for name, entries in new.items():
+            for entry in entries:
+                if note := self._read_entry(name, entry):
+                    happened.append(note)
         for active in list(self._active.values()):
-            if active.ended_at is None and self._is_due(active, now):
+            if active.ended_at is None and self._clock(active.fault, now) >= active.until:
                 happened.append(self._end(active))
         while self._may_begin():
             happened.append(self._begin(now))
@@ -208,33 +220,29 @@ class Chaos:
     @property
     def _round(self) -> int:
         """The round that most peers without a fault have reached."""
-        well = [rounds for name, rounds in self._rounds.items() if name not in self._active]
-        return int(statistics.median_low(well or self._rounds.values()))
+        of_healthy_peers = [rounds for name, rounds in self._rounds.items() if name not in self._active]
+        return int(statistics.median_low(of_healthy_peers or self._rounds.values()))
 
-    def _note(self, name: str, entry: Entry) -> PeerNote | None:
+    def _read_entry(self, name: str, entry: Entry) -> PeerNote | None:
         """Take an entry of a peer's trace; return a line if it shows that the peer is back."""
         match entry.event:
             case PeerFinished():
                 self._is_training_over = True
             case RoundEnded(round=round, outcome=outcome, settling=settling):
                 self._rounds[name] = round + 1
-                self._is_training_over = self._is_training_over or settling
+                self._is_training_over = self._is_training_over or settling  # Settling rounds follow the training.
                 # A round that had begun before the fault ended does not show that the peer is back.
                 adopted = outcome in (Outcome.FULL, Outcome.LATE)
                 round_began = entry.at - entry.event.seconds
-                if adopted and self._ended_at(name) < round_began:
+                if adopted and name in self._active and self._active[name].ended_before(round_began):
                     del self._active[name]
                     self._calm_since = max(self._calm_since, round + 1)
                     return PeerNote(name, f"back, with the average of round {round}")
         return None
 
-    def _ended_at(self, name: str) -> float:
-        """Return when a peer's fault ended, in seconds since 1970; infinity if it has not, or if there is none."""
-        active = self._active.get(name)
-        return inf if active is None or active.ended_at is None else active.ended_at
-
-    def _is_due(self, active: _ActiveFault, now: float) -> bool:
-        return (self._round if active.fault.kind is Kind.KILL else now) >= active.until
+    def _clock(self, fault: Fault, now: float) -> float:
+        """Return the present time in the unit of `fault.lasts`: the round for a kill, and else the seconds `now`."""
+        return self._round if fault.kind is Kind.KILL else now
 
     def _may_begin(self) -> bool:
         """Return whether the next fault may begin now, even if the peers of earlier ones are not back yet."""
@@ -245,8 +253,9 @@ class Chaos:
         return have_all_begun and was_calm and has_room and not is_too_late
 
     def _begin(self, now: float) -> PeerNote:
-        fault, self._next = self._next, next(self._faults)
-        start = self._round if fault.kind is Kind.KILL else now
+        fault = self._next
+        self._next = next(self._faults)
+        start = self._clock(fault, now)
         self._actions.begin(fault)
         self._active[fault.peer] = _ActiveFault(fault, start + fault.lasts)
         self._calm_since = self._round

@@ -266,7 +266,7 @@ def test_groups_average_among_those_who_are_there():
 def test_a_network_is_split_and_heals():
     presence = Presence(PEERS, 0, parts=2, split=2, heal=4)
     assert presence.complete
-    assert not presence.whole
+    assert not presence.is_fault_free
     assert [presence.sides(round) is None for round in range(6)] == [True, True, False, False, True, True]
     sides = presence.sides(3)
     assert np.bincount(sides).tolist() == [3, 3]

@@ -1,10 +1,18 @@
-"""Runs an experiment round by round: local training of all peers, an exchange, and an evaluation in some rounds.
+"""Simulates decentralized training in one process, for up to thousands of peers at once.
 
-The models of all n peers are one *flat* tensor, which a `Space` lays out; each has P values. In `Engine.step`,
+An `Experiment` has the settings, and `Engine` runs it round by round. In `Engine.step`,
 
-1. the `Algorithm` proposes vectors. For its local steps it calls `RoundLocal`, which draws minibatches for a `Kernel`;
+1. the `Algorithm` trains all peers locally, through `RoundLocal`, and returns the vectors to average as a `Request`;
 2. the `Exchange` averages these vectors between peers;
-3. the algorithm applies the averages to its state.
+3. the algorithm applies the averages to its state. In some rounds the models are then evaluated.
+
+There are n peers, each with a model of P values. All models are stored together in one one-dimensional tensor, a *flat*
+tensor, whose layout a `Space` knows. A `Kernel` makes SGD steps for all peers at once, on minibatches of B examples.
+Its implementations differ in speed and in the models that they support, and are called *tiers*.
+
+To save time, one engine can run several *variants* of an experiment, such as seeds. With 3 variants of 10 peers, n is
+30, and peers 10 to 19 are the second variant. Each variant is evaluated in two ways: by the mean model of its first
+`judged` peers, which leaves out attackers, and by the individual models of `sampled` of these, drawn at random.
 
 Equal experiments give equal results, bit for bit, on the same machine with the same number of threads. This also holds
 for a run that is resumed from a state.
@@ -224,13 +232,17 @@ class Engine:
         if models is None:
             models = torch.from_numpy(initial(experiment.task, experiment.seed))
         models = models.to(self.space.device, self.space.dtype)
+        # The algorithm may be a user's class. `called` names it in errors, and `verify_state` checks its result.
         with called(experiment.algorithm, "init"):
             state = experiment.algorithm.init(self.space.from_rows(models), self.space)
         verify_state(experiment.algorithm, "init", state, self.space)
         return state
 
     def _restored(self, saved: State) -> State:
-        """Give the task's optimizer its part of what `save` returned, and return the algorithm's part."""
+        """Return the algorithm's state from what `save` returned, and restore the task's optimizer if it has one.
+
+        The names of the optimizer's tensors begin with the prefix `OWN`.
+        """
         optimizer = self._experiment.own
         if optimizer is None:
             return saved
@@ -245,37 +257,45 @@ class Engine:
         working = None if experiment.working is None else experiment.working(number).to(space.device)
         local = RoundLocal(self._kernel, space, experiment, number, overwrite=working is None)
         before = self.state
-        algorithm = experiment.algorithm
         with seeded(derived(experiment.seed, "torch", number), space.device):
-            with called(algorithm, "propose"):
-                state, request = algorithm.propose(before, local, space)
-            verify_request(algorithm, request, space)
-            reply = experiment.exchange(number, request, space, self._spare)
-            with called(algorithm, "apply"):
-                state = algorithm.apply(state, reply, local, space)
-            verify_state(algorithm, "apply", state, space)
-            if number == self._first_round:
-                verify_numbers(algorithm, reply, state)
-        self.state = state if working is None else _only_for_working(before, state, working, space)
+            after, request = self._train_and_average(local)
+        self.state = after if working is None else _only_for_working(before, after, working, space)
         self._spare = _spare_tensors(request, self.state, space)
         self.round += 1
         evaluations = self.evaluate() if experiment.evaluated(number) else ()
         return RoundMetrics(number, local.loss(working), evaluations)
 
+    def _train_and_average(self, local: "RoundLocal") -> tuple[State, Request]:
+        """Run the round for all peers. Return the new state, and the vectors that went into the exchange."""
+        algorithm = self._experiment.algorithm
+        space = self.space
+        with called(algorithm, "propose"):
+            state, request = algorithm.propose(self.state, local, space)
+        verify_request(algorithm, request, space)
+        averages = self._experiment.exchange(self.round, request, space, self._spare)
+        with called(algorithm, "apply"):
+            state = algorithm.apply(state, averages, local, space)
+        verify_state(algorithm, "apply", state, space)
+        if self.round == self._first_round:
+            verify_numbers(algorithm, averages, state)
+        return state, request
+
     def save(self) -> State:
         """Return copies of all tensors that the next rounds depend on, those of the task's own optimizer included."""
-        own = self._experiment.own
-        return {name: tensor.clone() for name, tensor in self.state.items()} | ({} if own is None else own.state())
+        saved = {name: tensor.clone() for name, tensor in self.state.items()}
+        optimizer = self._experiment.own
+        return saved if optimizer is None else saved | optimizer.state()
 
     def evaluate(self) -> tuple[Evaluation, ...]:
         """Evaluate the current models of each variant."""
-        x = self.state["x"]
+        models = self.state["x"]
+        evaluations = []
         # These are many small operations. On a busy machine, several threads take 4 times as long as one.
         with one_thread_each():
-            return tuple(
-                self._evaluator.measure(self.space, x, part, (self.sample + part.start).to(self.space.device))
-                for part in self.parts
-            )  # fmt: skip
+            for judged_peers in self.parts:
+                sampled_peers = (self.sample + judged_peers.start).to(self.space.device)
+                evaluations.append(self._evaluator.measure(self.space, models, judged_peers, sampled_peers))
+        return tuple(evaluations)
 
 
 def run(experiment: Experiment) -> Iterator[RoundMetrics]:
@@ -290,10 +310,10 @@ def run(experiment: Experiment) -> Iterator[RoundMetrics]:
 
 
 class RoundLocal:
-    """The local work of one round: a `LocalWork`. It counts the steps, so that each has its own minibatches.
+    """The local training of all peers in one round, as the algorithm gets it. It implements `LocalWork`.
 
-    With `overwrite`, steps may change the state's tensors in place. Without, these stay as they were, as peers that do
-    not take part in the round need them.
+    It draws new minibatches for each step, has the kernel compute on them, and adds up the losses. With `overwrite`,
+    steps may change the state's tensors in place. That is off if some peers skip the round and need their old state.
     """
 
     def __init__(self, kernel: Kernel, space: Space, experiment: Experiment, round: int, *, overwrite: bool) -> None:
@@ -306,14 +326,14 @@ class RoundLocal:
         self._overwrite = overwrite
         self._own_optimizer = experiment.own
         self._seeds = experiment.seeds
-        self._last: Tensor | None = None
+        self._last_batches: Tensor | None = None
         """The minibatches of the last call of `gradient`, int64 [n, B]."""
         self._step = 0
         self._losses = torch.zeros(space.n, dtype=space.dtype, device=space.device)
 
     @property
     def lr(self) -> float:
-        """See `LocalWork`.
+        """The learning rate of this round.
 
         Raises:
             InvalidConfig: the task's own optimizer makes the steps, so that there is no common learning rate.
@@ -326,12 +346,12 @@ class RoundLocal:
         return self._lr
 
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
-        """See `LocalWork`."""
-        if again and self._last is not None:
-            result, _ = self._kernel.gradient(self._space, x, self._last)
+        """Return each peer's gradient at the models `x`, on its next minibatch; with `again`, on its last one."""
+        if again and self._last_batches is not None:
+            result, _ = self._kernel.gradient(self._space, x, self._last_batches)
             return result
-        self._last = self._draw(1)[:, 0]
-        result, losses = self._kernel.gradient(self._space, x, self._last)
+        self._last_batches = self._draw(1)[:, 0]
+        result, losses = self._kernel.gradient(self._space, x, self._last_batches)
         self._losses += losses
         return result
 
@@ -339,7 +359,7 @@ class RoundLocal:
         self, x: Tensor, *, correction: Tensor | None = None, prox: float = 0.0, anchor: Tensor | None = None,
         momentum: Tensor | None = None, beta: float = 0.0, nesterov: bool = False, out: Tensor | None = None,
     ) -> Steps:  # fmt: skip
-        """See `LocalWork`."""
+        """Make `count` SGD steps from the models `x`. `LocalWork.steps` explains the terms that change a step."""
         target = out if self._overwrite else None
         if momentum is not None and not self._overwrite:
             momentum = momentum.clone()
@@ -356,7 +376,7 @@ class RoundLocal:
     def _draw(self, steps: int) -> Tensor:
         """Return the minibatches of the next steps, int64 [n, steps, B], and give the kernel their seeds."""
         chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
-        if self._kernel.draws:
+        if self._kernel.draws:  # The model draws random numbers, as for dropout. Each variant has a seed for them.
             self._kernel.seeds = [derived(seed, "torch", self._round, self._step) for seed in self._seeds]
         self._step += steps
         return chosen

@@ -1,13 +1,14 @@
-"""Which peers are present in a round, which of them reach each other, and how that changes the mixing matrix.
+"""Simulates peers that are absent, and a network that is split, by changing the mixing matrix of each round.
 
-`Presence` draws three sets of peers for each round, each a part of the one before:
+`Presence` draws three sets of peers for each round, each a subset of the one before:
 
     present    has not left, or has returned
     working    is also drawn to take part, and so trains
-    reached    also does not miss the exchange
+    reached    also does not miss the exchange, and so averages
 
-While the network is split, a peer averages only with those on its *side*. `Present` takes all others out of a schedule
-of mixing matrices. Everything is determined by the seed and the round.
+A peer that is not reached is *away*. While the network is split, each peer is on one *side*, and averages only with
+peers on that side. `Present` wraps a schedule of mixing matrices, and removes the links that do not work in a round.
+Everything is determined by the seed and the round.
 """
 
 from dataclasses import dataclass
@@ -46,22 +47,23 @@ class Presence:
         self._seed = seed
         self._split_rounds = range(split, heal) if parts > 1 else range(0)
         self._sides = np.argsort(self._draw("parts", 0), kind="stable") % parts
+        """The side of each peer while the network is split, int64 [n], from a random permutation of the peers."""
         self._participation = participation
         self._missed = missed
         self._leave = leave
         self._rejoin = rejoin
         self._round = -1
-        self._here = np.ones(peers, bool)
-        """Which peers are present in round `_round`, the last one that was drawn; -1 is before the first."""
+        self._is_present = np.ones(peers, bool)
+        """Which peers are present in round `_round`, the last one that was drawn. `_round` is -1 before the first."""
 
     @property
     def complete(self) -> bool:
-        """Whether all peers are always present."""
+        """Whether no peer is ever away. The network may still be split."""
         return self._participation == 1 and not self._missed and not self._leave
 
     @property
-    def whole(self) -> bool:
-        """Whether all peers are always present and reach each other."""
+    def is_fault_free(self) -> bool:
+        """Whether no peer is ever away, and the network is never split."""
         return self.complete and not self._split_rounds
 
     def sides(self, round: int) -> NDArray[np.int64] | None:
@@ -70,12 +72,12 @@ class Presence:
 
     def working(self, round: int) -> Bools:
         """Return which peers take part in a round, bool [n]. The others keep their models."""
-        here = self._present(round)
+        is_present = self._present(round)
         if self._participation < 1:
             wanted = max(1, int(np.rint(self._participation * self.peers)))
             chosen = np.argsort(self._draw("participation", round), kind="stable")[:wanted]
-            return here & np.isin(np.arange(self.peers), chosen)
-        return here
+            return is_present & np.isin(np.arange(self.peers), chosen)
+        return is_present
 
     def reached(self, round: int) -> Bools:
         """Return which peers average with others in a round, bool [n]. They are a part of those that take part."""
@@ -87,28 +89,36 @@ class Presence:
 
         A peer that is away is a group of its own.
         """
-        there = self.reached(round)
+        is_reached = self.reached(round)
         sides = self.sides(round)
-        # Each part has a negative label, and each peer that is away its own number.
+        # Peers with the same label form a group. A peer that is away is labelled with its own index. The sides are
+        # labelled -1, -2 and so on, which no index equals.
         side_labels = -1 if sides is None else -1 - sides
-        labels = np.where(there, side_labels, np.arange(self.peers))
+        labels = np.where(is_reached, side_labels, np.arange(self.peers))
         return [np.flatnonzero(labels == label) for label in np.unique(labels)]
 
     def _present(self, round: int) -> Bools:
-        """Return which peers are present. Continues the Markov chain from the last call if possible."""
+        """Return which peers are present in a round, bool [n].
+
+        That depends on who was present in the round before. So the rounds are drawn in order, from the last one that
+        was drawn, or from the beginning if an earlier round is asked for.
+        """
         if not self._leave:
-            return self._here
+            return self._is_present
         if round < self._round:
             self._round = -1
-            self._here = np.ones(self.peers, bool)
+            self._is_present = np.ones(self.peers, bool)
         while self._round < round:
             self._round += 1
             draw = self._draw("churn", self._round)
-            self._here = np.where(self._here, draw >= self._leave, draw < self._rejoin)
-        return self._here
+            stays = draw >= self._leave
+            returns = draw < self._rejoin
+            self._is_present = np.where(self._is_present, stays, returns)
+        return self._is_present
 
     def _draw(self, name: str, round: int) -> NDArray[np.float64]:
         # RandomState's numbers are the same with every version of numpy (NEP 19).
+        """Return a uniform number in [0, 1) for each peer, from the seed, the purpose `name` and the round."""
         return np.random.RandomState(derived(self._seed, name, round) % 2**32).random_sample(self.peers)
 
 
@@ -134,41 +144,45 @@ class Present:
     @property
     def period(self) -> int | None:
         """After how many rounds the matrices repeat; None if they do not."""
-        return self.schedule.period if self.presence.whole else None
+        return self.schedule.period if self.presence.is_fault_free else None
 
     def at(self, round: int) -> Rows:
-        """Return the matrix of a round; with several steps in a round, that of the step with this number."""
+        """Return a matrix. `round` counts the matrices, of which each round of training uses `steps`."""
         matrix = self.schedule.at(round)
         training_round = round // self.steps
         sides = self.presence.sides(training_round)
         if self.presence.complete and sides is None:
             return matrix
-        there = self.presence.reached(training_round)
-        return among(matrix, there, sides, grouped=self.grouped, column=self.column)
+        is_reached = self.presence.reached(training_round)
+        return among(matrix, is_reached, sides, grouped=self.grouped, column=self.column)
 
 
-def among(rows: Rows, there: Bools, sides: NDArray[np.int64] | None = None, *, grouped: bool, column: bool) -> Blocks:
+def among(
+    rows: Rows, is_reached: Bools, sides: NDArray[np.int64] | None = None, *, grouped: bool, column: bool
+) -> Blocks:
     """Return a mixing matrix without the peers that are away. Their rows become those of the identity.
 
     Args:
-        rows: the matrix of all peers.
-        there: which peers are present, bool [n].
+        rows: the sparse matrix of all peers. Peer i gives the weight `rows.weights[i, j]` to the vector of peer
+            `rows.indices[i, j]`; both arrays are [n, k].
+        is_reached: which peers are not away, bool [n].
         sides: each peer's part of a split network, int64 [n]. Peers of different parts do not reach each other.
-        grouped: see `Present`.
-        column: see `Present`.
+        grouped: whether each row is scaled to sum to 1 again. Otherwise lost weights go to the diagonal.
+        column: whether the columns of the matrix sum to 1, and not its rows.
     """
-    own = np.arange(len(there))
-    used = there[:, None] & there[rows.indices]
+    peers = np.arange(len(is_reached))
+    senders = rows.indices
+    link_works = is_reached[:, None] & is_reached[senders]  # [n, k]
     if sides is not None:
-        used &= sides[:, None] == sides[rows.indices]
-    weights = np.where(used, rows.weights, 0.0)
+        link_works &= sides[:, None] == sides[senders]
+    weights = np.where(link_works, rows.weights, 0.0)
     if grouped:
         total = weights.sum(1)  # 0 for a peer that is away
         weights = weights / np.where(total > 0, total, 1.0)[:, None]
         kept = np.where(total > 0, 0.0, 1.0)
     else:
-        lost = np.where(used, 0.0, rows.weights)
+        lost = np.where(link_works, 0.0, rows.weights)
         # A lost weight goes back to its sender if columns sum to 1, and else to its receiver.
-        kept = np.bincount(rows.indices.ravel(), lost.ravel(), len(own)) if column else lost.sum(1)
+        kept = np.bincount(senders.ravel(), weights=lost.ravel(), minlength=len(peers)) if column else lost.sum(1)
     # Each row gets one more entry: the weight that the peer keeps for its own vector.
-    return Blocks(np.column_stack([rows.indices, own]), np.column_stack([weights, kept]))
+    return Blocks(np.column_stack([senders, peers]), np.column_stack([weights, kept]))

@@ -1,4 +1,13 @@
-"""Runs cases of the fault matrix: one, many on all cores, or from the command line."""
+"""Runs the cases of the fault matrix: one, many on all cores, or from the command line.
+
+The *fault matrix* tests masked averaging in a simulated network with one group of members. In each case, which a `Plan`
+describes, some members fail at chosen stages of a round, or one of them lies. Members are named by their index, their
+*place*. Three objects work on a case:
+
+* the `Network` runs the members' protocol in virtual time;
+* the `MatrixDirector` starts each fault at its stage. Its `witness` records what the members sign;
+* the `Judge` runs the network, and checks that the outcome is one that the protocol allows for these faults.
+"""
 
 import argparse
 import sys
@@ -37,7 +46,7 @@ class Verdict:
         reason: what went wrong, in one line; empty if nothing did.
         outcome: how the round of the faults ended for the members that did not fail.
         hit: the number of members that failed.
-        weak: whether the outcome is excused as a known weakness; see `Judge.weak`.
+        weak: whether the outcome is excused as a known weakness; see `Judge.is_weak`.
     """
 
     plan: Plan
@@ -60,41 +69,54 @@ def matrix_network(plan: Plan, *, strict: bool | None = None, log: bool = False)
     """
     case = _case(plan)
     if plan.lie:
-        drawn = stream(plan.seed, "liar").sample(range(plan.members), plan.members)
-        liar = _place_of(plan, drawn[0])
-        others = [place for place in drawn if place != liar]
-        against = tuple(sorted(others[: deceived_count(plan.lie, plan.members)]))
-        stage = stream(plan.seed, plan.role).choice(LAST_WORDS) if plan.lie == "mute" and plan.role else ""
-        case = replace(case, faults=Schedule((Lie(0.0, liar, plan.lie, against, stage),)))
+        case = replace(case, faults=Schedule((_lie_of(plan),)))
     director = MatrixDirector(plan, case)
-    checks = [RevealedOnce(director.witness)]
+    checks = [RevealedOnce(director.witness)]  # an invariant on what members reveal to remove masks
     network = standard_network(case, strict=strict, log=log, director=director, checks=checks)
     return network, Judge(network, plan, case, director.witness, director.victims)
 
 
 def _case(plan: Plan) -> Case:
-    """Return the network of a plan, without its faults."""
+    """Return the settings of a plan's network, without any faults."""
     case = Case(
         plan.seed, "none", Schedule(), peers=plan.members, group=plan.members, rounds=ROUNDS, protection=plan.protection
     )
-    return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION) if plan.lie in NEED_LENGTHS else case
+    if plan.lie in NEED_LENGTHS:  # A lie about the length of an update needs members that check these lengths.
+        return replace(case, measured=True, clip_norm=1.0, protection=PROTECTION)
+    return case
 
 
-def _place_of(plan: Plan, drawn: int) -> int:
-    """Return the place of the member that lies; `drawn` if its role only says who dies."""
+def _lie_of(plan: Plan) -> Lie:
+    """Return the plan's lie as a fault: who tells it, and to whom."""
+    shuffled = stream(plan.seed, "liar").sample(range(plan.members), plan.members)
+    liar = _liar_of(plan, default=shuffled[0])
+    others = [place for place in shuffled if place != liar]
+    deceived = tuple(sorted(others[: deceived_count(plan.lie, plan.members)]))
+    last_statement = ""
+    if plan.lie == "mute" and plan.role:  # This liar falls silent after a statement of a random kind.
+        last_statement = stream(plan.seed, plan.role).choice(LAST_WORDS)
+    return Lie(at=0.0, peer=liar, how=plan.lie, against=deceived, stage=last_statement)
+
+
+def _liar_of(plan: Plan, default: int) -> int:
+    """Return the place of the member that lies.
+
+    `plan.role` may give the liar a position in the protocol. If it is empty, or only says how the liar is related to a
+    member that dies, any member can be the liar, and `default` is returned.
+    """
     case = _case(plan)
     match plan.role:
-        case "enroller":
+        case "enroller":  # the first to propose who takes part in the round's sum
             return min(range(plan.members), key=lambda place: leader_rank(case, Round(plan.round), 0, place))
-        case "proposer":
+        case "proposer":  # the first to propose whose uploads are summed
             return _first_proposer(plan)
         case "last":
             return plan.members - 1
-    return drawn
+    return default
 
 
 class _EndsAtEnrollment(MatrixDirector):
-    """Ends the run when a session is proposed."""
+    """A director that halts the network as soon as a member proposes who takes part in a sum."""
 
     def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
         """See `MatrixDirector`."""
@@ -105,7 +127,11 @@ class _EndsAtEnrollment(MatrixDirector):
 
 
 def _first_proposer(plan: Plan) -> int:
-    """Return the first leader of the session that begins if nobody lies. The lie may let another session begin."""
+    """Return the member that is the first to propose whose uploads are summed.
+
+    The order of these leaders depends on the id of the sum's session. So this runs the case without faults until that
+    id is known. With the lie, another session may begin, in which the member is not the first.
+    """
     case = _case(plan)
     director = _EndsAtEnrollment(replace(plan, lie="", strikes=()), case)
     standard_network(case, strict=False, director=director).run(PATIENCE)
@@ -148,19 +174,29 @@ def run_all(plans: Sequence[Plan], processes: int | None = None) -> list[Verdict
 
 
 def kills(seed: int, members: int, place: int) -> list[Plan]:
-    """Return a case for a crash after each effect of a member's first round; two where the effect writes a record."""
-    network, _ = matrix_network(Plan(seed, members, 0), log=True)
+    """Return cases that crash the member at `place` at every point of its first round.
+
+    A run without faults shows that member's *effects*: the messages that it sends, and the records that it writes.
+    There is a case for a crash after each effect. A record gives two, since it may or may not have reached the disk.
+    """
+    plans = []
+    for effects, stage in enumerate(_stages_of_first_round(seed, members, place), 1):
+        plans.append(Plan(seed, members, round=0, kill=Kill(place, effects, kept=False)))
+        if stage in RECORDS:
+            plans.append(Plan(seed, members, round=0, kill=Kill(place, effects, kept=True)))
+    return plans
+
+
+def _stages_of_first_round(seed: int, members: int, place: int) -> Iterator[str]:
+    """Run a case without faults, and yield the stage of each effect that a member has in round 0."""
+    network, _ = matrix_network(Plan(seed, members, round=0), log=True)
     network.run(PATIENCE)
-    stages = []
     for entry in network.log or ():
         if isinstance(entry, StepEntry) and entry.place == place:
-            reached = (stage_of(effect, place) for effect in entry.effects)
-            stages += [stage for stage, round in filter(None, reached) if round == 0]
-    return [
-        Plan(seed, members, 0, kill=Kill(place, number, kept))
-        for number, stage in enumerate(stages, 1)
-        for kept in ((False, True) if stage in RECORDS else (False,))
-    ]
+            for effect in entry.effects:
+                match stage_of(effect, place):
+                    case (stage, 0):
+                        yield stage
 
 
 def table(verdicts: Iterable[Verdict]) -> Iterator[str]:
