@@ -1,4 +1,9 @@
-"""The predictions of a model for the rows of a file, with ids, reasons, and why a row has no prediction."""
+"""Scores the rows of a file with a trained model, and builds the table that `p2pfl predict` writes.
+
+Each row of the file gives one row of the result. It has columns copied from the file, such as ids, then the prediction,
+and on request *reasons*: the input columns that speak most for that prediction. A row that cannot be scored, for
+example because a cell is unreadable, has no prediction; the column `problem` says why.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,12 +26,12 @@ class PredictOptions:
     """The options of `p2pfl predict`.
 
     Attributes:
-        keep: the columns of the table to copy into the result. By default these are all that the model does not name.
+        keep: the columns of the table to copy into the result. By default, all but the model's inputs and target.
         cutoff: from which probability a row gets the second class, as a number or a rule; see `choose_cutoff`. By
             default the most probable class is the label.
         reasons: how many reasons each row gets.
-        read: how to read the table, beyond what the member's `peer.toml` says; see `with_answers`.
-        tell: gets lines on the progress of a model that has to ask other members.
+        read: the values of `--read`: settings for reading the table, added to those in the member's `peer.toml`.
+        tell: is called with progress messages, if parts of the model are with other members, who must be asked.
         deadline: how long such a model waits for them; None for as long as they make progress.
     """
 
@@ -38,7 +43,7 @@ class PredictOptions:
     deadline: Deadline | None = None
 
     def first_given(self, *names: str) -> str | None:
-        """Return the first of these options that is given, as it is typed; None if none is."""
+        """Return the first of these options that the user has set, spelled as in `--cutoff`; None if none is set."""
         return next((f"--{name}" for name in names if getattr(self, name)), None)
 
 
@@ -53,7 +58,7 @@ class Predictions:
         problems: how many rows have an entry in the column `problem`.
         notes: how the file was read, where that is not plain, one line each.
         cutoff: the cut-off that decided the labels; None if the most probable class did.
-        summary: lines that count the rows, where their number alone does not tell what was done.
+        summary: lines for the user that break the number of rows down. `predict_file` needs none.
     """
 
     table: Mapping[str, Column]
@@ -67,7 +72,9 @@ class Predictions:
 def predict_file(
     model: TableModel, file: Path, options: PredictOptions | None = None, given: Records | None = None
 ) -> Predictions:
-    """Score the rows of a table. Each row of the file has one in the result. `given` is as for `read_table`.
+    """Score the rows of a table. Each row of the file has one in the result.
+
+    If rows are `given` in memory, they are scored instead, and `file` only names them in messages.
 
     Raises:
         InvalidConfig: the file cannot be read or lacks a column, or an option does not fit the model.
@@ -76,18 +83,20 @@ def predict_file(
     cutoff = None if options.cutoff is None else choose_cutoff(options.cutoff, model)
     reading = with_answers(model.options, options.read)
     table = read_table(file, model.columns, reading, texts=options.keep or None, every_row=True, given=given)
-    inputs, problems = model.encode(table)
-    usable = np.delete(np.arange(len(table)), list(problems))
+    inputs, problems = model.encode(table)  # `problems` maps a row's position to why it cannot be scored.
+    usable_rows = np.delete(np.arange(len(table)), list(problems))
 
-    answers = _answers(model, inputs.take(usable), cutoff, options.reasons)
-    answers = {name: _with_empty_cells(column, usable, len(table)) for name, column in answers.items()}
+    of_usable_rows = _answers(model, inputs.take(usable_rows), cutoff, options.reasons)
+    answers = {name: _with_empty_cells(column, usable_rows, len(table)) for name, column in of_usable_rows.items()}
     if problems:
         answers["problem"] = [problems.get(row, "") for row in range(len(table))]
 
     kept: dict[str, Column] = {}
     for name, cells in table.texts.items():
-        if options.keep or name != model.target:
-            kept[f"{name} (in the file)" if name in answers else name] = cells
+        if name == model.target and not options.keep:  # The target is copied only on request.
+            continue
+        unique_name = f"{name} (in the file)" if name in answers else name
+        kept[unique_name] = cells
     return Predictions(kept | answers, len(table), len(problems), table.notes, cutoff)
 
 
@@ -113,10 +122,10 @@ def _answers(model: TableModel, inputs: Inputs, cutoff: Cutoff | None, reasons: 
         labels = labels_of(outputs, cutoff)
         answers = class_columns(model.classes, labels, outputs)
     else:
-        labels = None
+        labels = None  # A regression. It may predict a function of the target, such as its logarithm.
         name = f"prediction ({model.target_function})" if model.target_function else "prediction"
         answers = {name: outputs}
-    if (points := model.points(inputs)) is not None:
+    if (points := model.points(inputs)) is not None:  # Only a scorecard has points.
         answers["points"] = points
     if reasons:
         answers |= reason_columns(model, inputs, labels, reasons)

@@ -1,9 +1,13 @@
-"""Computes the columns that a member declares under `reading.derive`. Results and missing values are R's.
+"""Computes derived columns: those that a member defines by an expression, in its settings `reading.derive`.
 
-Truth values are the numbers 1 and 0. A column of the file is read as text where it meets a text, and else as numbers.
+An example is `ifelse(weight / height^2 > 30, "obese", "not obese")`. The syntax, the results and the treatment of
+missing values are those of the language R. `expressions.py` parses an expression into a tree of `Call`, `Constant` and
+`Reference` (the name of a column), and this file evaluates the tree on all rows at once.
+
+A value is either `Numbers` or `Texts`. True and false are the numbers 1 and 0, and a missing number is nan. A column of
+the file is read as text where it is compared with or chosen beside a text, and else as numbers.
 """
 
-import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import reduce
@@ -23,12 +27,35 @@ from p2pfl.tables.units import Doubt
 Numbers = NDArray[np.float64]
 
 _WORDS = frozenset({"none", "nil", "无"})
-"""Marks of a missing number that are values in a column of text: no pain."""
+"""Words that mark a missing value among numbers, but are real values in a column of text, as in pain = "none"."""
 _CHOICES = ("ifelse", "coalesce")
 """The functions that return one of their arguments, and so give text if one of these does."""
 _NO_CODE = -1
-"""The code of a missing text. As an index it selects the last entry, so lookup tables end with one for it."""
+"""The code of a missing text in `Texts`."""
 _FALSE, _TRUE = Constant(0.0), Constant(1.0)
+
+
+def _truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
+    """Return truth values as numbers: 1, 0, or nan where missing."""
+    return np.where(is_missing, math.nan, is_true)
+
+
+def _not(x: Numbers) -> Numbers:
+    return _truth(x == 0, np.isnan(x))
+
+
+def _and(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x & y`. It is false if one side is false, even if the other is missing."""
+    one_is_false = (x == 0) | (y == 0)
+    return np.where(one_is_false, 0.0, _truth(True, np.isnan(x) | np.isnan(y)))
+
+
+def _or(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x | y`. It is true if one side is true, even if the other is missing."""
+    one_is_true = (np.abs(x) > 0) | (np.abs(y) > 0)  # `!= 0` would hold for nan, too
+    return np.where(one_is_true, 1.0, _truth(False, np.isnan(x) | np.isnan(y)))
+
+
 _ARITHMETIC: dict[str, Callable[..., Any]] = {
     "+": np.add,
     "-": np.subtract,
@@ -51,9 +78,9 @@ _ARITHMETIC: dict[str, Callable[..., Any]] = {
     "as.integer": np.trunc,
     "pmin": lambda *columns: reduce(np.minimum, columns),
     "pmax": lambda *columns: reduce(np.maximum, columns),
-    "!": lambda x: _truth(x == 0, np.isnan(x)),
-    "&": lambda x, y: np.where((x == 0) | (y == 0), 0.0, _truth(True, np.isnan(x) | np.isnan(y))),
-    "|": lambda x, y: np.where((np.abs(x) > 0) | (np.abs(y) > 0), 1.0, _truth(False, np.isnan(x) | np.isnan(y))),
+    "!": _not,
+    "&": _and,
+    "|": _or,
 }
 _COMPARE = dict(
     zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
@@ -61,7 +88,7 @@ _COMPARE = dict(
 
 
 class File(Protocol):
-    """What an expression reads of a file's `Columns`."""
+    """The table on which expressions are evaluated. `Columns` in `columns.py` implements this."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -69,29 +96,35 @@ class File(Protocol):
 
     @property
     def options(self) -> ReadOptions:
-        """The member's answers, with the declarations."""
+        """The member's settings for reading the file, which include the expressions."""
 
     def __len__(self) -> int:
         """Return the number of rows."""
 
     def text(self, name: str) -> Any:
-        """Return a `TextColumn`."""
+        """Return a column as a `TextColumn`: its different `values`, and each row's index into them, `codes`."""
 
     def numbers(self, name: str) -> Any:
-        """Return a `NumberColumn`."""
+        """Return a column as a `NumberColumn`. Its `values` are nan where a cell is `empty` or holds text."""
 
     def where(self, rows: NDArray[np.bool_]) -> str:
-        """Return marked rows for a message."""
+        """Return the numbers of the rows that a mask selects, as text for a message."""
 
     def problem_of(self, doubt: Doubt) -> str:
-        """Return what is doubtful in a column."""
+        """Return, for a message, why the numbers of a column cannot be read with certainty."""
 
 
 class Texts(NamedTuple):
-    """Row i holds `values[codes[i]]`, or nothing if its code is -1."""
+    """A column of text. Row i holds `values[codes[i]]`, or is missing if its code is `_NO_CODE`."""
 
     values: tuple[str, ...]
     codes: NDArray[np.int64]
+
+
+def _for_each_row(codes: NDArray[Any], by_value: Iterable[Any], if_missing: Any, dtype: type) -> NDArray[Any]:
+    """Spread one result for each different text over the rows with that text. Missing rows get `if_missing`."""
+    table: NDArray[Any] = np.array([*by_value, if_missing], dtype)
+    return np.asarray(table[codes])  # `_NO_CODE` is -1, and so selects the last entry.
 
 
 def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
@@ -104,10 +137,12 @@ def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], l
 
 
 def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
-    """Return the derived columns among `names` for a `StrictTable` (`strict.py`). No row's value depends on another.
+    """Return the derived columns among `names` as Arrow arrays, such that no row's value depends on another row.
+
+    Studies with differential privacy need this; `table` is their `StrictTable` (`strict.py`).
 
     Raises:
-        InvalidConfig: an expression does not fit the header. No cell is a reason.
+        InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
     """
     cells, _ = _evaluated(_EvaluationByRow(table), names, table.options)
     return cells
@@ -159,7 +194,7 @@ class _Evaluation:
         return numbers
 
     def _is_text(self, expression: Expression) -> bool:
-        """Return whether an expression gives text. This follows from the declarations alone."""
+        """Return whether an expression gives text. This follows from the expressions alone, without any cell."""
         if isinstance(expression, Constant):
             return isinstance(expression.value, str)
         if isinstance(expression, Reference):
@@ -169,7 +204,7 @@ class _Evaluation:
         return expression.function in ("cut", "as.character")
 
     def _is_text_in_file(self, expression: Expression) -> bool:
-        """Return whether an expression only names a column of the file, and that has cells other than numbers."""
+        """Return whether an expression is just the name of a column of the file in which some cell holds text."""
         if not isinstance(expression, Reference) or expression.name in self.derived:
             return False
         column = self._file.numbers(self._source(expression.name))
@@ -230,7 +265,7 @@ class _Evaluation:
             return self._column_texts(expression.name)
         if not self._is_text(expression):
             with np.errstate(all="ignore"):
-                return _written(self._numbers(expression))
+                return _as_texts(self._numbers(expression))
         if isinstance(expression, Constant):
             return Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
         if isinstance(expression, Reference):
@@ -244,10 +279,10 @@ class _Evaluation:
             return self._chosen_texts(expression)
 
     def _chosen_texts(self, choice: Call) -> Texts:
-        """Evaluate `ifelse` or `coalesce` with texts. On one list of values, choosing a text is choosing a code."""
+        """Evaluate `ifelse` or `coalesce` with texts. The alternatives get common codes, and a code is chosen."""
         alternatives = _alternatives(choice)
         _verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
-        values, codes = _on_one_list([self._texts(each) for each in alternatives])
+        values, codes = _with_common_codes([self._texts(each) for each in alternatives])
         if choice.function == "ifelse":
             test, _, _ = choice.arguments
             yes, no = codes
@@ -255,13 +290,15 @@ class _Evaluation:
         return Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
 
     def _column_texts(self, name: str) -> Texts:
-        """Return a column of the file as texts, without the usual marks and the member's codes for missing values."""
+        """Return a column of the file as texts. Marks such as "n/a" and the member's own codes become missing."""
         text = self._file.text(self._source(name))
         options = self._file.options.of(name)
-        marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS} - set(options.values)
+        usual_marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS}
+        marks = usual_marks - set(options.values)  # The member may declare that a mark is a real value.
         missing_codes = {folded(code) for code in options.missing}
-        is_missing = np.array([*(value in marks or folded(value) in missing_codes for value in text.values), True])
-        return Texts(text.values, np.where(is_missing[text.codes], _NO_CODE, text.codes))
+        means_missing = [value in marks or folded(value) in missing_codes for value in text.values]
+        is_missing = _for_each_row(text.codes, means_missing, if_missing=True, dtype=bool)
+        return Texts(text.values, np.where(is_missing, _NO_CODE, text.codes))
 
     def _is_missing(self, expression: Expression) -> NDArray[np.bool_]:
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -278,12 +315,11 @@ class _Evaluation:
         left_texts = self._texts(left)
         right_texts = self._texts(right)
         self._note_absent(left, left_texts, [right])
-        # On one list of values, equal texts have equal codes.
-        _, (first, second) = _on_one_list([_folded(left_texts), _folded(right_texts)])
-        return _truth(_COMPARE[sign](first, second), (first < 0) | (second < 0))
+        _, (left_codes, right_codes) = _with_common_codes([_folded(left_texts), _folded(right_texts)])
+        return _truth(_COMPARE[sign](left_codes, right_codes), (left_codes < 0) | (right_codes < 0))
 
     def _is_among(self, left: Expression, right: Expression) -> Numbers:
-        """Return `left %in% right`. As in R it is never missing, and a missing value is among a list with NA."""
+        """Return `left %in% right`. As in R it is never missing: for a missing value, it is whether NA is listed."""
         items = _constants(right, "constants after %in%, such as c('a', 'b')")
         has_na = None in items
         listed = [item for item in items if item is not None]
@@ -291,13 +327,13 @@ class _Evaluation:
             texts = self._texts(left)
             self._note_absent(left, texts, [Constant(item) for item in listed])
             wanted = {folded(_text_of(item)) for item in listed}
-            is_wanted = [*(folded(value) in wanted for value in texts.values), has_na]
-            return np.array(is_wanted, float)[texts.codes]
+            is_wanted = [folded(value) in wanted for value in texts.values]
+            return _for_each_row(texts.codes, is_wanted, if_missing=has_na, dtype=float)
         numbers = self._numbers(left)
         return np.where(np.isnan(numbers), has_na, np.isin(numbers, listed)).astype(float)
 
     def _note_absent(self, column: Expression, texts: Texts, others: Sequence[Expression]) -> None:
-        """Tell of a text that a column never has. It may be misspelled, or this member may use other codes."""
+        """Add a note if a column is compared with a constant text that it never holds. That may be misspelled."""
         if not isinstance(column, Reference):
             return
         present = set(_folded(texts).values)
@@ -308,7 +344,11 @@ class _Evaluation:
 
 
 class _EvaluationByRow(_Evaluation):
-    """Differs in the three places where `_Evaluation` looks at a whole column, or refuses a cell."""
+    """The evaluation for `derived_by_row`, in which no cell causes an error or changes how other rows are read.
+
+    An infinite result becomes missing, and so does text where a number is needed. A column that is only copied is
+    always text, whatever its cells hold.
+    """
 
     def _finite(self, numbers: Numbers) -> Numbers:
         return np.where(np.isinf(numbers), np.nan, numbers)
@@ -320,15 +360,13 @@ class _EvaluationByRow(_Evaluation):
         return np.asarray(self.derived[name] if name in self.derived else self._file.numbers(self._source(name)))
 
 
-def _truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
-    return np.where(is_missing, math.nan, is_true)
-
-
 def _chosen(test: Numbers, yes: NDArray[Any], no: NDArray[Any], missing: float) -> NDArray[Any]:
+    """Return `ifelse(test, yes, no)`, with the value `missing` where the test is missing."""
     return np.where(np.isnan(test), missing, np.where(test != 0, yes, no))
 
 
 def _alternatives(choice: Call) -> tuple[Expression, ...]:
+    """Return the arguments of which `ifelse` or `coalesce` returns one: all but the test of `ifelse`."""
     return choice.arguments[1:] if choice.function == "ifelse" else choice.arguments
 
 
@@ -336,24 +374,32 @@ def _text_of(value: float | str) -> str:
     return value if isinstance(value, str) else f"{value:.15g}".replace("inf", "Inf")
 
 
-def _written(numbers: Numbers) -> Texts:
-    distinct, codes = np.unique(numbers + 0.0, return_inverse=True)  # Else one -0 could be the text of all 0.
+def _as_texts(numbers: Numbers) -> Texts:
+    distinct, codes = np.unique(numbers + 0.0, return_inverse=True)  # Adding 0 turns -0 into 0.
     return Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), _NO_CODE, codes))
 
 
 def _folded(texts: Texts) -> Texts:
+    """Return texts in the normal form in which they are compared."""
     return Texts(tuple(map(folded, texts.values)), texts.codes)
 
 
-def _on_one_list(columns: Sequence[Texts]) -> tuple[tuple[str, ...], list[NDArray[np.int64]]]:
-    """Return the values of all columns, each once, and each column's codes for that list."""
+def _with_common_codes(columns: Sequence[Texts]) -> tuple[tuple[str, ...], list[NDArray[np.int64]]]:
+    """Return the values of all columns, each once, and each column's codes into that list.
+
+    Equal texts then have equal codes in all columns.
+    """
     values = tuple(dict.fromkeys(value for column in columns for value in column.values))
-    places = {value: place for place, value in enumerate(values)}
-    return values, [np.array([*map(places.get, column.values), _NO_CODE], np.int64)[column.codes] for column in columns]
+    common_code = {value: code for code, value in enumerate(values)}
+    recoded = []
+    for column in columns:
+        new_codes = [common_code[value] for value in column.values]
+        recoded.append(_for_each_row(column.codes, new_codes, if_missing=_NO_CODE, dtype=np.int64))
+    return values, recoded
 
 
 def _constants(expression: Expression, description: str) -> list[float | str | None]:
-    """Return the values in `c(...)`, or that of a single constant. `description` is for the refusal of all else."""
+    """Return the values in `c(...)`, or that of a single constant. Else the error says "needs `description`"."""
     items = expression.arguments if isinstance(expression, Call) and expression.function == "c" else (expression,)
     constants = [item.value for item in items if isinstance(item, Constant)]
     if len(constants) < len(items):
@@ -362,7 +408,10 @@ def _constants(expression: Expression, description: str) -> list[float | str | N
 
 
 def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expression, right: Expression) -> Texts:
-    """Return the interval of each number, as R's `cut`. A number outside all is missing."""
+    """Return the interval of each number, as R's `cut` does. A number outside all intervals becomes missing.
+
+    With `right`, intervals are (a,b], and else [a,b). With `lowest`, the one open outer end is closed, too.
+    """
     description = "two or more ascending breaks in cut(), such as cut(age, c(0, 40, 60, Inf))"
     given = _constants(breaks, description)
     ends = [end for end in given if isinstance(end, float)]
@@ -373,18 +422,20 @@ def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expre
     is_right_closed = right == _TRUE
     intervals = len(ends) - 1
     codes = np.searchsorted(ends, numbers, "left" if is_right_closed else "right") - 1
-    brackets = [["(", "]"] if is_right_closed else ["[", ")"] for _ in range(intervals)]
+    openings = ["(" if is_right_closed else "["] * intervals
+    closings = ["]" if is_right_closed else ")"] * intervals
     if lowest == _TRUE and is_right_closed:
         codes[numbers == ends[0]] = 0
-        brackets[0][0] = "["
+        openings[0] = "["
     elif lowest == _TRUE:
         codes[numbers == ends[-1]] = intervals - 1
-        brackets[-1][1] = "]"
-    codes[codes >= intervals] = _NO_CODE  # NaN sorts last, too.
+        closings[-1] = "]"
+    codes[codes >= intervals] = _NO_CODE  # Above the last break, or nan. Below the first, it is -1 already.
 
     if labels == Constant(None):
-        spans = [f"{_text_of(low)},{_text_of(high)}" for low, high in itertools.pairwise(ends)]
-        return Texts(tuple(span.join(pair) for span, pair in zip(spans, brackets, strict=True)), codes)
+        end_texts = [_text_of(end) for end in ends]
+        spans = [f"{openings[at]}{end_texts[at]},{end_texts[at + 1]}{closings[at]}" for at in range(intervals)]
+        return Texts(tuple(spans), codes)
     description = f"{intervals} labels in cut(), one for each interval"
     names = [_text_of(label) for label in _constants(labels, description) if label is not None]
     if len(names) != intervals:
@@ -394,6 +445,7 @@ def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expre
 
 
 def _verify_no_marks(results: Iterable[float | str | None]) -> None:
+    """Refuse a resulting text such as "n/a", which would later be read as a missing value."""
     if marks := [result for result in results if result in ALL_MISSING]:
         raise InvalidConfig(f"gives {marks[0]!r}, which tables have for a missing value; write NA, or another word")
 

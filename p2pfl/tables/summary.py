@@ -1,10 +1,13 @@
-"""Describes a member's table to the others, so that all can agree on columns before anybody joins.
+"""Describes a member's table to the other members, so that all can agree on columns before anybody joins.
 
-A summary leaves the member. Each range, value, size and share in it comes from at least `MIN_COUNT` rows. Of fewer
-rows it only tells that there are some, and never what they hold.
+A summary is sent to the others, so it must not show single rows. Each range, value, size and share in it comes from at
+least `MIN_COUNT` rows. Where there are fewer rows, it only says that they exist, and never what they hold.
 
 This file decides whether a column holds numbers or a category; `number_summary.py` and `category_summary.py` go on from
-there.
+there. The member can make that decision itself, in the settings `reading` (`ReadOptions`). Two terms are used:
+
+* A *foreign* cell is one that is not empty and has no usable number: a text, or an absurdly large number.
+* A *limit* is a foreign cell such as `<0.2`, by which a laboratory says that a value is beyond what it can measure.
 """
 
 from collections.abc import Sequence
@@ -46,9 +49,9 @@ __all__ = ["MAX_CLASSES", "MAX_FOREIGN", "MIN_COUNT", "ColumnSummary", "Describe
 MAX_FOREIGN = 0.1
 """The share of cells in a column of numbers that may hold something else. A guess at typing errors."""
 HEAD = 100
-"""The first rows and columns, which show whether a file has a header."""
+"""How many rows and columns are looked at to decide whether a file has a header."""
 LARGEST = 1e27
-"""Larger numbers are errors. A range around them would not fit a charter."""
+"""Larger numbers count as errors: a range around them would not fit into the members' agreement, the charter."""
 
 
 class TableSummary(Settings):
@@ -60,7 +63,7 @@ class TableSummary(Settings):
 
 @dataclass(frozen=True)
 class Described:
-    """A summary; and what only the owner of the table should see: how it was read and what is odd, one line each."""
+    """A summary for the other members, and notes for the table's owner only: how it was read, and what is odd."""
 
     summary: TableSummary
     notes: tuple[Note, ...] = ()
@@ -76,12 +79,14 @@ def describe_table(
 ) -> Described:
     """Summarize the columns of a file, or those in `names`.
 
-    Of a target with two classes, both are told even if one is rare. With `stays_here`, as for a rehearsal, all are.
+    `target` is the column that a model is to predict. If it has two classes, the summary names both even if one is
+    rare. Set `stays_here` if the summary is sent to nobody, as in a rehearsal. It then names all classes of the target.
 
     Raises:
         InvalidConfig: the file cannot be read, has no rows, or leaves a choice of how to read it.
     """
-    columns = read_columns(path, names, options).named_as(names or ([target] if target else []))
+    requested_names = names or ([target] if target else [])
+    columns = read_columns(path, names, options).named_as(requested_names)
     _verify_table(path, columns, names)
     notes = [note.after(path.name) for note in columns.notes]
     summaries: dict[str, ColumnSummary] = {}
@@ -99,7 +104,7 @@ def describe_table(
         except NoText as error:
             column, column_notes = unused(f"cannot be read: {error.holds}; {error.advice}")
         if column.kind != "unused":
-            column = column.model_copy(update={"codes": options.of(name).missing})
+            column = column.model_copy(update={"codes": options.of(name).missing})  # codes for missing values, as -99
         summaries[name] = column
         notes += [note.about(shown) for note in column_notes]
     if not 0 < len(summaries) <= MAX_COLUMNS:
@@ -108,7 +113,10 @@ def describe_table(
 
 
 def _verify_table(path: Path, columns: Columns, names: Sequence[str] | None) -> None:
-    """Check that a file has whole rows, a header, and the columns that `names` or else the member's options name."""
+    """Check that a file has whole rows and a header, and that the columns in `names` exist.
+
+    Without `names`, the columns for which the member has set options must exist.
+    """
     options = columns.options
     if columns.ragged:
         row = columns.ragged[0]
@@ -130,7 +138,7 @@ def _verify_table(path: Path, columns: Columns, names: Sequence[str] | None) -> 
 
 
 def _lacks_header(columns: Columns) -> bool:
-    """Return whether the names of the columns are somebody's values, which must not leave in a summary."""
+    """Return whether the first row seems to be data. A summary would then show that person's values as column names."""
     names = [name for name in columns.names if name]
     starts_counting = names[:3] in (["0", "1", "2"], ["1", "2", "3"])
     if starts_counting and names[-1] == str(int(names[0]) + len(names) - 1):  # pandas numbers columns without names
@@ -138,16 +146,17 @@ def _lacks_header(columns: Columns) -> bool:
     cells_below = {name: columns.head(name, HEAD) for name in names[:HEAD]}
     if any(looks_like_data(name, cells) for name, cells in cells_below.items()):
         return True
+    # In data, many values of the first row occur again further down in their column. Real names hardly ever do.
     names_among_cells = sum(name in cells for name, cells in cells_below.items())
     return 2 * names_among_cells >= max(3, len(cells_below))
 
 
 def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> Summarized:
-    """Summarize a column as what the member says that it is; or else as numbers, unless its cells speak against that.
+    """Summarize a column as the kind that the member has declared, or else as the kind that its cells suggest.
 
     Raises:
         NoText: the cells are neither text nor numbers.
-        UnclearReading: they leave a choice that `reading` makes.
+        UnclearReading: the cells can be read in several ways, and the member must choose one in `reading`.
     """
     declared_kind = _declared_kind(columns.options.of(name))
     if name in columns.twice:
@@ -165,15 +174,14 @@ def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool
     if number.empty.all():
         return unused("is empty")
 
-    foreign = ~(np.abs(number.values) <= LARGEST) & ~number.empty  # cells with text, or with an absurd number
+    is_usable = np.abs(number.values) <= LARGEST  # False for text and for empty cells, whose value is nan
+    foreign = ~is_usable & ~number.empty
     if foreign.any():
         text = columns.text(name)
-        only_limits = bool(are_limits(columns.cells(name))[foreign].all())  # such as <0.2
-        is_measured = only_limits and _are_measurements(number.values[~number.empty & ~foreign])
-        has_classes = is_target and len(text.values) <= MAX_CLASSES
-        may_be_category = declared_kind is None and not is_measured
-        if may_be_category and (has_classes or not _is_mostly_numbers(text, number, foreign)):
+        only_limits = bool(are_limits(columns.cells(name))[foreign].all())
+        if declared_kind is None and _is_category(text, number, foreign, only_limits=only_limits, is_target=is_target):
             return summarize_category(columns, name, is_target=is_target, stays_here=stays_here)
+        # The column holds numbers. Its foreign cells are reported, and then count as empty.
         note = _note_on_foreign_cells(name, columns.where(foreign), only_limits=only_limits)
         number = replace(number, empty=number.empty | foreign, notes=(note, *number.notes))
 
@@ -188,7 +196,7 @@ def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool
 
 
 def _declared_kind(declared: ColumnOptions) -> str | None:
-    """Return the kind that the member has named, or that follows from its other answers."""
+    """Return the kind that the member has set for a column, or that follows from the column's other options."""
     if declared.kind is not None:
         return declared.kind
     if declared.notation is not None or declared.limits is not None:
@@ -202,25 +210,42 @@ def _note_on_foreign_cells(name: str, rows: str, *, only_limits: bool) -> Note:
     return Note("unreadable", f"not a number in {rows}; correct it, or leave the cell empty")
 
 
-def _are_codes(name: str, present: NDArray[np.float64], padded: float) -> bool:
-    """Return whether whole numbers are codes, by the column's name or by `padded`, the share with leading zeros.
+def _are_codes(name: str, present: NDArray[np.float64], padded_share: float) -> bool:
+    """Return whether a column's numbers are codes, such as postal codes, and not amounts.
 
-    Mainframes pad amounts with zeros, too, but amounts have many different values.
+    Codes are whole numbers. The column's name suggests them, or its leading zeros do; `padded_share` is the share of
+    cells with these. Mainframes pad amounts with zeros, too, but amounts have many different values.
     """
-    if not padded and not names_codes(name):
+    if not padded_share and not names_codes(name):
         return False
-    are_amounts = padded > 0.5 and not names_codes(name) and len(np.unique(present)) > MAX_CLASSES
+    are_amounts = padded_share > 0.5 and not names_codes(name) and len(np.unique(present)) > MAX_CLASSES
     return not are_amounts and bool((present == np.floor(present)).all())
 
 
-def _are_measurements(values: NDArray[np.float64]) -> bool:
-    """Return whether numbers are more than a few whole ones. Beside these, a limit is a class: ">3" children."""
-    return bool((values % 1).any()) or len(np.unique(values)) > MANY_VALUES
+def _is_category(
+    text: TextColumn, number: NumberColumn, foreign: NDArray[np.bool_], *, only_limits: bool, is_target: bool
+) -> bool:
+    """Return whether a column with foreign cells is a category, and not numbers with some unreadable cells.
 
-
-def _is_mostly_numbers(text: TextColumn, number: NumberColumn, foreign: NDArray[np.bool_]) -> bool:
-    """Return whether the other texts in a column of numbers look like errors, and not like values of a category."""
-    if foreign.sum() > MAX_FOREIGN * (~number.empty).sum():
+    Args:
+        text: the column, read as text.
+        number: the same column, read as numbers.
+        foreign: which cells are foreign, bool [rows].
+        only_limits: whether all foreign cells are limits.
+        is_target: whether the column is the target.
+    """
+    usable_numbers = number.values[~number.empty & ~foreign]
+    # Among measurements, "<0.2" is one more measurement. Among 0, 1, 2 and 3 children, ">3" is a class.
+    if only_limits and _are_measurements(usable_numbers):
         return False
-    is_rare = np.bincount(text.codes[foreign]).max() < MIN_COUNT
-    return bool(is_rare) or len(np.unique(number.values[~number.empty & ~foreign])) > MANY_VALUES
+    if is_target and len(text.values) <= MAX_CLASSES:
+        return True
+    if foreign.sum() > MAX_FOREIGN * (~number.empty).sum():  # too many for typing errors
+        return True
+    has_frequent_text = np.bincount(text.codes[foreign]).max() >= MIN_COUNT
+    return bool(has_frequent_text) and len(np.unique(usable_numbers)) <= MANY_VALUES
+
+
+def _are_measurements(values: NDArray[np.float64]) -> bool:
+    """Return whether numbers look measured: some have a fraction, or they have many different values."""
+    return bool((values % 1).any()) or len(np.unique(values)) > MANY_VALUES

@@ -1,4 +1,8 @@
-"""A member's rows as spans of time, each of which ends with the event, with a competing one, or censored."""
+"""A member's rows in a survival analysis: each row is a span of time in which one person was observed.
+
+A span ends with the event that is studied, with a competing event, or censored. `FollowUp` counts the rows at risk and
+the events at given times, as life tables and the log-rank test need them.
+"""
 
 from typing import NamedTuple
 
@@ -10,17 +14,20 @@ from p2pfl.studies.rows import Rows, count, verify_rows
 CENSORED = 0
 EVENT = 1
 COMPETING = 2
+_STATUSES = 3
 
 
 class FollowUp(NamedTuple):
-    """A member's rows of one group. A row is at risk after its `start`, up to and including its `time`.
+    """A member's rows in one of the groups that a study compares.
+
+    A row is at risk after its `start`, up to and including its `time`.
 
     Attributes:
         start: float64 [rows]; minus infinity for a row that is at risk from the beginning, also at the time 0.
         time: float64 [rows].
         status: how each row ends: `CENSORED`, `EVENT` or `COMPETING`.
         weights: float64 [rows], or None if each row counts once.
-        mean_weight: over all members.
+        mean_weight: the mean of the weights over the rows of all members.
     """
 
     start: Array
@@ -31,7 +38,7 @@ class FollowUp(NamedTuple):
 
     @property
     def row_weights(self) -> Array:
-        """What each row counts."""
+        """The weight of each row, float64 [rows]; 1 if there are no weights."""
         return np.ones(len(self.time)) if self.weights is None else self.weights
 
     def take(self, chosen: Array) -> "FollowUp":
@@ -50,20 +57,28 @@ class FollowUp(NamedTuple):
     def at_risk(self, times: Array) -> Array:
         """Return the weight of the rows at risk at each of these ascending times."""
         weights = self.row_weights
-        not_yet_ended = _weight_from(self.time, weights, times)
-        not_yet_started = _weight_from(self.start, weights, times)
+        not_yet_ended = _weight_at_or_above(self.time, weights, times)
+        not_yet_started = _weight_at_or_above(self.start, weights, times)
         return np.asarray(not_yet_ended - not_yet_started)
 
     def endings(self, ends: Array) -> Array:
-        """Return the weight of each status [3, ends + 1] up to each of these ascending times, and after the last."""
-        cells = self.status * (len(ends) + 1) + ends.searchsorted(self.time)
-        return np.bincount(cells, self.row_weights, 3 * (len(ends) + 1)).reshape(3, -1)
+        """Return the weight of the rows that end in each interval, by status: [3, len(ends) + 1].
+
+        The ascending times `ends` cut the time axis into intervals. Interval i is (ends[i - 1], ends[i]], and the last
+        one has all later times.
+        """
+        intervals = len(ends) + 1
+        interval_of_row = ends.searchsorted(self.time)
+        flat_index = self.status * intervals + interval_of_row
+        return np.bincount(flat_index, self.row_weights, _STATUSES * intervals).reshape(_STATUSES, intervals)
 
 
-def _weight_from(values: Array, weights: Array, times: Array) -> Array:
-    """Return for each of these ascending times the weight of the values at or above it."""
-    by_times_reached = np.bincount(times.searchsorted(values, "right"), weights, len(times) + 1)
-    reaching_at_least = by_times_reached[::-1].cumsum()[::-1]  # 0 of the times, 1 of them, and so on
+def _weight_at_or_above(values: Array, weights: Array, times: Array) -> Array:
+    """Return for each of these ascending times the total weight of the values at or above it."""
+    times_reached = times.searchsorted(values, "right")  # for each value, how many of the times are at or below it
+    reaching_exactly = np.bincount(times_reached, weights, len(times) + 1)
+    reaching_at_least = reaching_exactly[::-1].cumsum()[::-1]
+    # A value is at or above times[i] if it reaches at least i + 1 of the times.
     return np.asarray(reaching_at_least[1:], float)
 
 
