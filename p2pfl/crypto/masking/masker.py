@@ -1,8 +1,10 @@
-"""Adds masks to an array of words, in place.
+"""Adds masks to an array of *words*, in place. Words are the wrapping integers that encode a member's vector.
 
-A mask is the keystream of its key, read as words, and added or subtracted by its sign (`masks.py`). One compiled loop
-does all of that, if it was built and can use the suite's cipher library. Otherwise the streams are expanded piece by
-piece, and then added. Both ways give the same words.
+A `Mask` is a key and a sign. The key's keystream is read as words, and added or subtracted. A vector is sent in chunks.
+Each chunk begins with a *header*, for which a mask may have a separate key.
+
+There are two ways to add masks, which give the same words. The fast one is a loop in our compiled extension, if that
+was built and supports the cipher. The fallback expands the keystreams piece by piece into a buffer, and adds them.
 """
 
 from collections.abc import Sequence
@@ -17,7 +19,7 @@ from p2pfl.crypto.providers import first_counter
 from p2pfl.crypto.suite import Keystream, Suite
 
 PIECE_BYTES = 3 << 16
-"""The bytes of a piece. Measured: pieces of 64 KiB and of 512 KiB are a third slower."""
+"""How many bytes the fallback masks at a time. Measured: pieces of 64 KiB and of 512 KiB are a third slower."""
 
 
 class Masker:
@@ -45,17 +47,18 @@ class Masker:
         self,
         words: NDArray[Any],
         position: int,
-        encoded: tuple[Floats, float, float] | tuple[()] = (),
+        to_encode: tuple[Floats, float, float] | tuple[()] = (),
         *,
         is_header: bool = False,
     ) -> bool:
-        """Do what `add` does in a compiled loop; return False if there is none for it, and nothing was done.
+        """Add every mask in the compiled loop. Return False, and do nothing, if there is no such loop or no mask.
 
         Args:
-            words: see `add`.
-            position: see `add`.
-            encoded: the arguments with which `Loops.encode` first writes the words, in the same pass.
-            is_header: whether to do what `add_to_header` does.
+            words: changed in place.
+            position: where the words begin in the mask streams, in bytes.
+            to_encode: empty, or (values, factor, largest). The loop then first overwrites the words with
+                clip(round(values * factor), -largest, largest). That saves the caller a pass over the memory.
+            is_header: whether the words are a header, and so get the masks' header keys.
 
         Raises:
             ValueError: a key has the wrong length.
@@ -69,14 +72,17 @@ class Masker:
             raise ValueError(f"the keys of masks must have {self._suite.key_bytes} bytes")
         is_added = bytes([mask.sign > 0 for mask in self._masks])
         counter = first_counter(position)
-        for first in range(0, len(keys), MASKS):
-            some = slice(first, first + MASKS)
-            loops.mask(words.itemsize, words, algorithm, b"".join(keys[some]), is_added[some], counter, *encoded)
-            encoded = ()  # Only the first call writes the words; further ones add their masks to them.
+        for first in range(0, len(keys), MASKS):  # One call takes at most `MASKS` keys.
+            batch = slice(first, first + MASKS)
+            loops.mask(words.itemsize, words, algorithm, b"".join(keys[batch]), is_added[batch], counter, *to_encode)
+            to_encode = ()  # Only the first call writes the words; further ones add their masks to them.
         return True
 
     def _add_piece(self, words: NDArray[Any], position: int, *, is_header: bool) -> None:
-        """Add every mask without the compiled loop: expand `PARTS` streams into the scratch buffer at a time."""
+        """Add every mask to one piece, by the fallback.
+
+        `add_words` adds up to `PARTS` arrays in one pass. So the scratch buffer has a row for each of so many masks.
+        """
         if self._scratch is None or self._scratch.shape[1] < words.size or self._scratch.dtype != words.dtype:
             self._scratch = aligned(min(PARTS, len(self._masks)), words.size, words.dtype)
         for first in range(0, len(self._masks), PARTS):

@@ -1,29 +1,38 @@
-"""The secrets that one peer has in one attempt at a masked sum, and everything that is ever said of them.
+"""One peer's secrets in a masked sum, and the only code that uses or reveals them.
 
-    advert     two fresh public keys, and a commitment to the seed of the self mask
-    begin      a deal: each member gets a sealed share of that seed and of the private mask key, and all get commitments
-    complain   instead, the private keys, if somebody dealt something wrong; then nothing is ever masked with them
-    mask       the vector, with noise if the charter asks for it, under the self mask and one mask per other member
-    certify    takes the one certificate that decides what may be revealed
-    reveal     the seed of the self mask, and the pair keys with the members that are not in the sum
-    give_back  shares of the secrets of members that fell silent
-    leftover   the masks that remain in the survivors' sum, once enough was revealed
+In a *session*, members sum their vectors so that nobody sees a single one (Bonawitz et al., CCS 2017; Bell et al., CCS
+2020). Members are named by their *place*, an index into the list of all members, the *roster*. Those whose vectors end
+up in the sum are the *survivors*, and the others are *dropped*.
 
-A vector is under two kinds of masks. Its *self mask* follows from a seed of its member. Each two members have a *pair
-key*, from their mask keys; one adds its mask and the other subtracts it, so it cancels if both are in the sum. Members
-in the sum are *survivors*, and the others of the session are *dropped*.
+Each member has two secrets, and puts its vector under two kinds of masks:
 
-Each chunk of a vector begins with a *header*, which has the member's weight and metrics. With `opens_headers`, two
-members mask their headers with a *header key*, which follows from their pair key and does not show it. If the headers
-add up to something impossible, `open_headers` publishes these keys. That shows who lied, and the vectors stay masked.
+* Its *seed* gives its *self mask*.
+* Its private *mask key* gives, by Diffie-Hellman, a *pair key* with each other member. One of the two adds the mask of
+  that key and the other subtracts it, so it cancels if both are survivors.
 
-Nobody may ever learn both secrets of a member: the self mask's seed is revealed only if the member is in the sum, its
-pair keys only if it is not. `certify` takes one certificate, and a second one only if nobody but members that are
-proven to have lied is missing in it. So what these secrets reveal of honest members always follows from the same
-survivors. Then nobody, aggregators included, learns more than the sum, as long as at most min(2T - n - 1, n - 2) of n
-members collude and T = ceil(3n / 4) shares are needed (Bonawitz et al., CCS 2017; Bell et al., CCS 2020).
+A session calls the methods of `Secrets` in this order:
 
-All of it lives in memory only and serves one session, whose id is in every key.
+    advert     announces the member's public keys, and a commitment to its seed
+    begin      makes its *deal*: a Shamir share of both secrets for each member, encrypted with their *wrap keys*
+    accept     checks another member's deal. If it is wrong, `complain` proves that by publishing the private keys
+    mask       returns the masked vector, with noise for differential privacy if the members have agreed on it
+    certify    takes the *certificate*, the proof that enough members have voted for the same survivors
+    reveal     publishes a survivor's seed, and its pair keys with the dropped members
+    give_back  publishes shares, which replace what a *silent* survivor has failed to reveal
+    leftover   computes from all this the masks that remain in the survivors' sum
+
+Nobody may ever learn both secrets of a member: its seed is revealed only if it is a survivor, and its mask key or all
+its pair keys only if it is dropped. So `certify` refuses a second certificate, unless that only drops proven liars.
+Then nobody learns more than the sum, as long as at most min(2T - n - 1, n - 2) of n members collude, where
+T = ceil(3n / 4) shares are needed to recover a secret. A comment that begins with the name of an attack, such as "False
+dropout:", marks the check that stops it.
+
+A vector is sent in chunks. Each begins with a *header*, which has the member's weight and metrics. With
+`opens_headers`, two members mask their headers with a *header key*, a one-way function of their pair key. If the
+headers add up to something impossible, `open_headers` publishes these keys. That shows who lied, and the vectors stay
+masked.
+
+The secrets live in memory only and serve one session, whose id goes into every derived key.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -80,11 +89,11 @@ class _Secret(Enum):
 
 
 class Secrets:
-    """A peer's secrets in one attempt to enroll and in the session that follows. `repr` shows none of them.
+    """A peer's secrets for one session. They are drawn before its members are known. `repr` shows none of them.
 
     Attributes:
         setting: what everybody knows of the session. Its id and its members are empty until `begin`.
-        false_dealers: members whose shares were returned and do not give the secret that they had committed to.
+        false_dealers: members whose secret, recovered from its shares, is not the one that they had committed to.
     """
 
     def __init__(
@@ -104,7 +113,7 @@ class Secrets:
             roster: the peer ids of all members, by place.
             me: this peer's place.
             round: the round's number.
-            context: the result of `about_attempt`.
+            context: bytes that name this attempt to form a session, so that commitments hold for no other attempt.
             opens_headers: whether headers are masked with header keys, and not with the pair keys themselves.
         """
         self._terms = terms
@@ -118,11 +127,11 @@ class Secrets:
         self._seed = terms.entropy(SECRET_BYTES)
         self._unused_noise_seed = None if terms.noise is None else terms.entropy(SECRET_BYTES)
         """None without noise, and once a vector has got this noise."""
-        self._others: dict[int, Advertised] = {}
+        self._adverts: dict[int, Advertised] = {}
         """By member of the session, its public keys and the commitment to its seed."""
-        self._pairs: dict[int, bytes] = {}
+        self._pair_keys: dict[int, bytes] = {}
         """By other member, the pair key with it."""
-        self._wraps: dict[int, bytes] = {}
+        self._wrap_secrets: dict[int, bytes] = {}
         """By other member, the secret under which the two seal shares for each other."""
         self._deals: dict[int, Deal] = {}
         """By dealer, the deals that were found correct."""
@@ -137,12 +146,12 @@ class Secrets:
         return f"Secrets(member {self._me})"
 
     def terms_of(self, base: bytes) -> MaskTerms:
-        """Return how vectors are masked in a session with this base; see `MaskTerms.of`."""
+        """Return how vectors are masked in a session. `base` is as `base_digest` in `mask`."""
         return self._terms.of(base)
 
     def advert(self) -> bytes:
         """Return what the advert carries: the public keys, and a commitment to the self mask's seed."""
-        commitment = commit(self._terms.suite, SEED, self._about(self._me), self._seed)
+        commitment = commit(self._terms.suite, SEED, self._commitment_context(self._me), self._seed)
         return self._mask_key.public + self._wrap_key.public + commitment
 
     # Set-up
@@ -153,52 +162,61 @@ class Secrets:
         Args:
             session: the session's id.
             members: who takes part, ascending.
-            adverts: the `keys` of each member's advert.
+            adverts: by member, what its `advert` returned.
 
         Raises:
-            Malformed: an advert has something else than keys, which `verify_keys` would have refused.
+            Malformed: an advert has no valid keys. Callers rule that out beforehand, with `verify_keys`.
         """
         suite = self._terms.suite
         agreement = self._terms.suite.agreement
-        others = {member: Advertised.read(suite, adverts[member]) for member in members}
+        advertised = {member: Advertised.read(suite, adverts[member]) for member in members}
         pairs: dict[int, bytes] = {}
         wraps: dict[int, bytes] = {}
         for member in members:
             if member != self._me:
-                shared = agreement.shared_secret(self._mask_key.private, others[member].mask_key)
-                wraps[member] = agreement.shared_secret(self._wrap_key.private, others[member].wrap_key)
+                shared = agreement.shared_secret(self._mask_key.private, advertised[member].mask_key)
+                wraps[member] = agreement.shared_secret(self._wrap_key.private, advertised[member].wrap_key)
                 pairs[member] = pair_mask_key(suite, shared, session, self._roster[self._me], self._roster[member])
         self.setting = replace(self.setting, session=session, members=members)
-        self._others = others
-        self._pairs = pairs
-        self._wraps = wraps
+        self._adverts = advertised
+        self._pair_keys = pairs
+        self._wrap_secrets = wraps
         self._deals[self._me] = deal = self._deal()
         return deal
 
     def _deal(self) -> Deal:
+        """Split both secrets into a share for each member, and commit to the shares and to the pair keys."""
         terms = self._terms
         members = self._members
         holders = len(members)
-        needed = max(2, threshold(len(members)))
-        about = self._about(self._me)
-        seeds = split(terms.suite, about + _Secret.SEED.value, self._seed, needed, holders, terms.entropy)
-        keys = split(
-            terms.suite, about + _Secret.MASK_KEY.value, self._mask_key.private, needed, holders, terms.entropy
+        needed = self._shares_needed
+        context = self._commitment_context(self._me)
+        of_seed = split(terms.suite, context + _Secret.SEED.value, self._seed, needed, holders, terms.entropy)
+        of_key = split(
+            terms.suite, context + _Secret.MASK_KEY.value, self._mask_key.private, needed, holders, terms.entropy
         )
-        # Both `sealed` and `pairs` have an entry for each member, which is empty for this peer.
-        sealed = []
-        for index, member in enumerate(members):
-            message = seeds.shares[index].to_bytes() + keys.shares[index].to_bytes()
+        # Both lists have an entry for each member, which is empty for this peer.
+        sealed_shares = []
+        pair_commitments = []
+        for member, seed_share, key_share in zip(members, of_seed.shares, of_key.shares, strict=True):
             if member == self._me:
-                self._shares[member] = {_Secret.SEED: seeds.shares[index], _Secret.MASK_KEY: keys.shares[index]}
-                sealed.append(b"")
+                self._shares[member] = {_Secret.SEED: seed_share, _Secret.MASK_KEY: key_share}
+                sealed_shares.append(b"")
+                pair_commitments.append(b"")
             else:
                 me = self._roster[self._me]
                 peer = self._roster[member]
-                sealed.append(seal(terms.suite, self._wraps[member], self._session, me, peer, message))
-        commit_to_pair = self.setting.commit_to_pair
-        pairs = tuple(b"" if who == self._me else commit_to_pair(self._me, who, self._pairs[who]) for who in members)
-        return Deal(self._round, self._session, seeds.commitments, keys.commitments, pairs, tuple(sealed))
+                message = seed_share.to_bytes() + key_share.to_bytes()
+                sealed_shares.append(seal(terms.suite, self._wrap_secrets[member], self._session, me, peer, message))
+                pair_commitments.append(self.setting.commit_to_pair(self._me, member, self._pair_keys[member]))
+        return Deal(
+            self._round,
+            self._session,
+            of_seed.commitments,
+            of_key.commitments,
+            tuple(pair_commitments),
+            tuple(sealed_shares),
+        )
 
     def accept(self, dealer: int, deal: Deal) -> None:
         """Check another member's deal, and keep this peer's shares of its secrets.
@@ -206,8 +224,8 @@ class Secrets:
         Raises:
             RemoteError: the deal is wrong; the error names the dealer.
         """
-        wrap = self._wraps[dealer]
-        of_seed, of_key = self.setting.open_deal(dealer, deal, self._me, self._pairs[dealer], wrap)
+        wrap = self._wrap_secrets[dealer]
+        of_seed, of_key = self.setting.open_deal(dealer, deal, self._me, self._pair_keys[dealer], wrap)
         self._shares[dealer] = {_Secret.SEED: of_seed, _Secret.MASK_KEY: of_key}
         self._deals[dealer] = deal
 
@@ -222,7 +240,7 @@ class Secrets:
         Nothing may ever be masked with these secrets afterwards.
 
         Args:
-            deal: the digest of the deal's statement.
+            deal: the digest of the signed deal that is wrong.
         """
         self._are_keys_published = True
         return Complaint(self._round, self._session, deal, self._mask_key.private, self._wrap_key.private)
@@ -240,12 +258,15 @@ class Secrets:
     ) -> MaskedVector:
         """Return the vector under this peer's masks. The masks are computed only when a chunk is read.
 
+        A session sums either whole models, or their changes from the *base*, which is the members' last average. The
+        values are clipped and encoded as integers, the *words*.
+
         With noise this works once: two vectors under the same noise would show their difference.
 
         Args:
             vector: float32 [n]. Nobody may write to it until all chunks have been read. If it is writable, it may be
                 overwritten: by its change from the base, or with noise by the words that are summed.
-            weight: in units of 1 / WEIGHT_ONE.
+            weight: this member's weight in the average, in units of 1 / WEIGHT_ONE.
             metrics: of the local steps, for the chunks' headers; left out if there is noise.
             chunks: how many chunks the vector is cut into.
             base_digest: the digest of the base, if the change from it is summed; empty if whole models are summed.
@@ -253,9 +274,9 @@ class Secrets:
 
         Raises:
             RoundFailed: a value is NaN or infinite.
-            InvalidConfig: too many values are beyond the clip, or the words are too coarse for the noise. Values of a
-                change are never too many: what is cut off is added to the next change. With noise the values of the
-                base are counted, because they tell nothing about this peer's data.
+            InvalidConfig: the words are too coarse for the noise, or too many values of a whole model are clipped.
+                With noise, the base's values are counted for that, because they tell nothing about this peer's data. A
+                change may be clipped anywhere: what is cut off is added to the next change.
             OutOfTurn: a second vector is to be masked with the same noise, or the keys were shown for a complaint.
         """
         # Provoked complaint: a false deal makes this peer publish its keys, and anybody could take these masks off.
@@ -266,9 +287,7 @@ class Secrets:
         members = self._members
         ring = terms.ring(len(members))
         layout = Layout(len(vector), chunks, terms.bits)
-        pairs = {self._roster[who]: key for who, key in self._pairs.items()}
-        self_key = self_mask_key(suite, self._seed, self._session)
-        masks = self._with_header_keys(own_masks(self._roster[self._me], self_key, pairs), self_keys={self_key})
+        masks = self._own_masks()
         sums_changes = bool(base_digest)
         if terms.noise is not None:
             words = self._noised(ring, vector, base, terms.noise, with_base=not sums_changes)
@@ -277,12 +296,18 @@ class Secrets:
         if sums_changes and base is not None:
             overwritten = vector if vector.flags.writeable else None  # That saves a copy of the model.
             values = np.subtract(vector, base, out=overwritten)
-            if terms.ranges:  # Words of 8 bits: each change is measured in the range that the base gives for it.
+            if terms.ranges:  # Words of 8 bits are coarse, so each change is scaled by a range derived from the base.
                 to_units(values, base, terms.ranges)
         hidden = MaskedVector(suite, ring, layout, values, weight, masks, metrics)
         if not sums_changes:
             verify_clipped(hidden.clipped, len(vector))
         return hidden
+
+    def _own_masks(self) -> tuple[Mask, ...]:
+        """Return this peer's self mask, and its pair mask with each other member."""
+        pairs = {self._roster[who]: key for who, key in self._pair_keys.items()}
+        self_key = self_mask_key(self._terms.suite, self._seed, self._session)
+        return self._with_header_keys(own_masks(self._roster[self._me], self_key, pairs), self_keys={self_key})
 
     def _noised(self, ring: Ring, vector: Vector, base: Vector | None, noise: Noise, *, with_base: bool) -> Words:
         """Return the words of the change from the base with noise; `with_base` adds the base, for a sum of models."""
@@ -298,11 +323,11 @@ class Secrets:
 
     def shared(self, others: Sequence[int]) -> tuple[Mask, ...]:
         """Return the masks that this peer shares with these members, leaving out itself."""
-        pairs = {self._roster[who]: self._pairs[who] for who in others if who != self._me}
+        pairs = {self._roster[who]: self._pair_keys[who] for who in others if who != self._me}
         return self._with_header_keys(pair_masks(self._roster[self._me], pairs), self_keys=())
 
     def _with_header_keys(self, masks: tuple[Mask, ...], self_keys: Collection[bytes]) -> tuple[Mask, ...]:
-        """Return the masks, each pair mask with its header key. Self masks, known by `self_keys`, stay as they are."""
+        """Add its header key to each pair mask. A mask whose key is in `self_keys` is a self mask, and gets none."""
         header_key = self.setting.header_key
         return tuple(
             mask if mask.key in self_keys else Mask(mask.key, mask.sign, header_key(mask.key)) for mask in masks
@@ -315,7 +340,7 @@ class Secrets:
 
         Args:
             certificate: the proof of who is in the sum.
-            liars: members that were convicted. Only these may be missing in a second certificate.
+            liars: members that are proven to have lied. Only these may be missing in a second certificate.
 
         Raises:
             OutOfTurn: the certificate is of another session, or there was one with other survivors. Revealing for both
@@ -353,19 +378,20 @@ class Secrets:
         # Late upload: with this seed and the survivors' pair keys, anybody could unmask the upload.
         if self._me not in self._survivors:
             return kind(self._round, self._session, seed=b"", pairs=())
-        with_dropped = tuple(self._pairs[who] for who in self._dropped)
+        with_dropped = tuple(self._pair_keys[who] for who in self._dropped)
         return kind(self._round, self._session, seed=self._seed, pairs=with_dropped)
 
     @property
     def _is_second(self) -> bool:
+        """Whether the certificate is from a second vote, which dropped a liar. Its messages have types of their own."""
         return self._certificate is not None and self._certificate.is_second
 
     def open_headers(self) -> Opening:
-        """Return what takes the masks between this peer and the others off its headers, and off nothing else."""
+        """Return this peer's header keys. With them, others can unmask its headers, but not its vector."""
         header_keys = []
         key_digests = []  # With these, others check the header keys against the commitments in this peer's deal.
         for who in self._members:
-            pair_key = self._pairs.get(who)
+            pair_key = self._pair_keys.get(who)
             if pair_key is None:  # This peer itself.
                 header_keys.append(b"")
                 key_digests.append(b"")
@@ -383,8 +409,8 @@ class Secrets:
 
     def seed_of(self, who: int, reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]) -> bytes | None:
         """Return the seed of a survivor's self mask: as it revealed it, or else from shares; None if neither works."""
-        revealed = self._revealed(who, reveals)
-        return revealed.seed if revealed is not None else self._recovered(who, _Secret.SEED, returned)
+        revealed = self._valid_reveal(who, reveals)
+        return revealed.seed if revealed is not None else self._recover_secret(who, _Secret.SEED, returned)
 
     def give_back(self, silent: Sequence[int]) -> ReturnedShares:
         """Return this peer's shares of the seeds of silent survivors, and of the mask keys of members not in the sum.
@@ -395,16 +421,16 @@ class Secrets:
         survivors = self._survivors
         # False dropout: shares of both the seed and the mask key of one member would unmask its upload.
         secret_of = {who: _Secret.SEED for who in silent if who in survivors}
-        if silent:
+        if silent:  # Their pair keys with the dropped members must be computed from the mask keys of these.
             secret_of |= dict.fromkeys(self._dropped, _Secret.MASK_KEY)
-        owners = tuple(sorted(secret_of.keys() & self._shares.keys()))
+        owners = tuple(sorted(who for who in secret_of if who in self._shares))
         shares = tuple(self._shares[who][secret_of[who]].to_bytes() for who in owners)
         kind = SecondReturnedShares if self._is_second else ReturnedShares
         return kind(self._round, self._session, owners, shares)
 
     def silent(self, reveals: Mapping[int, Reveal]) -> list[int]:
         """Return the survivors that revealed nothing, or not what they had committed to."""
-        return [who for who in self._survivors if self._revealed(who, reveals) is None]
+        return [who for who in self._survivors if self._valid_reveal(who, reveals) is None]
 
     def leftover(
         self, reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares], of: int | None = None
@@ -414,8 +440,8 @@ class Secrets:
         Shares replace what a silent survivor, or one that revealed something false, should have revealed.
 
         Args:
-            reveals: by member.
-            returned: by member.
+            reveals: by member, what its `reveal` returned.
+            returned: by member, what its `give_back` returned.
             of: a survivor, to get the masks to add to its vector alone. The masks that it shares with other survivors
                 stay on.
         """
@@ -438,7 +464,7 @@ class Secrets:
     def dropped_keys(
         self, survivors: Sequence[int], reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]
     ) -> dict[tuple[int, int], bytes] | None:
-        """Return the pair keys of these survivors with the dropped members, by both places; None if one is missing.
+        """Return the pair key for each (survivor, dropped member); None if one is missing.
 
         A survivor reveals these keys itself. If it is silent, they are made again from the private mask key of each
         dropped member, which is recovered from its shares.
@@ -446,20 +472,20 @@ class Secrets:
         recovered_keys: dict[int, bytes | None] = {}
         pairs: dict[tuple[int, int], bytes] = {}
         for who in survivors:
-            revealed = self._revealed(who, reveals)
-            for place, dropped in enumerate(self._dropped):
+            revealed = self._valid_reveal(who, reveals)
+            for index, dropped in enumerate(self._dropped):
                 if revealed is not None:
-                    key: bytes | None = revealed.pairs[place]
+                    key: bytes | None = revealed.pairs[index]
                 else:
                     if dropped not in recovered_keys:
-                        recovered_keys[dropped] = self._recovered(dropped, _Secret.MASK_KEY, returned)
+                        recovered_keys[dropped] = self._recover_secret(dropped, _Secret.MASK_KEY, returned)
                     key = self._pair_key(who, dropped, recovered_keys[dropped])
                 if key is None:
                     return None
                 pairs[who, dropped] = key
         return pairs
 
-    def _revealed(self, who: int, reveals: Mapping[int, Reveal]) -> Reveal | None:
+    def _valid_reveal(self, who: int, reveals: Mapping[int, Reveal]) -> Reveal | None:
         """Return what a survivor revealed, if that is what it had committed to."""
         if who == self._me:
             return self.reveal()
@@ -470,18 +496,19 @@ class Secrets:
         if reveal is None or len(reveal.pairs) != len(dropped) or len(reveal.seed) != SECRET_BYTES:
             return None
         try:
-            self.setting.verify_seed(who, reveal.seed, self._others[who].commitment)
+            self.setting.verify_seed(who, reveal.seed, self._adverts[who].commitment)
         except RemoteError:
             return None
         deal = self._deals[who]
         for other, key in zip(dropped, reveal.pairs, strict=True):
-            # Two liars can commit to a key between them that no cipher takes.
+            # Two liars can commit to a pair key of a wrong length, so matching the commitment is not enough.
             is_key = len(key) == suite.key_bytes
-            if not is_key or deal.pairs[self._members.index(other)] != self.setting.commit_to_pair(who, other, key):
+            commitment = deal.pairs[self._members.index(other)]
+            if not is_key or commitment != self.setting.commit_to_pair(who, other, key):
                 return None
         return reveal
 
-    def _recovered(self, who: int, which: _Secret, returned: Mapping[int, ReturnedShares]) -> bytes | None:
+    def _recover_secret(self, who: int, which: _Secret, returned: Mapping[int, ReturnedShares]) -> bytes | None:
         """Return a member's secret from its shares; None if too few are valid, or they give a false secret.
 
         Args:
@@ -489,24 +516,15 @@ class Secrets:
             which: which of its secrets.
             returned: by holder, the shares that it has returned.
         """
-        shares: dict[PeerId, Share] = {}
-        for holder, given in returned.items():
-            data = dict(zip(given.owners, given.shares, strict=False)).get(who)
-            if holder in self._members and data is not None:
-                try:
-                    shares[self._roster[holder]] = Share.from_bytes(data, self._roster[holder])
-                except Malformed:
-                    continue
-        if who in self._shares:
-            shares[self._roster[self._me]] = self._shares[who][which]
+        shares = self._available_shares(who, which, returned)
         deal = self._deals.get(who)
-        needed = max(2, threshold(len(self._members)))
+        needed = self._shares_needed
         if deal is None or len(shares) < needed:
             return None
         share_numbers = {self._roster[member]: number for number, member in enumerate(self._members, start=1)}
-        about = self._about(who) + which.value
+        context = self._commitment_context(who) + which.value
         commitments = deal.of_key if which is _Secret.MASK_KEY else deal.of_seed
-        valid, _ = verified_shares(self._terms.suite, about, shares, share_numbers, commitments)
+        valid, _ = verified_shares(self._terms.suite, context, shares, share_numbers, commitments)
         # False shares: only those that match the dealer's commitments may go into its secret.
         if len(valid) < needed:
             return None
@@ -518,10 +536,31 @@ class Secrets:
             self.false_dealers.add(who)
         return secret
 
+    def _available_shares(
+        self, who: int, which: _Secret, returned: Mapping[int, ReturnedShares]
+    ) -> dict[PeerId, Share]:
+        """Return by holder the shares of a member's secret: the returned ones and this peer's own, all unverified."""
+        shares: dict[PeerId, Share] = {}
+        for holder, given in returned.items():
+            shares_by_owner = dict(zip(given.owners, given.shares, strict=False))
+            data = shares_by_owner.get(who)
+            if holder in self._members and data is not None:
+                try:
+                    shares[self._roster[holder]] = Share.from_bytes(data, self._roster[holder])
+                except Malformed:
+                    continue
+        if who in self._shares:
+            shares[self._roster[self._me]] = self._shares[who][which]
+        return shares
+
     def _checked(self, who: int, which: _Secret, secret: bytes) -> bytes | None:
-        """Return a recovered secret if it matches the member's advert."""
+        """Return a recovered secret if it matches the member's advert; None for a mask key that does not.
+
+        Raises:
+            RemoteError: it is a seed that does not match.
+        """
         suite = self._terms.suite
-        advertised = self._others[who]
+        advertised = self._adverts[who]
         if which is _Secret.SEED:
             self.setting.verify_seed(who, secret, advertised.commitment)
             return secret
@@ -530,17 +569,22 @@ class Secrets:
     def _pair_key(self, who: int, dropped: int, private: bytes | None) -> bytes | None:
         """Return the pair key of a silent survivor and a dropped member, made from the dropped member's private key."""
         if who == self._me:
-            return self._pairs[dropped]
+            return self._pair_keys[dropped]
         if private is None:
             return None
-        shared = self._terms.suite.agreement.shared_secret(private, self._others[who].mask_key)
+        shared = self._terms.suite.agreement.shared_secret(private, self._adverts[who].mask_key)
         return pair_mask_key(self._terms.suite, shared, self._session, self._roster[who], self._roster[dropped])
 
     # Parts of the setting
 
-    def _about(self, who: int) -> bytes:
+    def _commitment_context(self, who: int) -> bytes:
         """Return what ties a member's commitments to it and to this attempt."""
         return self.setting.about(who)
+
+    @property
+    def _shares_needed(self) -> int:
+        """How many shares recover a secret: T, but never a single one."""
+        return max(2, threshold(len(self._members)))
 
     @property
     def _session(self) -> bytes:

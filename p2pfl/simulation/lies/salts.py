@@ -1,8 +1,11 @@
-"""The lie `salts`: the last member to sign tries salts until the groups suit it, and asks the others to sign again.
+"""The simulated attack `salts`: the last member to sign tries to choose who will be in its group.
 
-It is told before the first round, so it is about a charter and not about messages. A *salt* is a member's
-random share of the value from which groups are drawn. Each member first commits to its salt, and reveals it when it
-signs.
+Members train in random groups. The groups are drawn from the *salts*, one random value of each member, which stand in
+the *charter*, the terms that all sign. Each member first commits to its salt, and reveals it when it signs. So the last
+one to sign knows all salts. It tries other salts of its own until it often shares a group with its victim, and asks the
+others to sign again. Honest members refuse, because the liar's commitment has changed.
+
+Unlike the other lies, this one happens before the first round, and changes no message.
 """
 
 import random
@@ -21,11 +24,15 @@ class Signer:
     """A simulated honest member that signs charters. It reveals its salt under one set of commitments only."""
 
     def __init__(self) -> None:
-        self._revealed: dict[int, str] = {}
+        self._signed_commitments: dict[int, str] = {}
+        """By version of the charter, a digest of the members' commitments in the first copy that it signed."""
 
     def signs(self, charter: Charter) -> bool:
-        """Return whether it signs a charter; real members decide the same in `reveal_salt`."""
-        return self._revealed.setdefault(charter.version, drawn_from(charter)) == drawn_from(charter)
+        """Return whether it agrees to sign this charter. Real members decide in the same way, in `reveal_salt`."""
+        commitments = drawn_from(charter)
+        if charter.version not in self._signed_commitments:
+            self._signed_commitments[charter.version] = commitments
+        return commitments == self._signed_commitments[charter.version]
 
 
 def with_salts(charter: Charter, draw: random.Random) -> Charter:
@@ -54,14 +61,14 @@ def meetings(charter: Charter, one: PeerId, other: PeerId) -> int:
 
 
 def suiting(charter: Charter, liar: PeerId, victim: PeerId, draw: random.Random) -> Charter:
-    """Return the charter with the salt, of `TRIES`, under which the liar meets its victim most often."""
+    """Try `TRIES` salts for the liar. Return the charter under which it shares a group with its victim most often."""
     name = next(member.name for member in charter.members if member.peer_id == liar)
     tried = (with_salt(charter, name, draw.randbytes(32)) for _ in range(TRIES))
     return max(tried, key=lambda each: meetings(each, liar, victim))
 
 
 def in_force(charter: Charter, liar: PeerId, victim: PeerId, signers: Iterable[Signer], draw: random.Random) -> Charter:
-    """Return the charter that all have signed in the end.
+    """Play the attack, and return the charter that all have signed in the end: the draft, if the attack fails.
 
     Args:
         charter: the draft, with the salts of all members.
@@ -71,7 +78,13 @@ def in_force(charter: Charter, liar: PeerId, victim: PeerId, signers: Iterable[S
         draw: the source of randomness.
     """
     others = list(signers)
-    if {signer.signs(charter) for signer in others} != {True}:
+    if not _all_sign(others, charter):
         raise ValueError("honest members refuse the first version of a charter")
-    wanted = suiting(charter, liar, victim, draw)
-    return wanted if {signer.signs(wanted) for signer in others} == {True} else charter
+    rigged = suiting(charter, liar, victim, draw)
+    return rigged if _all_sign(others, rigged) else charter
+
+
+def _all_sign(signers: list[Signer], charter: Charter) -> bool:
+    """Ask every signer, also after one has refused; return whether there are some and all of them sign."""
+    answers = [signer.signs(charter) for signer in signers]
+    return bool(answers) and all(answers)

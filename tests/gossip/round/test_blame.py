@@ -152,14 +152,14 @@ def test_no_pair_of_liars_stops_the_check_of_headers(monkeypatch: pytest.MonkeyP
         def method(self: Secrets, *arguments: Any) -> object:
             if self._me not in other:
                 return right(self, *arguments)
-            kept, suite, roster = self._pairs, self.setting.suite, self.setting.roster
-            shared = suite.agreement.shared_secret(secrets[1]._mask_key.private, self._others[0].mask_key)
+            kept, suite, roster = self._pair_keys, self.setting.suite, self.setting.roster
+            shared = suite.agreement.shared_secret(secrets[1]._mask_key.private, self._adverts[0].mask_key)
             key = pair_mask_key(suite, shared, self.setting.session, roster[1], roster[0])
-            self._pairs = {**kept, other[self._me]: key}
+            self._pair_keys = {**kept, other[self._me]: key}
             try:
                 return right(self, *arguments)
             finally:
-                self._pairs = kept
+                self._pair_keys = kept
 
         monkeypatch.setattr(Secrets, name, method)
 

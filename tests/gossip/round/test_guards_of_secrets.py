@@ -81,6 +81,6 @@ def test_a_deal_with_a_false_commitment_is_refused(part, words):
 def test_an_envelope_without_two_shares_is_refused():
     dealt = Dealt()
     deal, (receiver, dealer, *_) = dealt.deals[1].content, TERMS.roster
-    envelope = seal(dealt.masks.suite, dealt.secrets[1]._wraps[0], dealt.id, dealer, receiver, b"short")
+    envelope = seal(dealt.masks.suite, dealt.secrets[1]._wrap_secrets[0], dealt.id, dealer, receiver, b"short")
     with pytest.raises(RemoteError, match="instead of two shares"):
         dealt.secrets[0].accept(1, replace(deal, sealed=(envelope, *deal.sealed[1:])))

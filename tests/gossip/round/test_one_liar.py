@@ -371,7 +371,7 @@ def test_a_key_of_two_liars_that_no_cipher_takes_is_left_out() -> None:
     adverts = {who: each.advert() for who, each in enumerate(members)}
     deals = [each.begin(enrolled.id, terms.group, adverts) for each in members]
     for liar, other in ((1, 2), (2, 1)):
-        members[liar]._pairs[other] = b"short"
+        members[liar]._pair_keys[other] = b"short"
         deals[liar] = members[liar]._deal()
     for who, member in enumerate(members):
         for dealer, deal in enumerate(deals):

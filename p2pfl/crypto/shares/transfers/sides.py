@@ -1,13 +1,21 @@
-"""The offerer and the chooser of one direction, once they have their first seeds.
+"""The two sides of random oblivious transfers between two members, after their set-up.
 
-For each transfer, each of the two holds a block of 128 bits (`blocks.py`). The offerer has q, and one secret block Δ
-for all transfers. The chooser has a flag a of 0 or 1, and t = q ⊕ aΔ. The offerer's pads are the hashes of q and of
-q ⊕ Δ. The chooser's is the hash of t, which is the one of these two that its flag names.
+In one transfer, the *offerer* gets two random byte strings, the *pads*. The *chooser* gets a random bit, its *flag*,
+and the one pad that the flag selects. The offerer does not learn the flag, nor the chooser the other pad.
 
-A *batch* makes many such blocks, its *outputs*, from a few, its *seeds*: trees grow leaves, and the leaves become
-outputs. Each side keeps its outputs in a stock, and hashes them to pads when they are needed. These are steps 4 to 6 of
-the table in `__init__.py`. The two must make the same batches and take the same pads, in the same order. Neither sends
-anything: `protocol.py` does.
+Behind each transfer, each side holds a *block* of 128 bits, stored as two halves: an array's last axis has length 2.
+The offerer has q, and one secret block Δ for all transfers. The chooser has its flag a, and t = q ⊕ aΔ. The offerer's
+pads are the hashes of q and of q ⊕ Δ. The chooser's pad is the hash of t, which equals one of these two.
+
+Blocks are made in *batches*. A batch stretches a few blocks, its *seeds*, into many, its *outputs* (Yang et al. 2020):
+
+1. The *tree seeds* are expanded by hashing into binary trees, in groups of `GROUP_TREES` trees. For this, the offerer
+   sends the chooser one message. The leaves of the trees are blocks whose flags are nearly all 0 (`trees.py`).
+2. Each leaf is xored with some of the other seeds, the *secret seeds*, which makes the flags random (`outputs.py`).
+3. The first outputs are the seeds of the next batch. The others wait in a `Stock` until they are hashed to pads.
+
+Both sides must make the same batches and take the same pads, in the same order. `protocol.py` sees to that, and sends
+the messages.
 """
 
 from collections import deque
@@ -29,7 +37,13 @@ from p2pfl.crypto.suite import Suite
 
 
 class HashKeys(NamedTuple):
-    """The keys of the three keystreams from which the hashes of one direction take theirs. Both members have them."""
+    """Three keys that offerer and chooser share. Each gives a keystream, from which a keyed hash draws fresh keys.
+
+    Attributes:
+        trees: for the hash that expands trees.
+        pads: for the hash that turns an output into a pad.
+        growth: for the hash that stretches a pad, if it must be longer than one block.
+    """
 
     trees: bytes
     pads: bytes
@@ -37,11 +51,11 @@ class HashKeys(NamedTuple):
 
 
 class Stock:
-    """One member's unused blocks of one direction. Each leaves once: as a seed of a batch, or for pads.
+    """One side's unused blocks. Each is used only once: as a seed of a batch, or for pads.
 
     Attributes:
-        seeds: those of the next batch, [`Sizes.seeds`, 2].
-        count: the outputs that are left for pads.
+        seeds: the seeds of the next batch, [`Sizes.seeds`, 2]: first the secret seeds, then the tree seeds.
+        count: how many outputs are left for pads.
     """
 
     def __init__(self, suite: Suite, sizes: Sizes, seeds: Array) -> None:
@@ -52,11 +66,11 @@ class Stock:
         self.count = 0
 
     def tree_seeds(self) -> Array:
-        """Return the seeds of the next batch's trees, in the shape of its message."""
+        """Return the tree seeds of the next batch, by group of trees. The offerer's message has the same shape."""
         return self.seeds[SECRET_SEEDS:].reshape(self._sizes.message_shape)
 
     def add_batch(self, leaves: Array) -> None:
-        """Turn the leaves [group, leaf, tree, 2] into outputs. The first replace the seeds, and serve nothing else."""
+        """Turn the leaves [group, leaf, tree, 2] into outputs, in place, and store them: steps 2 and 3 of a batch."""
         outputs = leaves.reshape(self._sizes.outputs, 2)
         add_secret_seeds(self._suite.name, outputs, self.seeds[:SECRET_SEEDS])
         self.seeds = outputs[: self._sizes.seeds].copy()
@@ -92,7 +106,7 @@ class Offerer:
     Args:
         seeds: q [`Sizes.seeds`, 2].
         delta: Δ [2].
-        secrets: a stream that only this member knows.
+        secrets: a random stream that only this member knows. Each tree starts from a block of it.
     """
 
     def __init__(self, suite: Suite, sizes: Sizes, keys: HashKeys, seeds: Array, delta: Array, secrets: Stream) -> None:
@@ -102,6 +116,7 @@ class Offerer:
         self._deltas = np.tile(delta, (PIECE, 1))  # numpy xors equal shapes much faster than it repeats one block.
         self._secrets = secrets
         self._tree_keys = Stream(suite, keys.trees)
+        # Two equal hashers, so that the pads for both flags are made with the same keys as the chooser's.
         self._zero_pads = Pads(suite, keys.pads, keys.growth)
         self._one_pads = Pads(suite, keys.pads, keys.growth)
         self.stock = Stock(suite, sizes, seeds)
