@@ -1,4 +1,8 @@
-"""Creates a member's folder for `p2pfl init`, `invite` and `join`, and asks on a terminal for what no option gave."""
+"""Creates a member's folder for `p2pfl init`, `invite` and `join`, and asks on a terminal for what no option gave.
+
+The folder, a `Home` in the code, holds the member's private key and its settings, `peer.toml`. These name the member's
+table and two kinds of addresses: the peer *listens* at local ones, and *announces* those that other members dial.
+"""
 
 import inspect
 import os
@@ -43,7 +47,7 @@ DataFile = Annotated[
 
 @dataclass(frozen=True)
 class MemberOptions:
-    """What the commands that create a member's folder can be told about it."""
+    """The options that all commands share which create a member's folder."""
 
     data: DataFile = None
     listen: Listen = None
@@ -65,7 +69,7 @@ def with_member_options(command: Callable[..., None]) -> Callable[..., None]:
     ]
 
     @wraps(command)
-    def called(**values: Any) -> None:
+    def wrapper(**values: Any) -> None:
         given = MemberOptions(**{option.name: values.pop(option.name) for option in options})
         command(given=given, **values)
 
@@ -75,8 +79,8 @@ def with_member_options(command: Callable[..., None]) -> Callable[..., None]:
             shown += options
         else:
             shown.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
-    called.__signature__ = signature.replace(parameters=shown)  # type: ignore[attr-defined]  # typer reads it
-    return called
+    wrapper.__signature__ = signature.replace(parameters=shown)  # type: ignore[attr-defined]  # typer reads it
+    return wrapper
 
 
 def answered(given: str | None, question: str, option: str, choices: Sequence[str] = ()) -> str:
@@ -108,7 +112,7 @@ def create_member(path: Path, given: MemberOptions) -> "tuple[Home, Identity]":
     from p2pfl.core.settings import validate
     from p2pfl.node.disk.home import create_home, with_multiaddresses
 
-    values: dict[str, Any] = {"name": path.name, **address_settings(given.announce, given.listen, None)}
+    values: dict[str, Any] = {"name": path.name, **address_settings(given.announce, given.listen, home=None)}
     if given.passphrase_file is not None:
         values["passphrase_file"] = str(given.passphrase_file.resolve())
     if given.data is not None:
@@ -119,7 +123,7 @@ def create_member(path: Path, given: MemberOptions) -> "tuple[Home, Identity]":
 
 
 def _new_passphrase(path: Path, given: MemberOptions) -> bytes | None:
-    """Return the passphrase for a new key; None for none."""
+    """Return the passphrase for a new key; None if the key is not to be encrypted."""
     from p2pfl.node.disk.key_files import ask_passphrase
 
     if given.passphrase and given.passphrase_file is not None:
@@ -180,8 +184,8 @@ def address_settings(
 ) -> dict[str, Any]:
     """Return the settings of `peer.toml` that `--announce` and `--listen` give a member; `home` is None if it is new.
 
-    `--listen` comes first. Without it, a peer listens at the ports that it announces, unless its `peer.toml` has a
-    `listen` other than the default: that stays.
+    If `--announce` is given without `--listen`, the peer is set to listen at the announced ports. But if the member has
+    already chosen other than the default addresses to listen at, these stay.
 
     Raises:
         InvalidConfig: an address is wrong, or nobody can dial an announced one.
@@ -196,15 +200,21 @@ def address_settings(
     default_listen = PeerConfig.model_fields["listen"].default
     if announced_ports and not listen:
         if home is None or home.config.listen == default_listen:
-            without_port = [address.rpartition("/")[0] for address in default_listen]
-            listen = [f"{address}/{port}" for port in sorted(announced_ports) for address in without_port]
+            listen = _with_ports(default_listen, announced_ports)
         elif announced_ports.isdisjoint({parse(each).port for each in home.config.listen}):
             say(f"the peer still listens at {', '.join(home.config.listen)}; --listen changes that")
-    return {key: list(value) for key, value in {"announce": announce, "listen": listen}.items() if value}
+    settings = {"announce": announce, "listen": listen}
+    return {key: list(addresses) for key, addresses in settings.items() if addresses}
+
+
+def _with_ports(addresses: Sequence[str], ports: set[int]) -> list[str]:
+    """Return each address with each of the ports in place of its own: /ip4/0.0.0.0/tcp/4001 -> .../tcp/5000."""
+    without_port = [address.rpartition("/")[0] for address in addresses]
+    return [f"{address}/{port}" for port in sorted(ports) for address in without_port]
 
 
 def _announced_ports(announce: Sequence[str]) -> set[int]:
-    """Check the announced addresses, and return those of their ports that are probably the peer's own."""
+    """Check the announced addresses, and return those of their ports at which the peer itself should listen."""
     from p2pfl.node.disk.addresses import check_address, is_unspecified
     from p2pfl.node.network.addresses import parse
 
@@ -216,8 +226,9 @@ def _announced_ports(announce: Sequence[str]) -> set[int]:
                 f"--announce: {address} stands for all addresses of a machine, so nobody can dial it; announce the "
                 "name or the address at which the others reach this peer"
             )
-        # A relay has a port of its own; a WebSocket or a port below 1024 is usually that of a proxy.
-        last_protocol = checked.split("/")[-2]
+        # Only an address that ends in /tcp/PORT counts. In others, the port is that of a relay or of a WebSocket proxy.
+        # A port below 1024 is usually that of a proxy, too.
+        *_, last_protocol, _value = checked.split("/")
         if last_protocol == "tcp" and parse(checked).port >= 1024:
             ports.add(parse(checked).port)
     return ports
@@ -240,12 +251,12 @@ def with_table(home: "Home") -> "Home":
 
 
 def verify_table(home: "Home", charter: Path, remedy: str) -> None:
-    """Check a member's table against a draft, and print what does not fit.
+    """Check a member's table against the columns in a draft of the members' charter, and print what does not fit.
 
     Args:
         home: the member.
         charter: the draft's file.
-        remedy: how to get wider ranges.
+        remedy: for the error message, how the member can get the draft's ranges of values widened.
 
     Raises:
         InvalidConfig: the table does not fit, or none is named.

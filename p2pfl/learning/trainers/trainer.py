@@ -1,12 +1,18 @@
-"""The local steps of one peer: takes a vector, returns the trained and clipped vector.
+"""Trains one peer's model on its own data for one round: takes a vector, and returns the trained and clipped vector.
 
-A trainer owns the model, the state of the optimizer and the order of the examples, and can save and restore them. It
-knows neither rounds' results nor other peers: its caller decides which vector comes next. Vectors are on the CPU; the
-model, and what it computes, may be on another device.
+A *vector* is the flat float32 array that peers average. A trainer owns the model, the state of the optimizer and the
+order of the examples, and can save and restore them. It knows nothing of other peers: its caller decides which vector
+comes next. Vectors are on the CPU; the model, and what it computes, may be on another device.
 
-A caller gets the first vector from `begin`, calls `train` in each round, and finds the model in an average with
-`model_after`. Here a vector is just the model. Subclasses send more than that; `make_trainer.py` lists them. The steps
-themselves are made by `TaskSteps`, or by `LoopSteps` for a task with a training loop of its own.
+In `Trainer`, a vector holds just the model's values. Subclasses (see `make_trainer.py`) append extra values, such as a
+tracked gradient. So callers convert between the two with methods that are trivial here:
+
+    vector = trainer.begin(initial_model)
+    for round in rounds:
+        vector = average_with_others(trainer.train(vector, round).vector)
+    model = trainer.model_after(vector, mixed=True)
+
+The optimizer steps are made by `TaskSteps`, or by `LoopSteps` for a task with a training loop of its own.
 """
 
 import math
@@ -43,12 +49,12 @@ class Trained:
 
     Attributes:
         vector: the model after the steps, float32 [size]. It belongs to the caller.
-        loss: the mean loss of the minibatches; nan if a task's own loop tells none.
+        loss: the mean loss of the minibatches; nan if a task's own loop reports none.
         norm: the L2 norm of the update before clipping.
         clipped: whether the update was scaled down.
         steps: the number of optimizer steps; fewer than configured if time ran out.
         note: a message for the operator; empty for none.
-        ended_in: set only if training has ended early for all members; see `p2pfl.core.machine.Trained`.
+        ended_in: None, unless the members have stopped training early; see `p2pfl.core.machine.Trained`.
     """
 
     vector: Vector
@@ -103,14 +109,17 @@ class Trainer:
         self._device = device
         self._model = moved(make_model(task), device)
         if task.evaluation_batch is None and not is_built_in(task):
+            # A user's model may be large, so evaluation takes no more examples at a time than training does.
             vars(self._model)[EVALUATION_BATCH] = batch_size
         self._layout = layout(self._model)
         self.may_measure = True
         """Whether `Task.measure` is called before a round's steps."""
         self._held_tensors = HeldTensors(task, self._model)
+        """The model's tensors that are not averaged, such as integer counters. `state` must save them."""
         self._constant_checksums: dict[str, int] | None = None
-        """The checksums of the task's constants before the first steps."""
+        """The checksums, before the first steps, of the tensors that must never change, such as frozen parameters."""
         self._work: TaskSteps | LoopSteps
+        """Makes the optimizer steps and the evaluations, and owns the optimizer."""
         if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
             self._work = LoopSteps(task, data.train, self._model, local_steps, batch_size, seed)
         else:
@@ -122,20 +131,24 @@ class Trainer:
         return self._layout.size
 
     def start(self) -> Vector:
-        """Return the vector of the model as the task made it, float32 [size]."""
+        """Return the values of the untrained model that the task made, float32 [size]. Call it before `train`."""
         return flatten(self._model)
 
     @property
     def fixed(self) -> int:
-        """How many values at the end of an averaged vector do not belong to the model."""
+        """How many extra values a subclass appends to the model's values in a vector."""
         return 0
 
     def begin(self, initial: Vector) -> Vector:
-        """Return the vector that `train` takes in the first round. Here this is the initial model itself."""
+        """Return the vector for the first call of `train`, given the values of the members' common initial model."""
         return initial
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
-        """Return the model of a peer whose state is `vector`; see `p2pfl.core.machine.Adopt`."""
+        """Return the model's values in a vector.
+
+        `mixed` says whether this peer's last update went into the vector; it is false if the averaging failed. Only
+        subclasses need it.
+        """
         del mixed
         return vector
 
@@ -152,10 +165,10 @@ class Trainer:
 
         The update u is clipped as a whole: the result is x + u * min(1, clip_norm / |u|) (flat clipping, McMahan et al.
         2018, arXiv 1710.06963). The state of the optimizer is kept for the next round, even if an average replaces the
-        vector in between. `mixed` says whether `vector` is such an average, which makes no difference here.
+        vector in between. `mixed` is as in `model_after`.
 
-        If `Task.measure` writes statistics in this round, no step is made and nothing is clipped. The loss is then that
-        of the unchanged model on all training examples.
+        A task may use a round to write statistics of its data, such as the mean of each input, into the model's buffers
+        (`Task.measure`). Then no step is made, nothing is clipped, and the loss is that on all training examples.
 
         Raises:
             RoundFailed: the task fails, or the loss or the vector is not finite. The optimizer is then reset.
@@ -167,12 +180,13 @@ class Trainer:
         try:
             if self._writes_statistics(round):
                 return self._without_steps(round, vector)
-            lost = lost_by_rounding(self._model, vector)  # by a model in half precision; it is added back below
+            # A model in half precision rounds the vector. The difference is added back after the steps.
+            rounding_error = lost_by_rounding(self._model, vector)
             with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
                 loss, steps = self._steps(round, until)
             trained = flatten(self._model)
-            if lost is not None:
-                trained += lost
+            if rounding_error is not None:
+                trained += rounding_error
             norm = _distance(trained, vector)
             verify_finite(round, "model", norm)
         except Exception:
@@ -204,13 +218,17 @@ class Trainer:
             InvalidConfig: the optimizer's state holds something other than tensors, numbers, strings, None, lists,
                 tuples and dicts.
         """
-        return self.begin_state()()
+        finish_encoding = self.begin_state()
+        return finish_encoding()
 
     def begin_state(self) -> Callable[[], bytes]:
-        """Like `state`, without waiting for copies from a GPU. Any thread may call the result, also during steps."""
+        """Take a snapshot for `state` without waiting for copies from a GPU; return a function that gives its bytes.
+
+        Any thread may call that function, also while further steps are made.
+        """
         state = self._extra_state() | self._work.state() | {"format": STATE_FORMAT, "held": self._held_tensors.state()}
-        part = "optimizer" if isinstance(self._work, TaskSteps) else "train"
-        return Encoding(state, f"{type(self._task).__name__}.{part}: its state")
+        method_to_blame = "optimizer" if isinstance(self._work, TaskSteps) else "train"  # if it cannot be encoded
+        return Encoding(state, f"{type(self._task).__name__}.{method_to_blame}: its state")
 
     def restore(self, state: bytes) -> list[str]:
         """Continue from a state that `state` returned.
@@ -230,8 +248,8 @@ class Trainer:
                 raise InvalidConfig(
                     f"the trainer's state has format {values['format']}; this version of p2pfl reads {STATE_FORMAT}"
                 )
-            # A state that does not fit must change nothing. So the steps first check their part, then call back for
-            # ours, and only then change themselves. The model's tensors are overwritten last.
+            # A state that does not fit must change nothing. So `_work.restore` first checks its own part, then
+            # calls `restore_own_part`, and only then changes the optimizer. The model's tensors are overwritten last.
             tensors_and_values: list[tuple[Tensor, Tensor]] = []
 
             def restore_own_part() -> None:
@@ -254,10 +272,11 @@ class Trainer:
 
     def _writes_statistics(self, number: int) -> bool:
         """Let the task write statistics into the model; return whether it did."""
-        if type(self._task).measure is Task.measure or not self.may_measure:
+        overrides_measure = type(self._task).measure is not Task.measure
+        if not overrides_measure or not self.may_measure:
             return False
         model = self._model
-        if self._device != CPU:  # the examples are on the CPU
+        if self._device != CPU:  # The examples are on the CPU, so the task gets a copy of the model there.
             model = make_model(self._task)
             assign(model, flatten(self._model))
             share_the_rest(self._model, model)
@@ -279,10 +298,10 @@ class Trainer:
 
     @contextmanager
     def _verifying_constants(self, number: int) -> Iterator[None]:
-        """Check that the steps leave alone what no peer sends. Otherwise members would end with different models.
+        """Check that the steps do not change constant tensors. These are not averaged, so members' models would differ.
 
         Raises:
-            RoundFailed: they change it.
+            RoundFailed: the steps have changed one.
         """
         names = constants_of(self._task)
         if self._constant_checksums is None:
@@ -317,7 +336,7 @@ class Trainer:
 
     @property
     def _task_steps(self) -> TaskSteps:
-        """The steps, for a subclass that needs their gradients or their optimizer."""
+        """`_work`, for a subclass that needs single gradients or the optimizer, which a task's own loop hides."""
         if not isinstance(self._work, TaskSteps):
             raise refusal(self._task, "this needs the gradients of single steps", "use a p2pfl.Task")
         return self._work

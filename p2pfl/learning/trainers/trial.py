@@ -1,4 +1,12 @@
-"""Short trials of a task: which buffers training leaves as they are, and whether its state is the whole model."""
+"""Two quick experiments that find out how a user's task behaves, before the real training begins.
+
+* `constant_buffers` finds the model's buffers that training does not change. Peers need not send or average these.
+* `verify_copies` checks that the model's `state_dict` determines its outputs. If it does not, members who have the same
+  average still have different models.
+
+An ordinary `Task` gives p2pfl its examples. A `LoopTask` has a training loop of its own, so p2pfl can neither make a
+single step of it nor see its examples.
+"""
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +23,7 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import assign, flatten, share_the_rest
 
 _TRIAL_ROUNDS = 2
-"""In the first round a task may measure statistics and make no steps."""
+"""Two, because a task may spend its first round on statistics of the data, without any step."""
 
 
 def constant_buffers(task: Task, data: Data) -> list[str]:
@@ -42,7 +50,7 @@ def verify_copies(task: Task, data: Data) -> None:
     """Check that two models of a task with the same state compute the same, as averaging assumes.
 
     Raises:
-        InvalidConfig: the models differ, because `model` draws something that is not in `state_dict`.
+        InvalidConfig: the models differ, because the task's method `model` draws a random value outside `state_dict`.
     """
     if is_built_in(task):
         return
@@ -52,15 +60,18 @@ def verify_copies(task: Task, data: Data) -> None:
         return
     with seeded(2):
         second = make_model(task)
+    # Give the second model the whole state of the first: the averaged values, and the rest, such as integer buffers.
     assign(second, flatten(first))
     share_the_rest(first, second)
-    one, other = _tensors_outside_state(first), _tensors_outside_state(second)
-    drawn = [name for name in one.keys() & other.keys() if not _are_equal(one[name], other[name])]
-    # A `LoopTask` shows no examples, so only its tensors can tell.
-    differ = bool(drawn) if isinstance(task, LoopTask) else _outputs_differ(first, second, data.test)
+    of_first, of_second = _tensors_outside_state(first), _tensors_outside_state(second)
+    in_both = of_first.keys() & of_second.keys()
+    random_tensors = [name for name in in_both if not _are_equal(of_first[name], of_second[name])]
+    # Without examples, the outputs of a `LoopTask` cannot be compared. Any random tensor then counts as a difference.
+    differ = bool(random_tensors) if isinstance(task, LoopTask) else _outputs_differ(first, second, data.test)
     if differ:
+        culprit = min(random_tensors, default="something")
         raise InvalidConfig(
-            f"{type(task).__name__}.model draws {min(drawn, default='something')} at random, which is not in its "
+            f"{type(task).__name__}.model draws {culprit} at random, which is not in its "
             "state_dict, so each member would have another model; make it a persistent buffer, or draw it with a "
             "fixed seed"
         )
@@ -73,9 +84,9 @@ def _outputs_differ(first: nn.Module, second: nn.Module, examples: Examples) -> 
         once = _seeded_outputs(first, few)
         again = _seeded_outputs(first, few)
         of_second = _seeded_outputs(second, few)
-    except Exception:  # noqa: BLE001 - training says what is wrong, and where
+    except Exception:  # noqa: BLE001 - the real training will meet this error too, and explain it
         return False
-    # A model that does not even repeat its own outputs shows nothing.
+    # If a model does not even repeat its own outputs, a difference to the second proves nothing.
     return _are_equal(once, again) and not _are_equal(again, of_second)
 
 
@@ -89,10 +100,10 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
 
 
 def _tensors_outside_state(model: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors that a model holds beside its state, by name. Those that it computes are not among them."""
+    """Return by name the dense tensors of a model that are not in its `state_dict`: attributes and unsaved buffers."""
     outside = {}
     for prefix, module in model.named_modules():
-        if module._forward_pre_hooks:  # such as weight norm, which computes a tensor before each call
+        if module._forward_pre_hooks:  # A hook such as weight norm computes its tensor anew before each call.
             continue
         unsaved_buffers = {name: module._buffers[name] for name in module._non_persistent_buffers_set}
         for name, value in (vars(module) | unsaved_buffers).items():

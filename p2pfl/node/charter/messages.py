@@ -1,6 +1,12 @@
-"""The messages with which members pass a draft on: what they ask each other, and what they answer.
+"""The messages with which members exchange drafts of a charter: what they ask each other, and what they answer.
 
-See `p2pfl.node.network.requests` for the encoding. The bytes of a file follow its announcement.
+The *charter* is the terms of a training, and a *draft* is a charter that not all members have signed yet. Each member
+has a copy of the draft, and members merge their copies until each has all signatures. The *state* of a copy is a hash
+of everything in it, so that equal copies need not be sent. Members also ask each other for the files that a draft
+names, and for the averaged model with which their training begins or has ended.
+
+`kind` is a message's number on the wire; most answers have the number of their request. `protocol.py` sends these
+messages, and `p2pfl.node.network.requests` encodes them.
 """
 
 import re
@@ -32,9 +38,10 @@ NO_FILE = -1
 
 @dataclass(frozen=True)
 class DraftRequest:
-    """Asks for the member's draft, unless it is in the state `known`, a hash of all that is in a copy.
+    """Asks for the other member's copy of the draft. `known` is the state of the asking member's own copy.
 
-    If `known` is the hash of the charter under which the member's peer runs, the answer is that charter.
+    As a special case, `known` may be the hash of the signed charter under which the other member's peer already runs.
+    The answer is then that charter.
     """
 
     kind: ClassVar[int] = 0
@@ -43,7 +50,7 @@ class DraftRequest:
 
 @dataclass(frozen=True)
 class DraftOffer:
-    """Gives the member a copy of the draft, as TOML, to add to its own."""
+    """Gives the member a copy of the draft, as TOML, to merge into its own. The answer is a `Verdict`."""
 
     kind: ClassVar[int] = 1
     text: str
@@ -51,7 +58,7 @@ class DraftOffer:
 
 @dataclass(frozen=True)
 class FileRequest:
-    """Asks for a file beside the draft."""
+    """Asks for a file that belongs to the draft, such as the initial model. The answer is a `FileSize`."""
 
     kind: ClassVar[int] = 2
     name: Annotated[str, Field(max_length=LONGEST_NAME)]
@@ -59,14 +66,17 @@ class FileRequest:
 
 @dataclass(frozen=True)
 class StartRequest:
-    """Asks with which average the member begins under the charter that both have, which continues an earlier one."""
+    """Asks with which averaged model the member begins, when the charter continues an earlier charter's training."""
 
     kind: ClassVar[int] = 3
 
 
 @dataclass(frozen=True)
 class ResultRequest:
-    """Asks which average the member had at the end of the charter's training. Release 0.1 ends the stream."""
+    """Asks which averaged model the member had at the end of the charter's training.
+
+    Peers of release 0.1 do not know this request, and close the stream without an answer.
+    """
 
     kind: ClassVar[int] = 4
 
@@ -92,7 +102,7 @@ class Verdict:
 
 @dataclass(frozen=True)
 class FileSize:
-    """How many bytes follow, or `NO_FILE`."""
+    """The size of the requested file, or `NO_FILE`. The file's bytes follow this message on the stream."""
 
     kind: ClassVar[int] = FileRequest.kind
     size: Annotated[int, Field(ge=NO_FILE, le=MAX_FILE)]
@@ -100,20 +110,21 @@ class FileSize:
 
 @dataclass(frozen=True)
 class StartAnswer:
-    """The average with which the member begins; or, for a `ResultRequest`, with which it ended."""
+    """Answers a `StartRequest` or a `ResultRequest`. It identifies the model, and does not contain it."""
 
     kind: ClassVar[int] = StartRequest.kind
     start: Start
 
     def valid(self) -> bool:
-        """Return whether it names a model by its rounds and its hash, or none."""
+        """Return whether it is well formed: a number of rounds and a SHA-256, or `NO_ROUNDS` and no hash."""
         rounds = self.start.rounds
         if rounds == NO_ROUNDS:
             return not self.start.sha256
         return 0 <= rounds <= MAX_ROUND and re.fullmatch("[0-9a-f]{64}", self.start.sha256) is not None
 
 
-# Between members of a charter in force; see `p2pfl.node.charter.change_exchange`.
+# The messages below are for members who have a signed charter, and want to replace it. A *change* is a draft of its
+# next version. There may be several at a time, so each has an id. `change_exchange.py` sends these messages.
 
 
 @dataclass(frozen=True)
@@ -125,7 +136,7 @@ class ChangesRequest:
 
 @dataclass(frozen=True)
 class ChangeList:
-    """The id of each draft, and a hash of all that the member has of it."""
+    """For each draft, a pair: its id, and the state of the member's copy."""
 
     kind: ClassVar[int] = ChangesRequest.kind
     changes: Annotated[tuple[tuple[Hash, Hash], ...], Field(max_length=MAX_CHANGES)]
@@ -141,7 +152,13 @@ class ChangeRequest:
 
 @dataclass(frozen=True)
 class ChangeCopy:
-    """A draft as TOML, with its `change_record.Record`; empty if there is none. Unasked, it gets a `Verdict`."""
+    """A draft of the next version. It answers a `ChangeRequest`, or is offered unasked and answered by a `Verdict`.
+
+    Attributes:
+        text: the draft as TOML; empty if the member has none with the requested id.
+        kept: the names of the present members who stay in the next version, with the same keys.
+        stances: the members' signed statements that they propose, withdraw or refuse this draft.
+    """
 
     kind: ClassVar[int] = 7
     text: str

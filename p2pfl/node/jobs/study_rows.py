@@ -1,8 +1,14 @@
-"""Reads the rows that a member gives to a study, and keeps their record in the job's folder.
+"""Reads the rows that a member gives to a study, and keeps a record of them in the job's folder.
 
-Two answers on nearly the same rows show the rows by which they differ. So the record is written when the rows are
-first checked, and compared with those of other studies; see `study_history`. Until the study first starts, the rows may
-still change. From then on they must stay the same, also when it starts again after a crash.
+A *study* is a statistic that members compute together. If two studies use nearly the same rows, the difference of their
+answers shows the few rows by which they differ. Such studies are called *near*. To find them, the record has a *sketch*
+of the rows: counts from which the difference to another study's rows can be estimated (see `study_history`).
+
+1. When a person is to approve the study, `record_and_warn` writes the record, and warns of near studies.
+2. When the study starts, `count_start` compares the rows with the record. Before the first start they may have changed,
+   unless that makes a further study near. Afterwards they must stay the same, also for a new start after a crash.
+
+A category column has *levels*: the values that the study lists, and a last level for all values that it does not list.
 """
 
 import os
@@ -38,7 +44,7 @@ def table_path(dataset: Dataset) -> Path:
 
 
 def with_model_in(study: Study, folder: Path) -> Study:
-    """Return the study with its model, if it has one, in this folder. No path from a proposal is ever opened."""
+    """If a study names a model file, point it to the copy in `folder`. The proposer's path must never be opened."""
     return study.changed(model=str(folder / MODEL_FILE)) if getattr(study, "model", "") else study
 
 
@@ -57,27 +63,38 @@ def prepared_rows(job: OwnJob[StudyCharter], study: Study, columns: Schema) -> t
 
 
 def record_and_warn(job: OwnJob[StudyCharter], study: Study, prepared: Prepared) -> list[str]:
-    """Write down the rows that a study gets, unless it has started, and return how they could show single people."""
+    """Record the study's rows, unless it has started. Return warnings on how its answer could show single people."""
     from p2pfl.studies.rehearsal import lacking_outcomes  # noqa: PLC0415
 
     sketch = sketch_of(prepared.rows, study.by)
     near = near_jobs(job, sketch, study.min_rows)
     record = read_own_rows(job.folder)
     if record is None or not record.starts:
-        # A column's last level stands for all values that are not listed.
-        levels = {name: [*each.levels[:-1]] for name, each in prepared.rows.items() if each.levels}
-        own = OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=[*near], levels=levels)
-        keep_own_rows(job.folder, own, sketch)
-    rare = [  # A key or an amount that is read as a category would probe for single rows.
-        f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
-        for name, each in prepared.rows.items()
-        if each.levels and name not in study.levels and 2 * each.unlisted_rows() > each.counts().sum()
-    ]
+        listed = {name: list(column.levels[:-1]) for name, column in prepared.rows.items() if column.levels}
+        new_record = OwnRows(dataset=job.dataset.name, digest=digest_of(prepared.rows), near=list(near), levels=listed)
+        keep_own_rows(job.folder, new_record, sketch)
+    rare = _rare_value_warnings(study, prepared)
     return [*nearness_warnings(near), *rare, *lacking_outcomes(study, {"this table": prepared.rows})]
 
 
+def _rare_value_warnings(study: Study, prepared: Prepared) -> list[str]:
+    """Warn of each category in which most rows have an unlisted value.
+
+    Such a column is probably an id or an amount. By listing a value of it, a proposer could test for a single row.
+    """
+    warnings = []
+    for name, column in prepared.rows.items():
+        if not column.levels or name in study.levels:
+            continue
+        if 2 * column.unlisted_rows() > column.counts().sum():
+            warnings.append(
+                f"most rows have a rare value of {name}; the answer can show whether any row has a listed one"
+            )
+    return warnings
+
+
 def nearness_warnings(near: Mapping[str, int]) -> list[str]:
-    """Return a warning for each job that `near_jobs` has returned."""
+    """Return a warning for each near study. `near` maps its job's id to the number of rows that differ."""
     return [
         f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows. "
         "If missing values are the cause, give both studies the same --complete COLUMNS, or derive a filled column"
@@ -87,7 +104,7 @@ def nearness_warnings(near: Mapping[str, int]) -> list[str]:
 
 @caused_by(Cause.TABLE)
 def count_start(job: OwnJob[StudyCharter], prepared: Prepared) -> int:
-    """Write down that the study starts with these rows, and return how often it has before."""
+    """Record that the study starts with these rows, and return how often it has started before."""
     before = read_own_rows(job.folder)
     digest = digest_of(prepared.rows)
     if before is None or (before.starts and before.digest != digest):
@@ -106,13 +123,14 @@ def _sketch_if_changed(job: OwnJob[StudyCharter], prepared: Prepared, record: Ow
     """Return the sketch of rows that have changed since their record; None if they have not.
 
     Raises:
-        JobFailed: they are now near those of a study of which the approver was not warned.
+        JobFailed: they are now near those of a study that was not among the warnings at the approval.
     """
-    # A rare value that another approver has listed since is no change of the rows.
+    # Other members may have listed more values when they approved. That does not change the rows, so it is undone.
     rows = as_listed(prepared.rows, record.levels)
     if digest_of(rows) == record.digest:
         return None
     sketch = sketch_of(rows, job.charter.study.by)
-    if near := near_jobs(job, sketch, job.charter.study.min_rows).keys() - set(record.near):
-        raise JobFailed(f"the rows have changed, and now differ by few from job {min(near)[:8]}; propose it anew")
+    near = near_jobs(job, sketch, job.charter.study.min_rows)
+    if newly_near := near.keys() - set(record.near):
+        raise JobFailed(f"the rows have changed, and now differ by few from job {min(newly_near)[:8]}; propose it anew")
     return sketch

@@ -1,10 +1,14 @@
-"""Sends messages on a peer's links (see `link`).
+"""Sends messages to a peer's neighbors.
+
+A *link* is the connection to one neighbor (`link.py`). It has two outgoing streams, its *lanes*. The control lane
+carries plain messages. The bulk lane carries messages with a *payload*, such as a chunk of a model.
 
 `send` and `send_bulk` put a message into the queue of a lane. From there it leaves in one of two ways:
 
-* Each outgoing lane has a task, `write`, which sleeps until its queue has something, and can send anything.
-* Waking that task costs more than a small message does. So the driver calls `hold` before the protocol sends, and
-  `flush` after it. `flush` writes small messages at once, and wakes the task only for what is left.
+* Each lane has a task that runs `write`. It sleeps in `link.idle_writers`, a trio `ParkingLot`, until its queue has
+  something, and can send anything.
+* Waking that task costs more than sending a small message. So the peer's main loop calls `hold` before the protocol
+  sends, and `flush` after it. `flush` writes small messages at once, and wakes the task only for what is left.
 """
 
 from collections import deque
@@ -33,10 +37,11 @@ from p2pfl.node.network.transport import LaneKind, OutgoingLane, Transport
 MAX_JOINED = 16
 """Most messages without a payload in one write. They have a few hundred bytes each, and at most 40 KiB."""
 DEADLINE_STEP = Seconds(0.5)
-"""By how much the deadline for sending a message may be off. A guess: a hundredth of the time for it."""
+"""A write's deadline is set anew only if it moves by more than this. A guess: 1 % of the time that a write may take."""
 STALLED = Seconds(0.25)
+"""How long `make_room` watches for progress. A guess."""
 FEW_BYTES = 64 * 1024
-"""If fewer bytes leave this peer in `STALLED` seconds, the receivers of waiting payloads read nothing. Guesses."""
+"""If fewer bytes are sent in `STALLED` seconds, `make_room` assumes that the receivers read nothing. A guess."""
 
 _EncodedMessages = dict[tuple[int, int], tuple[Message, bytes]]
 """Encoded messages by their `id` and the protocol version, because most go to several neighbors. The message is kept
@@ -60,7 +65,8 @@ class LinkWriter:
 
     def send_bulk(self, peers: Sequence[PeerId], message: Message, payload: memoryview) -> None:
         """Queue a message with a payload, which must not change from now on. It is dropped if the link is down."""
-        # Computed once for all receivers. Of a `Chunk` only old peers need it, so that is left to the write.
+        # The digest is computed once for all receivers. A `Chunk` has one only in old versions of the protocol, so it
+        # is left empty here, and `write_bulk` computes it if a receiver needs it.
         payload_digest = b"" if isinstance(message, Chunk) else digest(payload)
         for peer in peers:
             self._queue(peer, LaneKind.BULK, Queued(message, payload, payload_digest))
@@ -75,7 +81,7 @@ class LinkWriter:
                 self._lanes_to_flush[link, kind] = None
 
     async def make_room(self, size: int) -> None:
-        """Wait until payloads of at most `size` bytes wait to be sent, or until nothing more leaves this peer."""
+        """Wait until the unsent payloads have at most `size` bytes in all, or until sending has stalled."""
         while sum(link.unsent_bytes for link in self._links.values()) > size:
             before = self._transport.bytes_out
             with trio.move_on_after(STALLED) as waiting:
@@ -97,7 +103,7 @@ class LinkWriter:
         encoded: _EncodedMessages = {}
         for link, kind in lanes:
             queue = link.queues[kind]
-            is_task_idle = bool(link.idle_writers[kind])
+            is_task_idle = len(link.idle_writers[kind]) > 0
             if not queue or not is_task_idle:
                 continue  # A busy task empties the queue itself.
             if len(queue) <= MAX_JOINED:
@@ -120,10 +126,11 @@ class LinkWriter:
             link.take_down(str(error))
 
     async def _write_until_deadline(self, link: Link, kind: LaneKind, lane: OutgoingLane) -> bool:
-        """Write messages as they come, until a deadline passes; return whether it has cut a write off.
+        """Write messages as they come, until a deadline passes; return whether that has interrupted a write.
 
-        Each message moves the deadline on. The deadline stays set after its message has left, so it may also pass
-        while the lane is idle. That does no harm: False is returned, and the caller begins again.
+        For speed, all messages share one cancel scope. Each message moves its deadline on, and nothing clears it. So
+        the deadline passes in one of two cases. During a write, it means that the neighbor does not read: True. While
+        the lane is idle, it means nothing: False, and the caller begins again with a new scope.
         """
         queue = link.queues[kind]
         is_writing = False
@@ -131,12 +138,12 @@ class LinkWriter:
             while True:
                 while not queue:
                     await link.idle_writers[kind].park()
-                if time_limit.cancel_called:
+                if time_limit.cancel_called:  # The deadline passed just as the task woke up.
                     break
                 is_writing = True
                 await self._write_queued(link, queue, lane, time_limit)
                 is_writing = False
-                link.notify()
+                link.notify()  # Others may wait for the queue to be empty.
         return is_writing
 
     async def _write_queued(
@@ -152,7 +159,7 @@ class LinkWriter:
                 time_limit.deadline = deadline
             try:
                 if payload is None:
-                    # What the protocol says at once goes out in one record, with one system call.
+                    # The messages that wait behind this one go out with it, in one system call.
                     further = [queue.popleft().message for _ in range(min(len(queue), MAX_JOINED - 1))]
                     await write_message(lane, message, *further, version=link.version)
                 else:

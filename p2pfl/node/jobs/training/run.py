@@ -1,10 +1,17 @@
-"""One run of a peer, from its start or restart until the last round, a signal, or an error.
+"""One run of a training peer, from its start or restart until the last round, a signal, or an error.
+
+The *charter* is the settings of the training, which all members have signed. The protocol is a state machine without
+I/O, the *machine*. A `Driver` runs it on the network. This file connects both to local training and to the files in the
+member's run folder: checkpoints, the model, the status, and the *trace*, which is the log of all events.
 
 `run_charter` locks the run folder, and then a `_Run` goes through three steps:
 
 1. `begin` opens the files, and finds out from the checkpoints where the peer goes on.
-2. `_take_part` lets the `Driver` run the protocol, and connects it to local training and to the files.
-3. `_end` chooses the model to end with (see `best_average`), and saves it.
+2. `_take_part` runs the protocol, and beside it some background tasks.
+3. `_end` chooses the model to end with, and saves it.
+
+A peer runs either alone (`p2pfl peer`), or as a job of the long-running `p2pfl serve`; see `Peer.is_served`. In that
+case, `p2pfl serve` answers diagnostic requests and has the port for metrics.
 """
 
 import time
@@ -33,7 +40,7 @@ from p2pfl.learning.vector import assign, notes, save_model, share_the_rest
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.chunk_pool import reusing_chunks
 from p2pfl.node.disk.checkpoint_file import MappedCheckpoint
-from p2pfl.node.disk.checkpoints import Checkpoints
+from p2pfl.node.disk.checkpoints import Checkpoints, Opened
 from p2pfl.node.disk.count_file import keep_count
 from p2pfl.node.disk.port_lock import RUNNING
 from p2pfl.node.disk.run_files import CONTRIBUTORS_FILE, FINISHED_FILE, HISTORY_FILE, MODEL_FILE, STATE_FOLDER
@@ -63,7 +70,7 @@ from p2pfl.node.network.discovery import address_signer
 from p2pfl.tables.notes import Note as TableNote
 
 DROPOUT_SECONDS = 1.0
-"""Seconds between two looks at who has dropped out, while a peer waits to begin."""
+"""Seconds between two checks of who has dropped out, while a peer waits to begin."""
 METRICS_SECONDS = 2.0
 
 
@@ -74,7 +81,7 @@ class Ended(NamedTuple):
         is_training: whether a thread still makes local steps, because the peer was stopped in the middle of them. The
             caller should end the process rather than wait for it.
         has_next_charter: whether the peer was stopped to go on under the next charter.
-        absent: who was away then.
+        absent: the names of the members who were offline when the next charter took over.
     """
 
     is_training: bool
@@ -83,7 +90,7 @@ class Ended(NamedTuple):
 
 
 def run_peer(peer: Peer) -> bool:
-    """Run a peer; return `is_training` of `run_charter`."""
+    """Run a peer; return whether a thread still makes local steps, as `Ended.is_training`."""
     return run_charter(peer).is_training
 
 
@@ -100,7 +107,8 @@ def run_charter(
     home = peer.home
     torch.set_num_threads(home.config.threads)
     return_large_blocks()
-    # Sums of changes need most memory after their uploads are gone, so idle chunks would add to the peak.
+    # Network buffers for chunks of the vector are usually kept in a pool. With 8 or 16 bits, peers sum changes of the
+    # model. They then need most memory when these buffers are idle, so a pool would add to the peak.
     sums_changes = peer.federation.charter.averaging.bits in (8, 16)
     pooled_parameters = 0 if sums_changes else peer.initial.size
     with (
@@ -135,15 +143,15 @@ class _Run:
         peer: the peer that runs.
         checkpoints: its state folder.
         machine: its protocol.
-        latest: its latest model.
+        latest: its latest model, with the number of rounds that led to it.
         trainer_state: the trainer's state from the checkpoint that it resumed from.
         trace: the trace file.
         status: the status file.
         metrics: the values for monitoring.
         resumed_at: the first round of this run.
         notes: what was noticed while the files were opened, for the trace.
-        best: judges its models.
-        contributors: whose data is in them.
+        best: keeps the model that did best on this member's held-out data, in case the last one is much worse.
+        contributors: records which members' updates have gone into the model.
         finished: the protocol's last event.
         has_next_charter, absent: see `Ended`.
         watch, dropped_out: see `run_charter`.
@@ -175,47 +183,38 @@ class _Run:
         """
         run_path = peer.home.run_path
         config = peer.home.config
-        initial = mapped(peer.initial.take(), run_path)
-        charter = peer.federation.charter
-        budget = charter.budget
-        examples = charter.example_budget
-        remarks = keep_seed(run_path, peer.seed, config.seed)  # before there is an upload log; see `seed_for`
-        if peer.count is not None:
+        initial = mapped(peer.initial.take(), run_path)  # backed by a file, to save memory
+        remarks = keep_seed(run_path, peer.seed, config.seed)  # must precede the checkpoints; see `seed_for`
+        if peer.count is not None:  # The noisy number of examples must stay the same after a restart.
             keep_count(run_path, peer.plan.charter, peer.count)
-        opened = Checkpoints.open(
-            run_path / STATE_FOLDER,
-            peer.plan.charter,
-            PeerId(peer.started.peer),
-            initial,
-            rho=0.0 if budget is None else budget.rho,
-            steps=0 if examples is None else examples.steps,
-        )
+        opened = _open_checkpoints(peer, initial)
         files.callback(opened.checkpoints.close)
-        keep_record(peer.data, run_path, charter, peer.home.data)
+        keep_record(peer.data, run_path, peer.federation.charter, peer.home.data)  # of which rows are held out
         trace = TraceWriter(run_path / TRACE_FILE, partial(_traffic, peer), config.logging.trace_bytes)
         files.callback(trace.close)
         remarks += opened.notes
         if opened.trainer is not None:
             remarks += peer.trainer.restore(opened.trainer)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
+        # A checkpoint has the last average, `base`, and what local training has changed since then, `update`.
         vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
         model = peer.trainer.model_after(vector, checkpoint.mixed)
         every = config.history_every
         history = files.enter_context(open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
         return cls(
-            peer,
-            opened.checkpoints,
-            peer.machine(initial, opened.resume),
-            LatestModel(model, checkpoint.round, history, every),
-            opened.trainer,
-            trace,
-            status,
-            _metrics_of(peer, status, opened.checkpoints),
-            checkpoint.round,
-            tuple(remarks),
-            OwnBest(peer),
-            Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member),
+            peer=peer,
+            checkpoints=opened.checkpoints,
+            machine=peer.machine(initial, opened.resume),
+            latest=LatestModel(model, checkpoint.round, history, every),
+            trainer_state=opened.trainer,
+            trace=trace,
+            status=status,
+            metrics=_metrics_of(peer, status, opened.checkpoints),
+            resumed_at=checkpoint.round,
+            notes=tuple(remarks),
+            best=OwnBest(peer),
+            contributors=Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member),
         )
 
     async def run(self) -> bool:
@@ -223,7 +222,8 @@ class _Run:
         peer = self.peer
         self.record(replace(peer.started, resumed_at=self.resumed_at))
         about_data = [f"read: {line}" for line in peer.notes]
-        for text in (*about_data, *notes(peer.trainer.model), *self.notes):
+        about_model = notes(peer.trainer.model)
+        for text in (*about_data, *about_model, *self.notes):
             self.record(Note(text))
         for note in peer.notes:
             if isinstance(note, TableNote) and note.is_warning:
@@ -238,11 +238,11 @@ class _Run:
         latest = self.latest
         if (finished := self.finished) is None:
             raise RuntimeError("the protocol ended without a PeerFinished event")
-        chosen = Chosen(latest.vector, None, ())
+        chosen = Chosen(latest.vector, earlier=None, warnings=())
         if not is_training:  # else a thread still uses the trainer's model
             metrics = peer.trainer.evaluate(latest.vector)
             chosen = self.best.choose(latest.vector, metrics.get("loss"), is_done=finished.outcome == "done")
-            if chosen.earlier is not None:
+            if chosen.earlier is not None:  # The model of an earlier round replaces the last one.
                 metrics = peer.trainer.evaluate(chosen.model)
             self.record(Evaluated(latest.rounds, metrics))
         warning = "; ".join(filter(None, (finished.reason, *chosen.warnings)))
@@ -250,7 +250,8 @@ class _Run:
         save_average(peer, self.machine.last_average)
         if finished.outcome == "done":
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
-        self.record(replace(finished, agreed=finished.agreed and chosen.earlier is None, reason=warning))
+        has_common_model = finished.agreed and chosen.earlier is None
+        self.record(replace(finished, agreed=has_common_model, reason=warning))
 
     def record(self, event: Event) -> None:
         """Add an event to the trace and the log, and update the status file and the metrics.
@@ -264,7 +265,7 @@ class _Run:
         log_event(event)
         if isinstance(event, RoundEnded):
             self.contributors.note(event)
-        if isinstance(event, MovedBack):
+        if isinstance(event, MovedBack):  # A user's training script, if there is one, gets this as a warning.
             warn_script(self.peer.federation.task.task, MOVED_BACK)
         self.watch(event)
         if isinstance(event, PeerFinished):
@@ -286,6 +287,7 @@ class _Run:
             else:
                 self.record(event)
 
+        # With differential privacy for single examples, local steps are charged to the budget before they are made.
         budget = charter.example_budget
         pay = None if budget is None else partial(pay_for_steps, budget, self.checkpoints)
         warn = partial(add_warning, peer.home.run_path)
@@ -303,20 +305,22 @@ class _Run:
         try:
             return await self._drive(worker, Hooks(emit, adopt, persist, self.metrics.refused))
         except Exception as error:
-            with suppress(StoreFailed):  # `error` says why already
+            with suppress(StoreFailed):  # A failure to write the trace must not hide `error`.
                 self.record(self.finished or PeerFinished("failed", latest.rounds, agreed=False, reason=str(error)))
             raise
 
     async def _drive(self, worker: Worker, hooks: Hooks) -> bool:
-        """Run the driver, and beside it all that answers other members, doctors, monitoring and signals."""
+        """Run the driver and the background tasks; return whether a thread still makes local steps."""
         peer = self.peer
         config = self.peer.home.config
         addresses = peer.chartered_addresses()
-        sought = _neighbors_of(peer)
-        same = None
+        neighbors = _neighbors_of(peer)
+        # A user's script may name values that must be the same at all members, such as the order of the classes.
+        # Their hashes are compared before the first local steps.
+        comparison = None
         if digests := same_of(peer.federation.task.task):
-            same = SameValues(digests, peer.federation.charter, peer.transport)
-            worker = ComparingWorker(worker, same, self._warn_of_same)
+            comparison = SameValues(digests, peer.federation.charter, peer.transport)
+            worker = ComparingWorker(worker, comparison, self._warn_of_different_values)
         driver = Driver(
             self.machine,
             peer.transport,
@@ -324,14 +328,16 @@ class _Run:
             peer.plan.charter,
             worker,
             hooks,
-            sought,
+            neighbors,
+            # If this peer's addresses differ from those in the charter, it sends them signed. The latest record wins.
             moved=address_signer(peer.federation.charter, peer.signer.identity, config.announce),
             sequence=int(time.time()),
         )
+        # The attendant answers diagnostic requests, and stops the driver when the members have signed a next charter.
         attendant = None
-        if not peer.is_served:  # else the standing peer has one
+        if not peer.is_served:
             attendant = Attendant(
-                peer.home, peer.federation.charter, peer.signer, peer.transport, sought, driver.stop, self._note
+                peer.home, peer.federation.charter, peer.signer, peer.transport, neighbors, driver.stop, self._note
             )
         failure: Exception | None = None
         stop_asked = trio.Event()
@@ -341,19 +347,20 @@ class _Run:
             if serve_metrics is not None:
                 nursery.start_soon(serve_metrics)
 
-            def ready(bound: Sequence[str]) -> None:
+            def on_listening(bound: Sequence[str]) -> None:
+                """Start the tasks that need the network. `bound` are the addresses at which the peer listens."""
                 self.status.listens(tuple(bound))
                 nursery.start_soon(self.status.keep)
-                nursery.start_soon(self._tell_whom_it_awaits)
+                nursery.start_soon(self._report_missing_neighbors)
                 if isinstance(peer.plan, GroupPlan):
                     nursery.start_soon(self._begin_without_dropouts, driver)
-                if same is not None:
-                    same.serve(end=lambda error: driver.feed(WorkFailed(error)))
+                if comparison is not None:
+                    comparison.serve(end=lambda error: driver.feed(WorkFailed(error)))
                 if attendant is not None:
                     attendant.start(nursery, bound, driver.hint)
 
             try:
-                await driver.run(config.listen, ready)
+                await driver.run(config.listen, on_listening)
             except Exception as error:  # noqa: BLE001 - raised below: the nursery would wrap it in an exception group
                 failure = error
             nursery.cancel_scope.cancel()
@@ -364,7 +371,7 @@ class _Run:
             self.absent = attendant.watcher.absent
         return driver.is_training
 
-    def _warn_of_same(self, warning: str) -> None:
+    def _warn_of_different_values(self, warning: str) -> None:
         add_warning(self.peer.home.run_path, warning)
         warn_script(self.peer.federation.task.task, warning)
 
@@ -376,14 +383,14 @@ class _Run:
         monitoring = self.peer.home.config.metrics
         if not monitoring.port:
             return None
-        # Under `p2pfl serve`, the standing peer has the port for metrics, and reads this peer's from a file.
+        # `p2pfl serve` has the port for metrics itself, and reads this peer's metrics from a file.
         if self.peer.is_served:
             return self._write_metrics
         listeners = await listen(monitoring.address, monitoring.port)
         return partial(Endpoint(pages(self.metrics), monitoring.address, monitoring.names).serve, listeners)
 
     async def _write_metrics(self) -> None:
-        """Keep the metrics in a file, from which the standing peer serves them."""
+        """Keep the metrics in a file, from which `p2pfl serve` publishes them."""
         while True:
             write_quickly(self.peer.home.run_path / METRICS_FILE, self.metrics.render())
             await trio.sleep(METRICS_SECONDS)
@@ -393,29 +400,31 @@ class _Run:
         return tuple(name for name in self.peer.started.neighbors if members.get(name) != "reachable")
 
     async def _begin_without_dropouts(self, driver: Driver) -> None:
-        """End the wait before the first round, once it is only for members that will never come."""
+        """Stop waiting before the first round, once all neighbors that are still missing have dropped out for good."""
         await trio.sleep(DROPOUT_SECONDS)
         while self.status.progress.state in (State.STARTING, State.LINKING):
             missing = set(self._missing_neighbors())
             if missing and missing <= self.dropped_out():
-                driver.feed(TimerFired(START))
+                driver.feed(TimerFired(START))  # as if the time limit for the wait had passed
             await trio.sleep(DROPOUT_SECONDS)
 
-    async def _tell_whom_it_awaits(self) -> None:
-        """Say who is missing if this peer cannot begin soon after its start."""
+    async def _report_missing_neighbors(self) -> None:
+        """If this peer has not begun after one heartbeat interval, record for whom it waits, and how much longer."""
         plan = self.peer.plan
         await trio.sleep(plan.deadlines.heartbeat)
         progress = self.status.progress
         missing = self._missing_neighbors()
         is_alone = len(missing) == len(self.peer.started.neighbors)
+        # Once some neighbor is there, the peer waits for the rest only for `gather` seconds.
         longest_wait = plan.deadlines.start if is_alone else min(plan.deadlines.start, plan.gather)
-        left = longest_wait - plan.deadlines.heartbeat
-        if progress.state == State.LINKING and missing and left > 0:
-            self.record(Waiting(self.resumed_at, missing, 0, left))
+        seconds_left = longest_wait - plan.deadlines.heartbeat
+        if progress.state == State.LINKING and missing and seconds_left > 0:
+            self.record(Waiting(self.resumed_at, missing, needed=0, seconds=seconds_left))
 
     def _save_model(self, chosen: Chosen, warning: str) -> None:
         peer = self.peer
         latest = self.latest
+        # A new model, because a thread may still train the trainer's.
         model = make_model(peer.federation.task.task)
         share_the_rest(peer.trainer.model, model)
         assign(model, chosen.model)
@@ -429,6 +438,20 @@ class _Run:
         save_model(peer.home.run_path / MODEL_FILE, model, metadata)
 
 
+def _open_checkpoints(peer: Peer, initial: Vector) -> Opened:
+    """Open the state folder. It also counts what is spent of the charter's privacy budgets, if there are any."""
+    member_budget = peer.federation.charter.budget
+    example_budget = peer.federation.charter.example_budget
+    return Checkpoints.open(
+        peer.home.run_path / STATE_FOLDER,
+        peer.plan.charter,
+        PeerId(peer.started.peer),
+        initial,
+        rho=0.0 if member_budget is None else member_budget.rho,
+        steps=0 if example_budget is None else example_budget.steps,
+    )
+
+
 def _traffic(peer: Peer) -> tuple[int, int]:
     """Return the bytes received and sent so far."""
     return peer.transport.bytes_in, peer.transport.bytes_out
@@ -437,7 +460,9 @@ def _traffic(peer: Peer) -> tuple[int, int]:
 def _neighbors_of(peer: Peer) -> Collection[PeerId]:
     """Return the members to which a peer keeps links from the start."""
     plan = peer.plan
-    return plan.weights if isinstance(plan, Plan) else {plan.roster[place] for place in plan.neighbors}
+    if isinstance(plan, Plan):  # Averaging over a graph: the plan has a weight for each neighbor.
+        return plan.weights
+    return {plan.roster[place] for place in plan.neighbors}
 
 
 def _metrics_of(peer: Peer, status: StatusWriter, checkpoints: Checkpoints) -> Metrics:
@@ -465,7 +490,7 @@ def _metrics_of(peer: Peer, status: StatusWriter, checkpoints: Checkpoints) -> M
 def _private(run: Path) -> Iterator[None]:
     """Write all files so that only their owner can read them: traces and models tell something about the data."""
     with privately():
-        if run.is_dir() and run.stat().st_mode & 0o077:  # of an earlier release
+        if run.is_dir() and run.stat().st_mode & 0o077:  # Earlier releases made the folder open to other users.
             with suppress(PermissionError):  # it belongs to another user, who lets this one write there
                 run.chmod(FOLDER_MODE)
         yield
