@@ -1,12 +1,13 @@
-"""`p2pfl demo --liar`: one real peer lies, and the others' traces say what they found.
+"""`p2pfl demo --liar`: runs real peers of which one lies, and collects what the honest ones have noticed.
 
-`p2pfl.demo.lying_peer` is that peer. The others do not know of it.
+`run_liar` runs the demo with one lie, and `find` reads the outcome from the peers' traces, which are their logs of
+events. `p2pfl.demo.lying_peer` is the peer that lies. The others do not know of it.
 """
 
 import random
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -41,21 +42,23 @@ HONEST = "none"
 """Stands for a run in which nobody lies, to compare the others with."""
 
 
-def try_salts(federation: LocalFederation, liar: str, draw: random.Random) -> str:
-    """Let a member choose the groups after all have signed, and ask them to sign again; return what they answer."""
-    charter = load_charter(federation.path / CHARTER_FILE)
-    peers = {member.name: PeerId(member.peer_id) for member in charter.members}
-    others = [home for home in federation.homes if home.config.name != liar]
-    for home in others:
-        reveal_salt(home, charter)
-    wanted = suiting(charter, peers[liar], peers[others[0].config.name], draw)
-    answers: list[str] = []
-    for home in others:
-        try:
-            reveal_salt(home, wanted)
-        except InvalidConfig as refused:
-            answers.append(str(refused))
-    return f"{len(answers)} of {len(others)} members refuse to sign again" + (f": {answers[0]}" if answers else "")
+@dataclass(frozen=True)
+class Finding:
+    """The outcome of a run with a liar, as the honest members saw it.
+
+    Attributes:
+        accusations: pairs of a text about the liar and how many members recorded it. Proven lies come first.
+        outcomes: for each way in which a round can end, how often the members' rounds ended so.
+        metric: the name of the task's main metric.
+        final_values: that metric for each member's last model.
+        failures: by name, why a member did not finish.
+    """
+
+    accusations: tuple[tuple[str, int], ...]
+    outcomes: Mapping[str, int]
+    metric: str
+    final_values: tuple[float, ...]
+    failures: Mapping[str, str]
 
 
 class NoView:
@@ -78,12 +81,12 @@ def verify_lie(lie: str) -> None:
         raise InvalidConfig(f"--liar {lie}: there is no such lie; there are {', '.join(LIES)}")
 
 
-def run_liar(path: Path, settings: DemoSettings, debug: bool = False) -> "Finding":
+def run_liar(path: Path, settings: DemoSettings, debug: bool = False) -> Finding:
     """Run a federation whose second peer lies as `settings.liar` says, and return what came of it."""
     federation = prepare_demo(path, settings)
     liar = federation.homes[1].config.name
     answer_to_salts = ""
-    if settings.liar == "salts":  # This lie is told before the run.
+    if settings.liar == "salts":  # This lie concerns the signing of the charter, so it comes before the run.
         answer_to_salts = try_salts(federation, liar, random.Random(settings.seed))  # noqa: S311
     run_demo(federation, NoView(), debug, lies={} if settings.liar == HONEST else {liar: settings.liar})
     traces = {home.config.name: read_trace(home.run_path / TRACE_FILE) for home in federation.homes}
@@ -91,55 +94,63 @@ def run_liar(path: Path, settings: DemoSettings, debug: bool = False) -> "Findin
     if not answer_to_salts:
         return finding
     honest_members = len(federation.homes) - 1
-    return replace(finding, found=((answer_to_salts, honest_members), *finding.found))
+    return replace(finding, accusations=((answer_to_salts, honest_members), *finding.accusations))
 
 
-@dataclass(frozen=True)
-class Finding:
-    """What a run with a liar came to.
+def try_salts(federation: LocalFederation, liar: str, draw: random.Random) -> str:
+    """Play the lie `salts`, and return a line on how the honest members answer.
 
-    Attributes:
-        found: what honest members noted, proofs first, and how many of them did.
-        outcomes: how often the honest members' rounds ended how.
-        metric: the name of the task's main metric.
-        reached: its values for the honest members' last models.
-        ended: the honest members that did not finish, with the reason.
+    The groups are drawn from one random value of each member, its salt, which it reveals when it signs the charter.
+    Once the liar knows the others' salts, it picks a salt that puts it into the groups of a victim, and asks the others
+    to sign again.
     """
-
-    found: tuple[tuple[str, int], ...]
-    outcomes: Mapping[str, int]
-    metric: str
-    reached: tuple[float, ...]
-    ended: Mapping[str, str]
+    charter = load_charter(federation.path / CHARTER_FILE)
+    peers = {member.name: PeerId(member.peer_id) for member in charter.members}
+    others = [home for home in federation.homes if home.config.name != liar]
+    for home in others:
+        reveal_salt(home, charter)
+    victim = others[0].config.name
+    rigged = suiting(charter, peers[liar], peers[victim], draw)
+    refusals: list[str] = []
+    for home in others:
+        try:
+            reveal_salt(home, rigged)
+        except InvalidConfig as refused:
+            refusals.append(str(refused))
+    return f"{len(refusals)} of {len(others)} members refuse to sign again" + (f": {refusals[0]}" if refusals else "")
 
 
 def find(traces: Mapping[str, Sequence[Entry]], liar: str) -> Finding:
-    """Read what honest members found, and what they reached, from their traces."""
-    proven: Counter[str] = Counter()
-    noted: Counter[str] = Counter()
+    """Return the outcome of a run, given each member's trace by name. The liar's own trace is ignored."""
+    honest = {name: [entry.event for entry in entries] for name, entries in traces.items() if name != liar}
     outcomes: Counter[str] = Counter()
     metric = ""
-    reached: list[float] = []
-    ended: dict[str, str] = {}
-    for name, entries in traces.items():
-        if name == liar:
-            continue
-        events = [entry.event for entry in entries]
-        proven.update(
-            f"{liar} {event.lie}, and was excluded"
-            for event in events
-            if isinstance(event, MemberConvicted) and event.member == liar
-        )
-        noted.update({text for event in events if (text := _said_of_liar(event, liar))})
+    final_values: list[float] = []
+    failures: dict[str, str] = {}
+    for name, events in honest.items():
         outcomes.update(event.outcome for event in events if isinstance(event, RoundEnded))
         evaluated = [event.metrics for event in events if isinstance(event, Evaluated)]
         if evaluated and (main := main_metric(evaluated[-1])) is not None:
             metric, value = main
-            reached.append(value)
+            final_values.append(value)
         last = events[-1] if events else None
-        if not isinstance(last, PeerFinished) or last.outcome != "done":
-            ended[name] = last.reason if isinstance(last, PeerFinished) else "killed"
-    return Finding((*proven.most_common(), *noted.most_common()), outcomes, metric, tuple(reached), ended)
+        if not isinstance(last, PeerFinished):
+            failures[name] = "killed"
+        elif last.outcome != "done":
+            failures[name] = last.reason
+    return Finding(_accusations(honest.values(), liar), outcomes, metric, tuple(final_values), failures)
+
+
+def _accusations(events_by_member: Iterable[Sequence[Event]], liar: str) -> tuple[tuple[str, int], ...]:
+    """Return what members have recorded about the liar, with counts: proven lies first, then mere observations."""
+    proven: Counter[str] = Counter()
+    observed: Counter[str] = Counter()
+    for events in events_by_member:
+        convictions = [event for event in events if isinstance(event, MemberConvicted) and event.member == liar]
+        proven.update(f"{liar} {conviction.lie}, and was excluded" for conviction in convictions)
+        # A set, so that a member counts once even if it says the same in every round.
+        observed.update({text for event in events if (text := _said_of_liar(event, liar))})
+    return (*proven.most_common(), *observed.most_common())
 
 
 def _said_of_liar(event: Event, liar: str) -> str:

@@ -1,9 +1,17 @@
-"""Where the runs of a sweep are computed: in processes on this machine, or by Ray, here or on a cluster.
+"""Computes the runs of a sweep: in processes on this machine, or with Ray, here or on a cluster.
 
-A run is determined by its settings and uses one thread, so the results do not depend on where it is computed.
+A *scenario* is the settings of one simulated training, and a *sweep* runs many of them. A run is determined by its
+settings and uses one thread, so the results do not depend on where it is computed. A run that fails raises nothing: the
+reason is returned as text, so that the sweep goes on.
 
-A backend gets the scenarios that are `missing`, by their numbers in the sweep, and the folder `home`, in which each run
-gets a folder. A run that fails raises nothing: the reason is returned as text, so that the sweep goes on.
+`sweep.py` calls one of the `BACKENDS`. They all take the same arguments:
+
+    scenarios     those that have no result yet, by their number in the sweep
+    sweep_folder  the folder in which each run gets a subfolder
+    device        torch's device, such as "cpu"
+    workers       how many runs are computed at a time
+    address       that of a Ray cluster; None for this machine
+    observe       a user's function that is called after each round, or None
 """
 
 import multiprocessing
@@ -31,12 +39,19 @@ from p2pfl.lab.simulate import compute
 from p2pfl.learning.devices import usable
 from p2pfl.node.memory import keep_freed_blocks
 
+STOPPED = "stopped; run the sweep again to go on"
+DIED = "its process, or another one of the sweep, died; run the sweep again"
 Ended = Iterator[tuple[int, str]]
 """Yields the number of each run when it has ended, and why it failed or an empty string."""
 
 
 def on_processes(
-    missing: Mapping[int, Scenario], home: Path, device: str, workers: int, address: str | None, observe: Observe | None
+    scenarios: Mapping[int, Scenario],
+    sweep_folder: Path,
+    device: str,
+    workers: int,
+    address: str | None,
+    observe: Observe | None,
 ) -> Ended:
     """Run scenarios in processes, or in this process if there is only one worker.
 
@@ -46,20 +61,17 @@ def on_processes(
     del address
     usable(device)
     if workers <= 1:
-        for place, point in missing.items():
-            yield place, _run_here(point.settings(), home, device, observe)
+        for number, scenario in scenarios.items():
+            yield number, _run_here(scenario.settings(), sweep_folder, device, observe)
         return
-    name = getattr(observe, "__qualname__", "")
-    is_local = "<" in name  # <lambda>, or <locals> of another function
-    if is_local or getattr(observe, "__module__", "") == "__main__":
-        raise InvalidConfig(f"observe: other processes cannot find {name}; put it into a module, or set jobs=1")
+    _verify_importable(observe)
     # A forked process would lack torch's threads.
     context = multiprocessing.get_context("spawn")
     stop = context.Event()
     with ProcessPoolExecutor(workers, mp_context=context, initializer=_begin_process, initargs=(stop,)) as pool:
         futures: dict[Future[str], int] = {
-            pool.submit(_run_in_pool, point.settings(), home, device, observe): place
-            for place, point in missing.items()
+            pool.submit(_run_in_pool, scenario.settings(), sweep_folder, device, observe): number
+            for number, scenario in scenarios.items()
         }
         try:
             for future in as_completed(futures):
@@ -72,27 +84,43 @@ def on_processes(
             pool.shutdown(wait=True, cancel_futures=True)
 
 
+def _verify_importable(observe: Observe | None) -> None:
+    """Check that other processes can import the user's function by its name."""
+    name = getattr(observe, "__qualname__", "")
+    is_local = "<" in name  # <lambda>, or <locals> of another function
+    if is_local or getattr(observe, "__module__", "") == "__main__":
+        raise InvalidConfig(f"observe: other processes cannot find {name}; put it into a module, or set jobs=1")
+
+
 def on_ray(
-    missing: Mapping[int, Scenario], home: Path, device: str, workers: int, address: str | None, observe: Observe | None
+    scenarios: Mapping[int, Scenario],
+    sweep_folder: Path,
+    device: str,
+    workers: int,
+    address: str | None,
+    observe: Observe | None,
 ) -> Ended:
     """Run scenarios as tasks of Ray. Results are sent back, and the runs' folders are written here.
 
     Raises:
         InvalidConfig: Ray is not installed, or there is no cluster at the address.
     """
-    if not missing:
+    if not scenarios:
         return
     with _ray(workers, address) as ray:
         run = ray.remote(_run_on_ray).options(num_cpus=1, num_gpus=int(device != "cpu"), max_retries=0)
-        left = {run.remote(point.settings(), device, observe): place for place, point in missing.items()}  # by task
-        while left:
-            (ended,), _ = ray.wait(list(left), num_returns=1)
-            place = left.pop(ended)
+        pending = {}  # the number of each run that has not ended, by its task
+        for number, scenario in scenarios.items():
+            pending[run.remote(scenario.settings(), device, observe)] = number
+        while pending:
+            ended_tasks, _ = ray.wait(list(pending), num_returns=1)
+            task = ended_tasks[0]
+            number = pending.pop(task)
             try:
-                outcome: Run | str = ray.get(ended)
+                outcome: Run | str = ray.get(task)
             except ray.exceptions.RayError as error:
                 outcome = f"{DIED} ({type(error).__name__})"
-            yield place, _write(outcome, missing[place].settings(), home)
+            yield number, _write(outcome, scenarios[number].settings(), sweep_folder)
 
 
 BACKENDS: Mapping[str, Callable[[Mapping[int, Scenario], Path, str, int, str | None, Observe | None], Ended]] = {
@@ -100,9 +128,6 @@ BACKENDS: Mapping[str, Callable[[Mapping[int, Scenario], Path, str, int, str | N
     "ray": on_ray,
 }
 """By name: what `p2pfl sweep --backend` accepts."""
-
-STOPPED = "stopped; run the sweep again to go on"
-DIED = "its process, or another one of the sweep, died; run the sweep again"
 
 
 RAY_SETTINGS = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_AUTH_MODE": "token"}
@@ -127,9 +152,11 @@ def _ray(workers: int, address: str | None) -> Iterator[Any]:
         yield ray
         return
     _verify_reachable(address)
-    here: dict[str, Any] = {"num_cpus": workers, "include_dashboard": False, "_node_ip_address": "127.0.0.1"}
+    options: dict[str, Any] = {}
+    if not address:  # Ray is started on this machine.
+        options = {"num_cpus": workers, "include_dashboard": False, "_node_ip_address": "127.0.0.1"}
     try:
-        ray.init(address or "local", log_to_driver=False, configure_logging=False, **({} if address else here))
+        ray.init(address or "local", log_to_driver=False, configure_logging=False, **options)
     except (ConnectionError, RuntimeError, ValueError) as error:
         reason = " ".join(str(error).split())[:200]
         raise InvalidConfig(f"no Ray at {address or 'this machine'}: {reason}; correct --address") from error
@@ -151,11 +178,11 @@ def _verify_reachable(address: str | None) -> None:
 
 
 _stop: Event | None = None
-"""In a process of a sweep: is set when the sweep is stopped."""
+"""In a worker process of the pool, the event by which the main process stops the sweep."""
 
 
 def _begin_process(stop: Event) -> None:
-    """Prepare a process of a sweep. Ctrl-C reaches all processes, and only the first one decides what it means."""
+    """Prepare a worker process. It ignores Ctrl-C, which the main process handles by setting `stop`."""
     global _stop  # noqa: PLW0603 - an event can be given to a process only when it starts
     _stop = stop
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -163,14 +190,21 @@ def _begin_process(stop: Event) -> None:
 
 
 def _computed(
-    settings: dict[str, Any], device: str, observe: Observe | None, home: Path | None, stopped: Callable[[], bool]
+    settings: dict[str, Any],
+    device: str,
+    observe: Observe | None,
+    sweep_folder: Path | None,
+    stopped: Callable[[], bool],
 ) -> Run | str:
-    """Run a scenario on one thread, and keep its state in a folder in `home`. Return the run, or why it failed."""
+    """Run a scenario on one thread. Return the run, or why it failed.
+
+    With a `sweep_folder`, the run saves its progress there. It ends early once `stopped` returns True.
+    """
     try:
-        point = validate(Scenario, settings, "a sweep's run")
-        path = None if home is None else home / point.folder
+        scenario = validate(Scenario, settings, "a sweep's run")
+        path = None if sweep_folder is None else sweep_folder / scenario.folder
         with one_thread_each():
-            return compute(point, path, device=device, observe=observe, stopped=stopped)
+            return compute(scenario, path, device=device, observe=observe, stopped=stopped)
     except P2pflError as error:
         return str(error)
 
@@ -178,38 +212,38 @@ def _computed(
 def _run_on_ray(settings: dict[str, Any], device: str, observe: Observe | None) -> Run | str:
     """Run a scenario in a process of Ray, which keeps no state. Return the run, or why it failed."""
     keep_freed_blocks()
-    return _computed(settings, device, observe, home=None, stopped=lambda: False)
+    return _computed(settings, device, observe, sweep_folder=None, stopped=lambda: False)
 
 
-def _run_here(settings: dict[str, Any], home: Path, device: str, observe: Observe | None) -> str:
+def _run_here(settings: dict[str, Any], sweep_folder: Path, device: str, observe: Observe | None) -> str:
     """Run a scenario in the user's own process, and write its folder. Return why this failed, or an empty string."""
     with interrupts_delayed() as stopped:
-        outcome = _computed(settings, device, observe, home, stopped)
-    return _write(outcome, settings, home)
+        outcome = _computed(settings, device, observe, sweep_folder, stopped)
+    return _write(outcome, settings, sweep_folder)
 
 
-def _run_in_pool(settings: dict[str, Any], home: Path, device: str, observe: Observe | None) -> str:
-    """Do the same in a process of the pool, until the sweep is stopped."""
+def _run_in_pool(settings: dict[str, Any], sweep_folder: Path, device: str, observe: Observe | None) -> str:
+    """Run a scenario in a worker process, and write its folder. Return why this failed, or an empty string."""
     assert _stop is not None  # noqa: S101 - `_begin_process` has set it
     if _stop.is_set():
         return STOPPED
     try:
-        outcome = _computed(settings, device, observe, home, _stop.is_set)
+        outcome = _computed(settings, device, observe, sweep_folder, _stop.is_set)
     except KeyboardInterrupt:  # what `compute` raises when it is stopped
         return STOPPED
-    return _write(outcome, settings, home)
+    return _write(outcome, settings, sweep_folder)
 
 
-def _write(outcome: Run | str, settings: dict[str, Any], home: Path) -> str:
+def _write(outcome: Run | str, settings: dict[str, Any], sweep_folder: Path) -> str:
     """Write the folder of a run with these settings. Return why the run or the writing failed, or an empty string."""
     if isinstance(outcome, str):
         return outcome
-    point = validate(Scenario, settings, "a sweep's run")
-    if outcome.summary["hash"] != point.hash():
+    scenario = validate(Scenario, settings, "a sweep's run")
+    if outcome.summary["hash"] != scenario.hash():
         return "the machine that ran it has different files of task, graph or data; copy the same files to all machines"
     try:
         # A PDF takes as long as the other figures together, and hardly anybody reads those of all runs.
-        draw_run(save(outcome, home / point.folder), pdf=False)
+        draw_run(save(outcome, sweep_folder / scenario.folder), pdf=False)
     except P2pflError as error:
         return str(error)
     return ""

@@ -32,14 +32,14 @@ def test_a_finding_has_what_honest_members_noted_and_reached() -> None:
         },
         "bee",
     )
-    assert found.found == (
+    assert found.accusations == (
         ("bee uploaded an impossible header, and was excluded", 1),
         ("the sum that bee signed was refuted", 2),
         ("bee sent no key", 1),
     ), "proofs come first; then what most members say, however often"
     assert found.outcomes == {"full": 2, "late": 1}
-    assert (found.metric, found.reached) == ("accuracy", (0.9, 0.9))
-    assert found.ended == {"dog": "no member answered"}
+    assert (found.metric, found.final_values) == ("accuracy", (0.9, 0.9))
+    assert found.failures == {"dog": "no member answered"}
     lines = "\n".join(finding_lines("header", found))
     assert "uploaded an impossible header" in lines
     assert "90.0% accuracy" in lines

@@ -1,10 +1,14 @@
-"""Names runs by the settings in which they differ, and finds a setting over which they form a trend."""
+"""Labels simulated runs for plots and tables that compare them, and finds a setting to plot their results against.
+
+A run's *scenario* is its settings, which have dotted keys such as `data.alpha`. A label names only the settings in
+which the compared runs differ, as in "ring, alpha 0.5".
+"""
 
 from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -44,12 +48,13 @@ def _compared_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def unused_keys(scenario: Scenario) -> set[str]:
-    """Return the dotted keys that do not matter, given what a scenario chose for compression, attack, defense, ..."""
+    """Return the dotted keys that have no effect in a scenario, such as the attackers' count if there is no attack."""
     compression = scenario.compression
     defense = scenario.defense
-    keys = {f"defense.{key}" for key in ("share", "radius") if key not in _fields(RULES.get(defense.rule))}
-    compressor = COMPRESSORS.get(compression.name)
-    keys |= {f"compression.{key}" for key in ("ratio", "bits", "rank") if key not in _fields(compressor)}
+    defense_options = _fields(RULES.get(defense.rule))
+    compressor_options = _fields(COMPRESSORS.get(compression.name))
+    keys = {f"defense.{key}" for key in ("share", "radius") if key not in defense_options}
+    keys |= {f"compression.{key}" for key in ("ratio", "bits", "rank") if key not in compressor_options}
     if compression.linear and scenario.training.algorithm != "choco-sgd":
         keys |= {"compression.error_feedback", "compression.gamma"}
     elif not compression.error_feedback:
@@ -64,29 +69,36 @@ def unused_keys(scenario: Scenario) -> set[str]:
 
 
 def _fields(kind: type | None) -> list[str]:
-    """Return the fields of a dataclass; none for a class of a user, which has its options elsewhere."""
+    """Return the options of a built-in defense or compressor. `kind` is None for a user's class, which has none."""
     return [] if kind is None else [field.name for field in dataclasses.fields(cast(Any, kind))]
 
 
 def labels_of(runs: Sequence[Results]) -> list[str]:
     """Name runs by the settings in which they differ, or by their folders if they do not differ.
 
-    Runs of several scenarios that differ in many settings are named by their scenario, and by the settings in which the
-    runs of that scenario differ.
+    If the runs come from several scenarios and differ in many settings, such labels would be too long. Then each label
+    begins with the name of the run's scenario.
     """
     differing = differences(runs)
     if not any(differing):
         return [run.path.name if run.path else f"{run.scenario.name} {place}" for place, run in enumerate(runs)]
-    names = [run.scenario.name for run in runs]
-    most_settings = max(sum(value is not None for value in one.values()) for one in differing)
-    if len(set(names)) == 1 or most_settings <= MAX_IN_NAME:
+    has_one_scenario = len({run.scenario.name for run in runs}) == 1
+    most_settings = max(sum(value is not None for value in settings.values()) for settings in differing)
+    if has_one_scenario or most_settings <= MAX_IN_NAME:
         return _texts(differing)
+    return _labels_by_scenario(runs)
+
+
+def _labels_by_scenario(runs: Sequence[Results]) -> list[str]:
+    """Label each run by its scenario's name. Runs that share a name also get what tells them from each other."""
+    names = [run.scenario.name for run in runs]
     labels = list(names)
     for name in set(names):
-        places = [place for place, other in enumerate(names) if other == name]
-        if len(places) > 1:
-            for place, label in zip(places, labels_of([runs[place] for place in places]), strict=True):
-                labels[place] = f"{name}: {label}"
+        indices = [index for index, other in enumerate(names) if other == name]
+        if len(indices) > 1:
+            labels_within = labels_of([runs[index] for index in indices])
+            for index, label in zip(indices, labels_within, strict=True):
+                labels[index] = f"{name}: {label}"
     return labels
 
 
@@ -106,14 +118,14 @@ class Trend:
 
 
 def trend_of(runs: Sequence[Results]) -> Trend | None:
-    """Return the first numeric setting with enough values among runs that are otherwise equal; None without one."""
+    """Return the first numeric setting that has `MIN_TREND` values among runs that are otherwise equal, or None."""
     differing = differences(runs)
     for key in differing[0]:
-        values = [one[key] for one in differing]
+        values = [settings[key] for settings in differing]
         are_numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
         if not are_numbers:
             continue
-        groups = _texts([{name: value for name, value in one.items() if name != key} for one in differing])
+        groups = _texts([_without(settings, key) for settings in differing])
         points = set(zip(groups, values, strict=True))
         points_by_curve = Counter(group for group, _ in points)
         if max(points_by_curve.values()) >= MIN_TREND:
@@ -121,45 +133,63 @@ def trend_of(runs: Sequence[Results]) -> Trend | None:
     return None
 
 
-def _class_word(name: str, others: Sequence[Any]) -> str:
-    """Return the class of FILE.py:CLASS, with the file's name if another value has the same class name."""
-    twins = {other for other in others if short(str(other)) == short(name)}
-    return short(name) if len(twins) == 1 else Path(name).name
+def _without(settings: Mapping[str, Any], key: str) -> dict[str, Any]:
+    return {other: value for other, value in settings.items() if other != key}
 
 
 def _texts(differing: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return each run's settings in words, with keys as short as is unambiguous, and without those that are None."""
-    keys = list(differing[0])
-    lasts = [key.rpartition(".")[2] for key in keys]
-    names = {key: last if lasts.count(last) == 1 else key for key, last in zip(keys, lasts, strict=True)}
+    """Return each run's settings in words, such as "ring, alpha 0.5". Settings that are None are left out."""
+    values_by_key = {}
+    for key in differing[0]:
+        values_by_key[key] = [settings[key] for settings in differing if settings[key] is not None]
+    texts = []
+    for settings in differing:
+        parts = [_setting_text(key, value, values_by_key) for key, value in settings.items() if value is not None]
+        texts.append(", ".join(parts))
+    return texts
 
-    def values_of(key: str) -> list[Any]:
-        return [one[key] for one in differing if one[key] is not None]
 
-    def is_clear(key: str, value: Any) -> bool:
-        """Return whether a value is clear without its key, as `ring` is, and `on` or `0.5` are not."""
-        is_word = isinstance(value, str) and value not in ("on", "off")
-        is_ambiguous = any(value in values_of(other) for other in keys if other != key)
-        is_never_empty = all(values_of(key))
-        return is_word and is_never_empty and not is_ambiguous
+def _setting_text(key: str, value: Any, values_by_key: Mapping[str, Sequence[Any]]) -> str:
+    """Return one setting in words. `values_by_key` has the values of all compared settings in all runs."""
+    name = _short_key(key, values_by_key.keys())
+    if value in ("", (), [], {}):
+        return f"no {name}"
+    word = _value_text(value)
+    if is_own(word):  # a user's class, FILE.py:CLASS
+        word = _class_text(word, values_by_key[key])
+    return word if _is_clear_without_key(key, value, values_by_key) else f"{name} {word}"
 
-    def text(key: str, value: Any) -> str:
-        if value in ("", (), [], {}):
-            return f"no {names[key]}"
-        if isinstance(value, bool):
-            word = str(value).lower()
-        elif isinstance(value, float):
-            word = f"{value:g}"
-        else:
-            word = str(value)
-        if is_own(word):
-            word = _class_word(word, values_of(key))
-        return word if is_clear(key, value) else f"{names[key]} {word}"
 
-    return [", ".join(text(key, value) for key, value in one.items() if value is not None) for one in differing]
+def _short_key(key: str, all_keys: Iterable[str]) -> str:
+    """Return the last part of a dotted key, or the whole key if another one has the same last part."""
+    last_part = key.rpartition(".")[2]
+    is_shared = any(other != key and other.rpartition(".")[2] == last_part for other in all_keys)
+    return key if is_shared else last_part
+
+
+def _value_text(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _class_text(value: str, all_values: Sequence[Any]) -> str:
+    """Shorten FILE.py:CLASS to CLASS. The file's name stays if another file has a class of the same name."""
+    with_same_class = {other for other in all_values if short(str(other)) == short(value)}
+    return short(value) if len(with_same_class) == 1 else Path(value).name
+
+
+def _is_clear_without_key(key: str, value: Any, values_by_key: Mapping[str, Sequence[Any]]) -> bool:
+    """Return whether a value can stand alone in a label, as `ring` can, and `on` or `0.5` cannot."""
+    is_word = isinstance(value, str) and value not in ("on", "off")
+    is_value_of_other_key = any(value in values for other, values in values_by_key.items() if other != key)
+    # If another run's label says "no KEY", this one names the key, too.
+    is_empty_in_some_run = not all(values_by_key[key])
+    return is_word and not is_value_of_other_key and not is_empty_in_some_run
 
 
 def metric_words(metric: str) -> str:
-    """Return a metric's name with the models on which it is measured."""
-    own = metric.removeprefix("peer_")
-    return f"{own} of peers' models" if own != metric else f"{metric} of the mean model"
+    """Return a metric's name with the models on which it is measured: each peer's own, or the mean of all."""
+    if metric.startswith("peer_"):
+        return f"{metric.removeprefix('peer_')} of peers' models"
+    return f"{metric} of the mean model"

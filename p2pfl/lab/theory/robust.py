@@ -1,9 +1,10 @@
-"""Aggregation rules that limit the influence of false vectors, in place of the weighted mean.
+"""Aggregation rules for the simulator that limit the influence of attackers' vectors, in place of the weighted mean.
 
-Each rule works on one neighborhood or on many at once: all arrays may have additional leading dimensions. A
-neighborhood has m vectors of P values, of which k are received from others. Weights are
-those of the mixing matrix, and sum to 1 together with the peer's own. A rule that trims values trims by weight. `share`
-is the fraction of the weight that may belong to attackers.
+In each round, a peer combines its own vector with those of its neighbors. Each vector has a weight, and the weights sum
+to 1. A rule's option `share` is the fraction of this weight that may belong to attackers.
+
+In shapes, a peer receives k vectors, so it has m = k + 1 with its own, and each has P values. "..." stands for any
+leading dimensions, with which a rule works for many peers at once. In [..., m, P], axis -2 runs over the vectors.
 
 Most rules compare single vectors. They cannot be used with masks, which reveal sums only; see `verify_masks`.
 
@@ -25,7 +26,7 @@ from p2pfl.core.errors import InvalidConfig
 Floats = NDArray[np.floating[Any]]
 Weights = NDArray[np.float64]
 
-NOTHING = 1e-9
+TOLERANCE = 1e-9
 """Weights below this are rounding errors: sums of weights are exact to 1e-15, and no peer has so small a weight."""
 
 
@@ -121,18 +122,18 @@ class SelfCenteredClipping(Rule):
         moves = received - own[..., None, :]
         lengths = _lengths(moves)
         radius = np.full(lengths.shape[:-1], self.radius) if self.radius else self._tight_radius(lengths, weights)
-        factors = weights * np.minimum(1.0, radius[..., None] / np.where(lengths > 0, lengths, 1.0))
-        return own + _weighed(moves, factors)
+        divisors = np.where(lengths > 0, lengths, 1.0)
+        clipping_factors = np.minimum(1.0, radius[..., None] / divisors)  # [..., k]
+        return own + _weighed(moves, weights * clipping_factors)
 
     def _tight_radius(self, lengths: Weights, weights: Weights) -> Weights:
-        """Return the smallest of the lengths beyond which lies at most `share` of the weight, [...]."""
+        """Return the smallest of the lengths [..., k] such that the longer ones weigh at most `share`, [...]."""
         order = np.argsort(lengths, axis=-1, kind="stable")
         ascending = np.take_along_axis(lengths, order, -1)
-        weight_within = np.take_along_axis(weights, order, -1).cumsum(-1)  # [..., k]: up to each of these lengths
+        weight_within = np.take_along_axis(weights, order, -1).cumsum(-1)  # [..., k]: of each length and all shorter
         total = weight_within[..., -1:]
-        is_enough = (weight_within >= total - self.share - NOTHING) & (weight_within > 0)
-        first = is_enough.argmax(-1, keepdims=True)
-        return np.take_along_axis(ascending, first, -1)[..., 0]
+        is_enough = (weight_within >= total - self.share - TOLERANCE) & (weight_within > 0)
+        return _first_where(is_enough, ascending, axis=-1)
 
 
 @dataclass(frozen=True)
@@ -147,14 +148,13 @@ class CoordinateMedian(Pool):
 
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
         """Return the weighted median of each coordinate."""
-        values, each = _sorted(vectors, weights)
-        sums = each.cumsum(-2)
-        half = sums[..., -1:, :] / 2
+        values, value_weights = _sorted(vectors, weights)
+        cumulative = value_weights.cumsum(-2)
+        half = cumulative[..., -1:, :] / 2
         # The first values that reach half of the weight, and that exceed it. Usually they are the same.
-        low = np.take_along_axis(values, (sums >= half - NOTHING).argmax(-2, keepdims=True), -2)
-        high = np.take_along_axis(values, (sums > half + NOTHING).argmax(-2, keepdims=True), -2)
-        # Half of the sum could overflow.
-        return (low + (high - low) / 2)[..., 0, :]
+        low = _first_where(cumulative >= half - TOLERANCE, values, axis=-2)
+        high = _first_where(cumulative > half + TOLERANCE, values, axis=-2)
+        return low + (high - low) / 2  # (low + high) / 2 could overflow.
 
 
 @dataclass(frozen=True)
@@ -176,12 +176,14 @@ class TrimmedMean(Pool):
 
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
         """Return the trimmed mean of each coordinate."""
-        values, each = _sorted(vectors, weights)
-        sums = each.cumsum(-2)
-        # A value covers the weights from sums - each to sums. It keeps the part of these between share and 1 - share.
-        kept = np.minimum(sums, 1.0 - self.share) - np.maximum(sums - each, self.share)
+        values, value_weights = _sorted(vectors, weights)
+        # Laid end to end, the weights of the sorted values fill the interval from 0 to 1. Each value keeps the part of
+        # its weight that lies between share and 1 - share.
+        ends = value_weights.cumsum(-2)
+        starts = ends - value_weights
+        kept = np.minimum(ends, 1.0 - self.share) - np.maximum(starts, self.share)
         # Rounding must not leave a tiny weight on a removed value, which may be huge.
-        kept = np.where(kept > NOTHING, kept, 0.0)
+        kept = np.where(kept > TOLERANCE, kept, 0.0)
         kept /= kept.sum(-2, keepdims=True)
         mean: Floats = np.einsum("...mp,...mp->...p", kept.astype(vectors.dtype), np.where(kept > 0, values, 0))
         return mean
@@ -208,7 +210,7 @@ class Krum(Pool):
 
     def attackers(self, count: int) -> int:
         """Return f for this many vectors."""
-        return int(np.ceil(self.share * count - NOTHING))
+        return int(np.ceil(self.share * count - TOLERANCE))
 
     def verify(self, count: int) -> None:
         """Check that there are at least 2 f + 3 vectors.
@@ -226,13 +228,13 @@ class Krum(Pool):
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
         """Return the selected vector."""
         del weights
-        best = self._order(vectors)[..., :1, None]
+        best = self._order(vectors)[..., :1, None]  # [..., 1, 1]: one index, for all P values
         return np.take_along_axis(vectors, best, -2)[..., 0, :]
 
     def _order(self, vectors: Floats) -> NDArray[np.int64]:
-        """Return the indices of the vectors from the lowest to the highest score, [..., m]."""
+        """Return the indices of the vectors by their sum of squared distances, from best to worst, [..., m]."""
         count = vectors.shape[-2]
-        squared = np.empty((*vectors.shape[:-1], count))
+        squared = np.empty((*vectors.shape[:-1], count))  # [..., m, m]: between each two vectors
         for other in range(count):
             moves = vectors - vectors[..., other : other + 1, :]
             squared[..., other] = _lengths(moves) ** 2
@@ -254,9 +256,9 @@ class MultiKrum(Krum):
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
         """Return the mean of the selected vectors."""
         chosen = self._order(vectors)[..., : self._trusted(vectors.shape[-2])]
-        each = np.take_along_axis(weights, chosen, -1)
-        each = each / each.sum(-1, keepdims=True)
-        return _weighed(np.take_along_axis(vectors, chosen[..., None], -2), each)
+        chosen_vectors = np.take_along_axis(vectors, chosen[..., None], -2)
+        chosen_weights = np.take_along_axis(weights, chosen, -1)
+        return _weighed(chosen_vectors, chosen_weights / chosen_weights.sum(-1, keepdims=True))
 
 
 @dataclass(frozen=True)
@@ -283,11 +285,11 @@ class GeometricMedian(Pool):
         for _ in range(self.STEPS):
             moves = vectors - point[..., None, :]
             lengths = _lengths(moves)
-            each = weights / np.maximum(lengths, self.MIN_DISTANCE)
-            each /= each.sum(-1, keepdims=True)
-            step = np.where(moving[..., None], np.einsum("...m,...mp->...p", each, moves), 0.0)
+            pulls = weights / np.maximum(lengths, self.MIN_DISTANCE)  # [..., m]: a near vector pulls harder
+            pulls /= pulls.sum(-1, keepdims=True)
+            step = np.where(moving[..., None], np.einsum("...m,...mp->...p", pulls, moves), 0.0)
             point = point + step
-            # Each point stops on its own, so that results do not depend on the other neighborhoods in the arrays.
+            # Each point stops on its own, so that results do not depend on the other peers in the arrays.
             moving &= _lengths(step) > 1e-4 * lengths.min(-1) + self.MIN_DISTANCE
             if not moving.any():
                 break
@@ -299,7 +301,8 @@ class GeometricMedian(Pool):
 class MedianOfGroups(CoordinateMedian):
     """The median of each coordinate over the averages of all groups, each of them a masked sum.
 
-    Every group announces its average, so all peers know them. Tolerates attackers in less than half of the groups.
+    Every group announces its average, so all peers know them. The caller passes these averages as the vectors.
+    Tolerates attackers in less than half of the groups.
     """
 
     name = "group-median"
@@ -311,7 +314,8 @@ class MedianOfGroups(CoordinateMedian):
 class NormChecked(Mean):
     """The weighted mean of vectors whose distance from the last average is limited, as all peers can verify.
 
-    An attacker of weight w can move the result by at most w times that limit.
+    An attacker of weight w can move the result by at most w times that limit. The class itself only takes the mean:
+    when a scenario chooses it, `scenario_exchange.py` holds the attackers to the limit.
     """
 
     name = "norm-check"
@@ -322,8 +326,15 @@ RULES: Mapping[str, type[Rule]] = MappingProxyType(
     {
         kind.name: kind
         for kind in (
-            *(Mean, SelfCenteredClipping, CoordinateMedian, TrimmedMean, Krum, MultiKrum, GeometricMedian),
-            *(MedianOfGroups, NormChecked),
+            Mean,
+            SelfCenteredClipping,
+            CoordinateMedian,
+            TrimmedMean,
+            Krum,
+            MultiKrum,
+            GeometricMedian,
+            MedianOfGroups,
+            NormChecked,
         )
     }
 )
@@ -370,8 +381,14 @@ def _lengths(vectors: Floats) -> Weights:
 def _sorted(vectors: Floats, weights: Weights) -> tuple[Floats, Weights]:
     """Return the values of each coordinate in ascending order, and their weights, both [..., m, P]."""
     order = np.argsort(vectors, axis=-2, kind="stable")
-    each = np.broadcast_to(weights[..., None], vectors.shape)
-    return np.take_along_axis(vectors, order, -2), np.take_along_axis(each, order, -2)
+    value_weights = np.broadcast_to(weights[..., None], vectors.shape)
+    return np.take_along_axis(vectors, order, -2), np.take_along_axis(value_weights, order, -2)
+
+
+def _first_where(condition: NDArray[np.bool_], values: NDArray[Any], axis: int) -> NDArray[Any]:
+    """Return the first of the values along an axis at which the condition holds. The result lacks that axis."""
+    first = condition.argmax(axis, keepdims=True)
+    return np.take_along_axis(values, first, axis).squeeze(axis)
 
 
 def _verify_share(share: float) -> None:
