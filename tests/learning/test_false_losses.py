@@ -9,7 +9,8 @@ from torch import nn
 
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.tensor_codec import decode, encode
-from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETO, VETOED, Stopping, StoppingTrainer
+from p2pfl.learning.trainers.shared_losses import VETO
+from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETOED, Stopping, StoppingTrainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
 
 ROUNDS, PATIENCE, MEMBERS = 60, 5, 4
@@ -86,7 +87,7 @@ def notes(history, place=1):
 @pytest.mark.long
 @pytest.mark.parametrize("lie", LIES)
 def test_false_losses_work_on_members_that_believe_them(lie, monkeypatch):
-    monkeypatch.setattr(StoppingTrainer, "_objects", property(lambda _: False, lambda *_: None), raising=False)
+    monkeypatch.setattr(StoppingTrainer, "_has_objection", property(lambda _: False, lambda *_: None), raising=False)
     monkeypatch.setattr(ValidationCurve, "rejects", lambda *_: False)
     assert abs(federate(LIES[lie])[0] - BEST) > 0.2
 

@@ -1,20 +1,17 @@
-"""Ends local steps in the whole federation once the held-out loss no longer falls, and returns to the best average.
+"""Early stopping for a whole federation: ends training once the held-out loss no longer falls.
 
-Members have to stop together, and no member knows the others' losses. So the losses travel in the vector that is
-averaged, behind the model: two values for each round, the sum of the members' held-out losses and their number. Masks
-hide them like the model, all who adopt an average read the same losses in it, and a member that missed a round finds
-them in the next average. An update that enters a later sum than the others' still counts as it should, because sums of
-sums and numbers are sums and numbers.
+In each round a member trains, and the members' vectors are averaged. They have to stop in the same round, so each
+appends its held-out loss to its vector (`shared_losses.py`), and all read the same mean losses in the average. When the
+lowest is `patience` rounds old, each member sends its copy of that round's model in place of a trained one. The next
+average is then that model again.
 
-    model | sum 0, number 0 | sum 1, number 1 | ... | last sum, last number | END_MARK
-                                                      = VETO    = CAN_LEAVE
+Any member can falsify the shared losses. So each checks the decision against its own held-out examples. If they
+contradict it, the member has an *objection*, and writes a *veto* into its vectors. Once a veto is in the average, all
+members train to the last round, and there each sends the model that was best on its own examples.
 
-`VETO` and `CAN_LEAVE` have no places of their own. They reuse the last round's, whose loss no decision needs.
-
-Any member can falsify these losses. So each compares the end with its own held-out examples, and can veto it for all.
-It must not simply train on alone: among vectors that stay as they are, the average would show its update.
-For the same reason, whether a member trains follows from its average and the round alone. What it remembers must not
-count, because a liar can show an end or a veto to some members, and take it out of the next average.
+A member must never train alone, because the average of one changed vector and unchanged ones reveals its update. So
+whether it trains depends only on the average and the round, and not on what it remembers: a liar could show a stop or
+a veto to some members only, and remove it from the next average.
 """
 
 import math
@@ -29,26 +26,10 @@ from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.evaluation import forward, has_one_output
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.task import Data, Task, blame
+from p2pfl.learning.trainers.shared_losses import LARGEST_LOSS, VETO, SharedLosses
 from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
 from p2pfl.learning.vector import Vector, assign
-
-LARGEST_LOSS = 64.0
-"""Larger losses are recorded as this. An untrained classifier has the logarithm of the number of classes."""
-LEAST = 1e-4
-"""The share of members from which a value counts. What rounding leaves of a zero is far below."""
-END_MARK = -1
-"""The place in a vector to which each member adds when it stops. A value there says that training is over."""
-
-VETO = -3
-"""The place of the veto in a vector: that of the last round's loss, which comes too late for any decision."""
-CAN_LEAVE = -2
-"""The place of the last round's number of losses. A member that can pass over the rounds after the end subtracts here
-what it adds to the end's mark. Release 0.1 cannot, and takes a negative number for none."""
-ALL = 0.98
-"""A share of members that leaves room for rounding, and for no member in 32."""
-OUTDATED = LARGEST_LOSS / 2
-"""What a member reports as its loss of the models that its data is not in."""
 
 OBJECTS = "this member objects to the end of training: the members' mean loss contradicts what it has seen itself"
 VETOED = (
@@ -64,7 +45,7 @@ class Stopping:
     Attributes:
         patience: the number of rounds without a lower held-out loss after which no more steps are made.
         rounds: the number of rounds with training.
-        clip: the largest absolute value that a sum represents.
+        clip: the largest absolute value that a masked sum can represent.
     """
 
     patience: int
@@ -72,32 +53,35 @@ class Stopping:
     clip: float = LARGEST_LOSS
 
 
+@dataclass(frozen=True)
+class _Snapshot:
+    """A model, float32 [size], and the number of rounds before it; -1 and no values if there is none."""
+
+    rounds: int
+    model: Vector
+
+    @classmethod
+    def empty(cls) -> "_Snapshot":
+        return cls(-1, np.empty(0, np.float32))
+
+    @property
+    def exists(self) -> bool:
+        return len(self.model) > 0
+
+    def state(self) -> list[object] | None:
+        return [self.rounds, torch.from_numpy(self.model)] if self.exists else None
+
+
 class StoppingTrainer(Trainer):
-    """A trainer that stops with all others.
+    """A trainer that stops together with all other members.
 
-    When training stops, and in the last round with training, each member contributes its copy of the best average. So
-    the next average is that one again. Members that do not have the copy contribute the model that they have.
+    In each round, the first line that fits the averaged vector decides what this member does:
 
-    After a veto nobody reads or writes losses. All go on from where they stopped, and in the last round each member
-    contributes the average that was best on its own held-out examples.
-
-    In each round, the first line that fits the vector decides what a member does:
-
-        the vector shows                     the member
-        a veto                               trains, except in the last round (`_after_veto`)
-        the end's mark, or patience is over  stops, or stays stopped (`_stop`)
-        too few losses to rule the end out   waits: it adds its loss, and makes no steps
-        anything else                        trains, and adds its loss (both in `_go_on`)
-
-    Five flags last from round to round. While `_objects` or `_is_vetoed` is set, the member sends a veto.
-
-        flag              is set when                                    is cleared when
-        _has_stopped      the member stops                               a vector shows a veto, or the end no more
-        _objects          the end is suspect or is taken back, or a      never
-                          model is clearly worse than one it has seen
-        _is_vetoed        a vector shows a veto                          never
-        _has_stepped      a round makes steps                            a round makes none
-        _has_contributed  an average follows a round with steps          never
+        the vector shows                        this member
+        a veto                                  trains, except in the last round (`_after_veto`)
+        a stop, or that patience is over        stops, or stays stopped (`_stop`)
+        too few losses to rule out a stop       adds its loss, but does not train (`_go_on`)
+        anything else                           trains, and adds its loss (`_go_on`)
 
     Args:
         task: see `Trainer`.
@@ -114,33 +98,38 @@ class StoppingTrainer(Trainer):
                 "targets; remove it, and agree on a number of rounds"
             )
         self._stopping = stopping
-        self._unit = np.float32(stopping.clip / LARGEST_LOSS)  # so that a sum represents every loss
-        self._last = _Copy.empty()
+        self._shared = SharedLosses(self.size, stopping.clip)
+        self._evaluated: tuple[Vector, dict[str, float]] = (_Snapshot.empty().model, {})
+        """The model that was evaluated last, and its metrics."""
+
+        # Stopping
+        self._last = _Snapshot.empty()
         """The average with which the latest round began. It stays as it is once this member has stopped."""
         self._best = self._last
         """The average with the lowest mean loss of all members, among those that this member has seen."""
-        self._measured: tuple[Vector, dict[str, float]] = (self._last.model, {})
-        """The model that was evaluated last, and its metrics."""
-        self._own_losses = ValidationCurve(task, data.test.targets, stopping.patience)
-        """This member's own held-out losses, against which it checks what the members' mean losses say."""
-        self._accepted = self._last.model
-        """The last model without objection after the stop, so that later rounds need not evaluate it again."""
         self._has_stopped = False
-        """Whether this member has stopped, and gone back to the best average."""
-        self._objects = False
-        """Whether this member has a reason of its own for a veto."""
-        self._is_vetoed = False
+        """Whether this member has gone back to `_best`. It is cleared if an average shows a veto, or no stop."""
+
+        # Vetoes. Once either flag is set, it stays set, and this member writes a veto into every vector.
+        self._own_losses = ValidationCurve(task, data.test.targets, stopping.patience)
+        """This member's own held-out losses, against which it checks the shared ones."""
+        self._accepted = self._last.model
+        """The last model that passed this check after the stop, so that later rounds need not evaluate it again."""
+        self._has_objection = False
+        """Whether this member itself has found a reason for a veto."""
+        self._has_seen_veto = False
         """Whether an average has shown a veto."""
         self._sent_veto = 0.0
         """The value that this member last wrote at `VETO`."""
-        self._has_stepped = False
-        """Whether this member made steps in the last round."""
+
+        # For a member that joins late, see `_add_loss`.
+        self._trained_last_round = False
         self._has_contributed = False
         """Whether steps of this member have ever entered an average."""
 
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
-        return np.concatenate([initial, np.zeros(2 * self._stopping.rounds + 1, np.float32)])
+        return self._shared.appended_to(initial, self._stopping.rounds)
 
     def model_after(self, vector: Vector, mixed: bool) -> Vector:
         """Return the model, float32 [size], in a vector."""
@@ -149,10 +138,10 @@ class StoppingTrainer(Trainer):
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """See `Trainer.evaluate`. The last result is kept, because a peer also evaluates for its trace."""
-        model, metrics = self._measured
+        model, metrics = self._evaluated
         if not np.array_equal(model, vector):
             metrics = super().evaluate(vector)
-            self._measured = (vector.copy(), metrics)
+            self._evaluated = (vector.copy(), metrics)
         return dict(metrics)
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
@@ -162,51 +151,59 @@ class StoppingTrainer(Trainer):
             RoundFailed: see `Trainer.train`.
             InvalidConfig: see `Trainer.train`.
         """
-        had_objected = self._objects
-        was_vetoed = self._is_vetoed
-        # Without an average, a member would read its own veto, which has reached nobody.
-        is_own_veto = not mixed and not was_vetoed and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
-        has_veto = bool(abs(vector[VETO]) > LEAST * self._unit) and not is_own_veto
-        self._is_vetoed |= has_veto
-        self._has_contributed |= mixed and self._has_stepped
-        play_round = self._after_veto if has_veto else self._before_veto
-        trained = play_round(vector, round, seconds)
-        self._has_stepped = trained.steps > 0
-        if self._objects or self._is_vetoed:  # random, so that a liar cannot add the opposite
-            self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
-            trained.vector[VETO] = self._sent_veto
-        elif self._has_stopped and self._can_all_leave(vector):
-            trained = replace(trained, ended_in=max(self.losses(vector), default=0) + 1)
-        # The operator is told of each once, in the round in which it begins.
-        if self._is_vetoed and not was_vetoed:
+        had_objection = self._has_objection
+        had_seen_veto = self._has_seen_veto
+        has_veto = self._shows_veto(vector, mixed)
+        if has_veto:
+            self._has_seen_veto = True
+        if mixed and self._trained_last_round:
+            self._has_contributed = True
+
+        trained = self._after_veto(vector, round, seconds) if has_veto else self._without_veto(vector, round, seconds)
+        self._trained_last_round = trained.steps > 0
+
+        if self._has_objection or self._has_seen_veto:
+            self._write_veto(trained.vector)
+        elif self._has_stopped and self._shared.can_all_leave(vector):
+            last_round_with_loss = max(self.losses(vector), default=0)
+            trained = replace(trained, ended_in=last_round_with_loss + 1)
+
+        # The operator is told of a veto and of an objection once, in the round in which it begins.
+        if self._has_seen_veto and not had_seen_veto:
             return replace(trained, note=VETOED)
-        if self._objects and not had_objected:
+        if self._has_objection and not had_objection:
             return replace(trained, note=OBJECTS)
         return trained
 
-    def _can_all_leave(self, vector: Vector) -> bool:
-        """Return whether some members have marked the end, and all of them can pass over the remaining rounds."""
-        # Both are shares of the members, times `_unit`.
-        nearly_all_stopped = ALL * vector[END_MARK]
-        able_to_leave = -vector[CAN_LEAVE]
-        return bool(nearly_all_stopped > LEAST * self._unit and able_to_leave >= nearly_all_stopped)
-
     def losses(self, vector: Vector) -> dict[int, float]:
         """Return the members' mean held-out loss by the number of rounds before, as far as a vector has them."""
-        sums, counts = np.array(self._sums_and_counts(vector), np.float64)
-        rounds_with_loss = np.flatnonzero(counts > LEAST * self._unit)
-        return {int(round): float(sums[round] / counts[round]) for round in rounds_with_loss}
+        return self._shared.mean_losses(vector)
 
-    def _before_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
-        """Do what the members' losses say, and object if this member's own contradict them."""
+    def _shows_veto(self, vector: Vector, mixed: bool) -> bool:
+        """Return whether the vector has a veto that the other members see too."""
+        # If the last round gave no average (not `mixed`), this member gets its own vector back. A veto that it wrote
+        # there has reached nobody.
+        is_undelivered = (
+            not mixed and not self._has_seen_veto and math.isclose(vector[VETO], self._sent_veto, rel_tol=1e-5)
+        )
+        return self._shared.has_veto(vector) and not is_undelivered
+
+    def _write_veto(self, vector: Vector) -> None:
+        # The value is random, so that a liar cannot cancel it by adding the opposite.
+        self._sent_veto = self._stopping.clip * secrets.SystemRandom().uniform(0.05, 0.25)
+        vector[VETO] = self._sent_veto
+
+    def _without_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
+        """Stop or go on as the shared losses say, and object if this member's own losses contradict them."""
         model = vector[: self.size]
         losses = self.losses(vector)
         is_over = self._is_over(vector, round, losses)
-        if self._has_stopped and not is_over:  # Members that have missed the end cannot read it here, and go on.
+        if self._has_stopped and not is_over:
+            # The stop has vanished from the average. Members that missed it will train, so this one has to as well.
             self._has_stopped = False
-            self._objects = True
+            self._has_objection = True
         if not self._has_stopped:
-            self._remember(round, model, losses)
+            self._take_snapshot(round, model, losses)
         if is_over:
             return self._stop(vector, round, losses)
         return self._go_on(vector, round, seconds, losses)
@@ -215,66 +212,64 @@ class StoppingTrainer(Trainer):
         """Go back to the best average, or stay there. Object if this member's held-out examples speak against it."""
         is_last_round = self._is_last(round)
         if not is_last_round and not self._has_stopped:
-            # The end is suspect if it comes before patience can have run out, or while the own loss falls.
-            self._objects |= round <= self._stopping.patience or self._own_losses.still_falls(round)
-        back = self._best_average(vector, losses)  # This sets `_has_stopped`.
-        is_worse = self._object_if_worse(back.vector[: self.size])
-        if is_worse and is_last_round:  # too late for a veto
-            back.vector[: self.size] = self._own_losses.best
-        return back
+            # A stop is suspect if patience cannot have run out yet, or if this member's own loss still falls.
+            is_too_early = round <= self._stopping.patience
+            if is_too_early or self._own_losses.still_falls(round):
+                self._has_objection = True
+        result = self._return_to_best(vector, losses)  # This sets `_has_stopped`.
+        is_worse = self._object_if_worse(result.vector[: self.size])
+        if is_worse and is_last_round:  # It is too late for a veto, so send the best model by the own losses.
+            result.vector[: self.size] = self._own_losses.best
+        return result
 
     def _go_on(self, vector: Vector, round: int, seconds: float, losses: dict[int, float]) -> Trained:
         """Add this member's held-out loss, and make local steps unless the others may have stopped."""
         model = vector[: self.size]
         is_last_round = self._is_last(round)
-        if self._is_last(round + 1) and self._best.exists:  # the last chance for a veto
+        # Training ends with `_best` or the last model. Check the first while a veto can still reach the others.
+        if self._is_last(round + 1) and self._best.exists:
             self._object_if_worse(self._best.model)
         loss = self.evaluate(model)["loss"]
         if is_last_round and self._object_if_worse(model):
             model = self._own_losses.best
-        waits = self._may_be_over(round, losses)
-        if waits:
-            # A liar can cancel all further losses.
-            self._objects |= not is_last_round and self._own_losses.still_falls(round)
-            trained = self._untrained(model, vector)
-        else:
-            trained = self._steps_from(model, vector, round, seconds)
-        if trained.steps or waits:  # else the round rescaled the inputs, and its loss compares with no other
+        if self._may_be_over(round, losses):
+            # Without steps, this member cannot end up training alone. But a liar could keep it waiting for ever, by
+            # cancelling all further losses. So it objects if its own loss still falls.
+            if not is_last_round and self._own_losses.still_falls(round):
+                self._has_objection = True
+            untrained = self._untrained(model, vector)
+            self._add_loss(untrained, round, loss)
+            return untrained
+        trained = self._trained(model, vector, round, seconds)
+        # A round without steps has only measured how to scale the inputs. Its loss is not comparable with later ones.
+        if trained.steps:
             self._add_loss(trained, round, loss)
         return trained
 
     def _add_loss(self, trained: Trained, round: int, loss: float) -> None:
-        """Add this member's held-out loss to the round's sum in the vector that is sent, and count it."""
-        sent = trained.vector
-        sums, counts = self._sums_and_counts(sent)
-        sums[round] += self._unit * np.float32(min(loss, LARGEST_LOSS) if math.isfinite(loss) else LARGEST_LOSS)
-        counts[round] += self._unit
+        """Add this member's held-out loss to the vector that is sent."""
+        self._shared.add_loss(trained.vector, round, loss)
         if trained.steps and not self._has_contributed:
             # No model so far has learned from this member's data, so none should be the best, and patience begins anew.
-            sums[: round + 1] = OUTDATED * counts[: round + 1]
-
-    def _sums_and_counts(self, vector: Vector) -> tuple[Vector, Vector]:
-        """Return views of the sums of losses in a vector and of their numbers, each float32 [rounds]."""
-        pairs = vector[self.size : END_MARK]
-        return pairs[0::2], pairs[1::2]
+            self._shared.discard_up_to(trained.vector, round)
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
         """Train, or in the last round return this member's best average."""
         model = self._last.model if self._has_stopped else vector[: self.size]
         self._has_stopped = False
         if round < self._stopping.rounds - 1:
-            return self._steps_from(model, vector, round, seconds)
+            return self._trained(model, vector, round, seconds)
         self._record_own_loss(round, model)
         return self._untrained(self._own_losses.best, vector)
 
     def _untrained(self, model: Vector, vector: Vector) -> Trained:
-        """Send a model as it is, with the losses of `vector` behind it."""
+        """Return a round's result without steps: the model as it is, with the shared losses of `vector` behind it."""
         return Trained(np.concatenate([model, vector[self.size :]]), loss=0.0, norm=0.0, clipped=False, steps=0)
 
     def _is_last(self, round: int) -> bool:
         return round == self._stopping.rounds - 1
 
-    def _steps_from(self, model: Vector, vector: Vector, round: int, seconds: float) -> Trained:
+    def _trained(self, model: Vector, vector: Vector, round: int, seconds: float) -> Trained:
         """Train a model, and put the losses of `vector` behind it."""
         trained = super().train(model, round, seconds)
         if trained.steps:
@@ -287,7 +282,7 @@ class StoppingTrainer(Trainer):
             self._own_losses.add(round, model, outputs)
 
     def _object_if_worse(self, model: Vector) -> bool:
-        """Set `_objects` if a model is clearly worse than one that this member has seen; return whether it is."""
+        """Set `_has_objection` if a model is clearly worse than one that this member has seen; return whether it is."""
         if self._has_stopped and np.array_equal(model, self._accepted):
             return False
         outputs = self._outputs(model)
@@ -295,7 +290,7 @@ class StoppingTrainer(Trainer):
             is_worse = self._own_losses.rejects(outputs)
         if self._has_stopped and not is_worse:
             self._accepted = model.copy()
-        self._objects |= is_worse
+        self._has_objection |= is_worse
         return is_worse
 
     def _can_compare_losses(self) -> bool:
@@ -313,7 +308,8 @@ class StoppingTrainer(Trainer):
             return forward(self._model, self._data.test)
 
     def _is_over(self, vector: Vector, round: int, losses: dict[int, float]) -> bool:
-        if vector[END_MARK] > LEAST * self._unit:  # another member has stopped
+        """Return whether a member has stopped, or the shared losses show that patience is over."""
+        if self._shared.has_end_mark(vector):
             return True
         return bool(losses) and self._is_patience_over(round, losses, max(losses))
 
@@ -327,21 +323,20 @@ class StoppingTrainer(Trainer):
         patience = 1 if self._is_last(round) else self._stopping.patience
         return latest - best_round >= patience
 
-    def _remember(self, round: int, model: Vector, losses: dict[int, float]) -> None:
-        """Keep a copy of this model, and of the best whose loss is known by now."""
+    def _take_snapshot(self, round: int, model: Vector, losses: dict[int, float]) -> None:
+        """Keep a copy of this round's model. The previous one, whose mean loss has arrived now, may become the best."""
         if losses.get(self._last.rounds, math.inf) < losses.get(self._best.rounds, math.inf):
             self._best = self._last
-        self._last = _Copy(round, model.copy())
+        self._last = _Snapshot(round, model.copy())
 
-    def _best_average(self, vector: Vector, losses: dict[int, float]) -> Trained:
-        """Stop: mark the end, and return the best average in place of a trained model. Later, change no vector."""
+    def _return_to_best(self, vector: Vector, losses: dict[int, float]) -> Trained:
+        """Signal the stop, and send the best average. Once the stop is in the average, send that average unchanged."""
         best = self._best
         sent = vector.copy()
         note = ""
-        is_mark_missing = vector[END_MARK] <= LEAST * self._unit  # also if the sum with this member's mark was lost
-        if not self._has_stopped or is_mark_missing:
-            sent[END_MARK] += self._unit
-            sent[CAN_LEAVE] -= self._unit
+        # A member that has stopped signals it again if the sum with its first signal was lost.
+        if not self._has_stopped or not self._shared.has_end_mark(vector):
+            self._shared.mark_end(sent)
             if best.exists:
                 sent[: self.size] = best.model
         if not self._has_stopped:
@@ -353,51 +348,33 @@ class StoppingTrainer(Trainer):
         return Trained(sent, lowest_loss, norm=0.0, clipped=False, steps=0, note=note)
 
     def _extra_state(self) -> dict[str, object]:
+        """Return what a checkpoint needs beyond the state of `Trainer`; `_restore_extra` reads it."""
         return {
             "best": self._best.state(),
             "stopped": self._last.state() if self._has_stopped else None,
-            "veto": [self._objects, self._is_vetoed],
+            "veto": [self._has_objection, self._has_seen_veto],
             "own": self._own_losses.state(),
-            "contributed": [self._has_stepped, self._has_contributed],
+            "contributed": [self._trained_last_round, self._has_contributed],
         }
 
     def _restore_extra(self, values: dict[str, Any]) -> None:
-        best = self._copy_of(values["best"])
-        last = self._copy_of(values.get("stopped"))
+        best = self._snapshot_from(values["best"])
+        last = self._snapshot_from(values.get("stopped"))
         objects, is_vetoed = values.get("veto", (False, False))  # older states have only the best model
         if "own" in values:
             self._own_losses.restore(values["own"], self.size)
         self._best = best
-        self._objects = bool(objects)
-        self._is_vetoed = bool(is_vetoed)
-        self._has_stepped, self._has_contributed = map(bool, values.get("contributed", (True, True)))
+        self._has_objection = bool(objects)
+        self._has_seen_veto = bool(is_vetoed)
+        self._trained_last_round, self._has_contributed = map(bool, values.get("contributed", (True, True)))
         self._has_stopped = last.exists
         if self._has_stopped:
             self._last = last
 
-    def _copy_of(self, state: list[Any] | None) -> "_Copy":
+    def _snapshot_from(self, state: list[Any] | None) -> _Snapshot:
         if state is None:
-            return _Copy.empty()
+            return _Snapshot.empty()
         rounds, model = state
         if model.shape != (self.size,) or model.dtype != torch.float32:
             raise ValueError("the best model belongs to another task")
-        return _Copy(int(rounds), model.numpy())
-
-
-@dataclass(frozen=True)
-class _Copy:
-    """A model, float32 [size], and the number of rounds before it; -1 and no values if there is none."""
-
-    rounds: int
-    model: Vector
-
-    @classmethod
-    def empty(cls) -> "_Copy":
-        return cls(-1, np.empty(0, np.float32))
-
-    @property
-    def exists(self) -> bool:
-        return len(self.model) > 0
-
-    def state(self) -> list[object] | None:
-        return [self.rounds, torch.from_numpy(self.model)] if self.exists else None
+        return _Snapshot(int(rounds), model.numpy())

@@ -13,7 +13,7 @@ from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.upload import Upload
-from p2pfl.learning.trainers.stopping_trainer import CAN_LEAVE, VETO
+from p2pfl.learning.trainers.shared_losses import CAN_LEAVE, VETO
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_blame import LIAR, send_wrong_header
 from tests.gossip.round.test_one_liar import is_upload

@@ -4,7 +4,7 @@ import numpy as np
 
 from p2pfl.core.machine import Started
 from p2pfl.core.trace import PeerFinished
-from p2pfl.learning.trainers.stopping_trainer import CAN_LEAVE
+from p2pfl.learning.trainers.shared_losses import CAN_LEAVE
 from tests.node.jobs.peers import Peers, found
 
 STILL = """
