@@ -1,8 +1,13 @@
-"""Tensors that stay as they are in training, so that no peer sends them: frozen parameters and constant buffers.
+"""Keeps track of the tensors that training does not change, so that no peer sends them.
 
-It works in two steps. `hold` binds the constants of the initial model to a task. Later, `make_model` calls `mark` for
-each new model of that task. The model then shares the memory of these constants, and knows their names, so that its
-vector (`p2pfl.learning.vector`) leaves them out.
+Peers exchange a model as one *vector* of its floating point tensors (`p2pfl.learning.vector`). Frozen parameters and
+constant buffers, the *constants*, are left out of it. Every model of a task must still have the same constants:
+
+1. Once, `hold` stores the constants of the initial model in the task.
+2. For each new model, `make_model` calls `mark`. The model then shares the memory of the stored constants, and carries
+   their names, so that its vector leaves them out.
+
+Integer tensors are in no vector either, and their initial values are stored and handed on in the same way.
 
 Tasks and models are users' objects, so all this is kept in attributes of theirs that begin with `_p2pfl`.
 """
@@ -22,13 +27,14 @@ _NOT_IN_VECTOR = "_p2pfl_not_in_vector"
 _FIRST_INTEGERS = "_p2pfl_integers"
 """The attribute of a task with the first values of its tensors that are not floating point, by name."""
 OWN_SHAPES = "_p2pfl_own_shapes"
-"""The attribute of a member's task and models with the names of tensors whose shapes differ from the charter's."""
+"""The attribute of a task and its models with the names of tensors whose shapes differ from member to member, such as
+a personal output layer. Loading a model does not insist on their shapes."""
 _HUGE = 1e30
-"""No statistic is so large."""
+"""A buffer with a value of this size is a mask or the like, and no running statistic that should be averaged."""
 
 
 def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
-    """Let all models that `make_model` makes for a task from now on have the constants of `model`.
+    """Store the constants and integer tensors of `model` in the task, for all models that are made from now on.
 
     Args:
         task: the task.
@@ -38,23 +44,26 @@ def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
     tensors = tensors_of(model)
     names = [*frozen_parameters(model), *(name for name in buffers if name in tensors)]
     setattr(task, _CONSTANTS, {name: tensors[name].detach() for name in names})
-    hold_integers(task, model)
+    _hold_integers(task, model)
 
 
-def hold_integers(task: Task, model: nn.Module) -> None:
-    """Let the task's models begin with the integers of `model`. No vector has them, and `model()` may draw them."""
+def _hold_integers(task: Task, model: nn.Module) -> None:
+    """Store the tensors of `model` that are not floating point in the task, as the initial values of its models.
+
+    A task may draw them at random, for example a permutation. Members would then differ, as they are never averaged.
+    """
     vars(task)[_FIRST_INTEGERS] = {
         name: tensor.detach().clone() for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()
     }
 
 
 def hold_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
-    """Let a task's models have the constants of the initial model, `model`, as far as the charter has any."""
-    has_constants = terms.averaged is not None  # Without it, the charter averages every floating point tensor.
+    """Call `hold` for the initial model, with the constant buffers that the members have agreed on in `terms`."""
+    has_constants = terms.averaged is not None  # None means that every floating point tensor is averaged.
     if has_constants:
         hold(task, model, terms.constant or ())
     else:
-        hold_integers(task, model)
+        _hold_integers(task, model)
 
 
 def mark(task: Task, model: nn.Module) -> None:
@@ -70,7 +79,7 @@ def mark(task: Task, model: nn.Module) -> None:
             tensors[name].data = value
     for name, value in first_integers.items():
         if name in tensors and tensors[name].shape == value.shape:
-            tensors[name].data = value.clone()  # not shared, because each model may count in it
+            tensors[name].data = value.clone()  # a copy, because a model may change it, as batch norm does its counter
     # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
     vars(model)[OWN_SHAPES] = vars(task).get(OWN_SHAPES, frozenset())
     if left_out := frozenset([*constants, *_infinite_buffers(model)]):
@@ -84,12 +93,12 @@ def _infinite_buffers(model: nn.Module) -> list[str]:
 
 
 def constants_of(task: Task) -> Mapping[str, Tensor]:
-    """Return the values that `hold` bound to a task, by name."""
+    """Return the values that `hold` stored in a task, by name."""
     constants: Mapping[str, Tensor] = vars(task).get(_CONSTANTS, {})
     return constants
 
 
-def held_names(model: nn.Module) -> frozenset[str]:
+def names_not_in_vector(model: nn.Module) -> frozenset[str]:
     """Return the names of the tensors that the model's vector leaves out although they are floating point."""
     names: frozenset[str] = vars(model).get(_NOT_IN_VECTOR, frozenset())
     return names
@@ -115,7 +124,7 @@ def frozen_parameters(model: nn.Module) -> list[str]:
 def float_buffers(model: nn.Module) -> list[str]:
     """Return the names of the persistent floating point buffers that a vector may hold."""
     parameters = {id(parameter) for parameter in model.parameters()}
-    left_out = held_names(model)
+    left_out = names_not_in_vector(model)
     return [
         name
         for name, tensor in tensors_of(model).items()
@@ -124,7 +133,7 @@ def float_buffers(model: nn.Module) -> list[str]:
 
 
 def huge_buffers(model: nn.Module) -> list[str]:
-    """Return the names of buffers with values that no statistic has, such as masks with the lowest float32."""
+    """Return the names of buffers with huge values, such as attention masks that are filled with the lowest float32."""
     tensors = tensors_of(model)
     return [name for name in float_buffers(model) if not bool((tensors[name].abs() < _HUGE).all())]
 

@@ -1,12 +1,16 @@
-"""Whether a member's held-out examples clearly reject a model, beside another one. Nothing here leaves the member.
+"""Tests whether one model is clearly worse than another on a member's held-out examples.
 
-Members limit how far one average may move the model. That does not limit the harm of a lie: turning the last layer
-round is a short step. So each member judges for itself; see `p2pfl.node.jobs.training.best_average`.
+A member that cheats can ruin the averaged model with a small change, for example by negating the last layer, so limits
+on the size of updates do not prevent it. Therefore each member compares the averages on its own data, and can go back
+to an earlier one (`p2pfl.node.jobs.training.best_average`). Nothing that is computed here leaves the member.
 
-The examples are divided into blocks, and two models are compared block by block, by a paired t-test. There are two
-losses. The *plain* loss is the ordinary one. The *fitted* loss is that after the outputs' bias was fitted to these
-examples, so it forgives a model that it does not know this member's shares of the classes. What a model has *learned*
-is how far its fitted loss is below that of a *blank* model, which knows nothing.
+The examples are divided into blocks, and two models are compared block by block, by a paired t-test. The terms are:
+
+* The *plain* loss is the ordinary one.
+* The *fitted* loss is measured after the bias of the outputs was fitted to these examples. So a model is not blamed if
+  the classes are more or less frequent at this member than at the others.
+* A *blank* model knows nothing: it predicts all classes alike, or the mean of the targets.
+* What a model has *learned* is how far its fitted loss is below that of the blank model.
 """
 
 import math
@@ -19,11 +23,11 @@ from p2pfl.learning.evaluation import are_classes, forward
 from p2pfl.learning.task import Examples, Task
 from p2pfl.learning.trainers.validation_curve import FEWEST_BLOCKS, FITTED, PLAIN, TIE, ValidationCurve
 
-LOST = 0.5
-"""The share of what the better model has learned that must be lost. Honest averages on unequal data differ by more than
-chance, but not by so much."""
+LOST_SHARE = 0.5
+"""A model counts as worse only if it lacks this share of what the other has learned. Honest averages on unequal data
+differ by more than chance, but not by so much."""
 SMALL_GAP, LARGE_GAP = 0.03, 0.2
-"""Gaps between the losses of two models, as shares of the blank model's loss."""
+"""Two thresholds for the difference between two models' losses, as shares of the blank model's loss."""
 STRICT_ERRORS, LENIENT_ERRORS = 2.5, 1.5
 """How many standard errors a gap must exceed. A large gap needs fewer, so that a few dozen examples can show it."""
 MAX_TARGETS = 10**7
@@ -34,49 +38,54 @@ class Losses(NamedTuple):
     """Losses on blocks of held-out examples, each float64 [2, blocks] with the rows `FITTED` and `PLAIN`.
 
     Attributes:
-        own: the model's losses.
-        blank: those of a model that knows nothing.
+        model: the losses of the model.
+        blank: those of the blank model on the same blocks.
     """
 
-    own: Tensor
+    model: Tensor
     blank: Tensor
 
     @property
     def mean(self) -> float:
         """The mean fitted loss."""
-        return float(self.own[FITTED].mean())
+        return float(self.model[FITTED].mean())
 
     def are_clearly_above(self, other: "Losses", *, counts_bias: bool) -> bool:
-        """Return whether this model has lost most of what another one knows, beyond chance.
+        """Return whether this model is clearly worse than another; False if the two have different blocks.
 
         Args:
-            other: of the other model.
-            counts_bias: whether a plain loss that is twice as high counts alone. A false bias makes a classifier give
-                one class for everything. But a model that has not met the other members' data has a suitable one.
+            other: the losses of the other model.
+            counts_bias: whether a doubled plain loss is proof enough, even if the fitted loss is fine. That catches a
+                false bias, with which a classifier predicts one class for everything. Pass False if the other model
+                has an unfair advantage, such as a bias that was trained on this member's data alone.
         """
-        if self.own.shape != other.own.shape:
+        if self.model.shape != other.model.shape:
             return False
-        gaps = self.own - other.own
+        gaps = self.model - other.model
         blank_loss = abs(float(other.blank[PLAIN].mean()))
         learned = float(other.blank[FITTED].mean()) - other.mean
+        large_margin = max(LOST_SHARE * learned, LARGE_GAP * blank_loss)
+        small_margin = max(LOST_SHARE * learned, SMALL_GAP * blank_loss)
 
-        def has_lost(gap: float, errors: float) -> bool:
-            return _exceeds(gaps[FITTED], max(LOST * learned, gap * blank_loss), errors)
-
-        if has_lost(LARGE_GAP, LENIENT_ERRORS):
+        if _exceeds(gaps[FITTED], large_margin, LENIENT_ERRORS):
             return True
-        if len(gaps[FITTED]) < FEWEST_BLOCKS:  # For anything finer, the standard error cannot be trusted.
+        if len(gaps[FITTED]) < FEWEST_BLOCKS:  # The standard error is too uncertain to prove a smaller gap.
             return False
-        is_plain_doubled = _exceeds(gaps[PLAIN], max(float(other.own[PLAIN].mean()), blank_loss), STRICT_ERRORS)
-        if is_plain_doubled:
-            return counts_bias or has_lost(SMALL_GAP, LENIENT_ERRORS)
-        return has_lost(SMALL_GAP, STRICT_ERRORS)
+        doubling_margin = max(float(other.model[PLAIN].mean()), blank_loss)
+        is_plain_doubled = _exceeds(gaps[PLAIN], doubling_margin, STRICT_ERRORS)
+        if is_plain_doubled and counts_bias:
+            return True
+        # A doubled plain loss is evidence too, so the fitted loss then needs less.
+        errors = LENIENT_ERRORS if is_plain_doubled else STRICT_ERRORS
+        return _exceeds(gaps[FITTED], small_margin, errors)
 
     def are_as_low_as(self, other: "Losses") -> bool:
-        """Return whether this model is no worse than another. With only one class, all fitted losses are nearly 0."""
-        if self.own.shape != other.own.shape:
+        """Return whether this model is at least as good as another; True if the two have different blocks."""
+        if self.model.shape != other.model.shape:
             return True
-        return self.mean <= other.mean + TIE * abs(float(other.blank[PLAIN].mean()))
+        # The tolerance is relative to the plain loss, because with only one class all fitted losses are nearly 0.
+        tolerance = TIE * abs(float(other.blank[PLAIN].mean()))
+        return self.mean <= other.mean + tolerance
 
 
 def _exceeds(gaps: Tensor, margin: float, errors: float) -> bool:
@@ -86,7 +95,7 @@ def _exceeds(gaps: Tensor, margin: float, errors: float) -> bool:
 
 
 def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses | None:
-    """Return a classifier's or a regression's losses; None for other tasks, whose mean loss has to do."""
+    """Return a classifier's or a regression's losses; None for other tasks, which use `losses_of_mean`."""
     targets = examples.targets
     if not isinstance(targets, Tensor) or len(targets) < 2 * FEWEST_BLOCKS or targets.numel() > MAX_TARGETS:
         return None
@@ -94,7 +103,7 @@ def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses |
         return None
     try:
         outputs = forward(model, examples)
-        curve = ValidationCurve(task, targets, patience=0)
+        curve = ValidationCurve(task, targets, patience=0)  # used only to measure
         is_classifier = are_classes(outputs, targets)
         blank = torch.zeros_like(outputs) if is_classifier else targets.float().mean(0).expand_as(outputs)
         return Losses(curve.measure(outputs), curve.measure(blank))
@@ -102,7 +111,12 @@ def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses |
         return None
 
 
-def losses_of_mean(loss: float, first: Losses | None) -> Losses:
-    """Return a mean loss as one block. The `first` model that was judged, or else this one, stands for a blank one."""
-    own = torch.full((2, 1), loss if math.isfinite(loss) else torch.finfo(torch.float32).max, dtype=torch.float64)
-    return Losses(own, own if first is None else first.blank)
+def losses_of_mean(loss: float, earlier: Losses | None) -> Losses:
+    """Return the losses of a task that gives only one mean loss, which serves as a single block of both kinds.
+
+    No blank model can be measured for such a task, so the first model that was judged takes its place. Its loss is
+    handed on through `earlier`, the losses of any model that was judged before; None if this model is the first.
+    """
+    finite_loss = loss if math.isfinite(loss) else torch.finfo(torch.float32).max
+    losses = torch.full((2, 1), finite_loss, dtype=torch.float64)
+    return Losses(losses, blank=losses if earlier is None else earlier.blank)

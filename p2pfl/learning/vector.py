@@ -21,7 +21,7 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import OWN_SHAPES, held_names, tensors_of
+from p2pfl.learning.constants import OWN_SHAPES, names_not_in_vector, tensors_of
 from p2pfl.learning.copies import download, has_streams, upload
 from p2pfl.learning.loading.weights import load_checkpoint, some
 from p2pfl.learning.seeding import seeded
@@ -266,7 +266,7 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
         if name in stored and stored[name].shape != wanted[name].shape:
             stored[name] = wanted[name].detach()
     _verify_same(path, stored, wanted)
-    constants = held_names(model)
+    constants = names_not_in_vector(model)
     with torch.no_grad():
         for name, tensor in wanted.items():
             if name in constants:  # Other models may share its memory, so it is replaced and not overwritten.
@@ -305,7 +305,7 @@ def names_of(model: nn.Module) -> dict[str, list[str]]:
 def _floats(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors that are in the model's vector, by name."""
     floats = {}
-    constants = held_names(model)
+    constants = names_not_in_vector(model)
     for name, tensor in tensors_of(model).items():
         if nn.parameter.is_lazy(tensor):
             raise InvalidConfig(f"the model's {name} has no shape yet; give lazy layers their sizes in Task.model")

@@ -1,4 +1,10 @@
-"""Averages some of the model's tensors, while each peer keeps its own version of the others."""
+"""Averages some of the model's tensors, while each peer keeps its own version of the others, the *personal* ones.
+
+`PartialSharing` wraps another algorithm. In each round, an algorithm's `propose` trains and returns a *request*: the
+vectors that are to be averaged with other peers. Its `apply` then gets the *reply*, the averages. The wrapper takes the
+personal values out of the request, and puts them back into the reply. A vector is all tensors of the model, flattened;
+its `Space` knows which *block* of it is which tensor.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -12,9 +18,9 @@ from p2pfl.learning.algorithms.engine import LocalWork, Request
 from p2pfl.learning.space import Space
 from p2pfl.learning.tensor_names import is_within
 
-_WHOLE = "own."
-"""Between `propose` and `apply`, the state also has the inner algorithm's request with its personal values. The names
-of these vectors begin so."""
+_REQUEST_PREFIX = "own."
+"""From `propose` to `apply`, the vectors of the inner algorithm's complete request wait in the state, under the names
+"own.0", "own.1" and so on."""
 
 
 @dataclass(frozen=True)
@@ -27,8 +33,8 @@ class PartialSharing(Algorithm):
     Missed round: the inner algorithm decides.
 
     Attributes:
-        inner: any divisible algorithm. Not divisible are push-sum, whose weight belongs to the whole model, choco-sgd,
-            which compresses the whole model, and ad-psgd, whose engine averages the whole model.
+        inner: any algorithm that is *divisible*: it can leave a part of the model out of the averaging. Push-sum,
+            choco-sgd and ad-psgd cannot, because they weight, compress or average the model as a whole.
         personal: the tensors that are not averaged: names as in the model's `state_dict`, or prefixes up to a dot
             ("head" stands for "head.weight" and "head.bias").
 
@@ -48,7 +54,7 @@ class PartialSharing(Algorithm):
             raise InvalidConfig(
                 f"{self.inner.name} can only average whole models; choose another algorithm to share a part"
             )
-        # What the inner algorithm asks of an engine holds for this one, too; see the attributes of `Algorithm`.
+        # The wrapper has the same requirements as the inner algorithm; `Algorithm` explains these attributes.
         for trait in ("needs", "static", "single_step", "vectors", "plain", "repeats", "outer"):
             object.__setattr__(self, trait, getattr(self.inner, trait))
 
@@ -73,41 +79,43 @@ class PartialSharing(Algorithm):
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Do the inner algorithm's work; request the mean of the shared values."""
         state, request = self.inner.propose(state, local, space)
-        own = {f"{_WHOLE}{place}": vector for place, vector in enumerate(request.vectors)}
-        shared = tuple(self._joined(vector, torch.zeros_like(vector), space) for vector in request.vectors)
-        return {**state, **own}, Request(shared, request.scalars)
+        kept = {f"{_REQUEST_PREFIX}{index}": vector for index, vector in enumerate(request.vectors)}
+        sent = tuple(self._merged(space, shared=each, personal=torch.zeros_like(each)) for each in request.vectors)
+        return {**state, **kept}, Request(sent, request.scalars)
 
     def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
         """Give the inner algorithm the means of the shared values, and the peer's own values elsewhere."""
-        inner, own = _split_state(state)
-        vectors = [self._joined(vector, mine, space) for vector, mine in zip(reply.vectors, own, strict=True)]
-        return self.inner.apply(inner, Request(tuple(vectors), reply.scalars), local, space)
+        inner_state, requested = _split_state(state)
+        pairs = zip(reply.vectors, requested, strict=True)
+        vectors = tuple(self._merged(space, shared=mean, personal=vector) for mean, vector in pairs)
+        return self.inner.apply(inner_state, Request(vectors, reply.scalars), local, space)
 
     def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:
-        """Apply the inner algorithm's rule."""
-        inner, own = _split_state(state)
-        return self.inner.missed(before, inner, Request(own, request.scalars), local, space)
+        """Let the inner algorithm handle a round without a reply, given its complete request."""
+        inner_state, requested = _split_state(state)
+        return self.inner.missed(before, inner_state, Request(requested, request.scalars), local, space)
 
     def stays(self, tensor: str) -> bool:
         """Return whether a tensor of the model is personal."""
         return any(is_within(tensor, name) for name in self.personal)
 
     def _personal_blocks(self, space: Space) -> list[bool]:
+        """Return for each block whether it is personal."""
         return [self.stays(block.name) for block in space.blocks]
 
-    def _joined(self, shared: Tensor, own: Tensor, space: Space) -> Tensor:
-        """Return a new flat tensor with the personal blocks of `own` and the other blocks of `shared`."""
-        result = torch.empty_like(own)
-        views = zip(
-            self._personal_blocks(space), space.views(shared), space.views(own), space.views(result), strict=True
+    def _merged(self, space: Space, *, shared: Tensor, personal: Tensor) -> Tensor:
+        """Return a new vector that takes its personal blocks from `personal`, and all others from `shared`."""
+        result = torch.empty_like(personal)
+        blocks = zip(
+            self._personal_blocks(space), space.views(shared), space.views(personal), space.views(result), strict=True
         )
-        for stays, theirs, mine, target in views:
-            target.copy_(mine if stays else theirs)
+        for is_personal, shared_block, personal_block, result_block in blocks:
+            result_block.copy_(personal_block if is_personal else shared_block)
         return result
 
 
 def _split_state(state: State) -> tuple[State, tuple[Tensor, ...]]:
     """Return the state of the inner algorithm, and the vectors of its request, with their personal values."""
-    inner = {name: tensor for name, tensor in state.items() if not name.startswith(_WHOLE)}
-    requested = tuple(tensor for name, tensor in state.items() if name.startswith(_WHOLE))
+    inner = {name: tensor for name, tensor in state.items() if not name.startswith(_REQUEST_PREFIX)}
+    requested = tuple(tensor for name, tensor in state.items() if name.startswith(_REQUEST_PREFIX))
     return inner, requested

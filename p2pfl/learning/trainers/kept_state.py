@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import constants_of, fingerprints, held_names
+from p2pfl.learning.constants import constants_of, fingerprints, names_not_in_vector
 from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.task_contract import Task
 from p2pfl.learning.tensor_codec import encode
@@ -22,7 +22,7 @@ class HeldTensors:
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._model = model
-        infinite_buffers = held_names(model) - constants_of(task).keys()
+        infinite_buffers = names_not_in_vector(model) - constants_of(task).keys()
         self._first_checksums = fingerprints(model, infinite_buffers)
 
     def state(self) -> dict[str, Tensor]:

@@ -1,10 +1,12 @@
 """Local steps with differential privacy for single examples: DP-SGD (Abadi et al. 2016, arXiv 1607.00133).
 
-Each example enters a step by a secret coin of its own. Its gradient follows from that example and the model alone, and
-is clipped. The sum gets noise, and only then does the task's optimizer see it. `p2pfl.core.example_privacy` computes
-what the steps cost, and the caller of `train` keeps the account.
+In each step, every example is included at random with the same probability (Poisson sampling). The gradient of each
+included example is computed separately and clipped. Noise is added to their sum, and only then does the task's
+optimizer see it. The members agree on clipping, noise and budget in the charter's `privacy.examples`, the *terms*.
+`p2pfl.core.example_privacy` computes how much of the budget the steps spend, and the caller of `train` keeps count.
 
-Whether a training ends is an answer, too. So no example ends one: what fails on an example is a note for the operator.
+Other members can see whether a training fails, and that could reveal that a certain example is there. So an example
+never causes an error. If something fails on it, only this member's operator is told, in a *note*.
 """
 
 import math
@@ -48,7 +50,7 @@ NO_EXAMPLES = "this member has no usable training examples, so it sends only noi
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
 _LOSS_TESTS = 2
-"""In how many rounds after a start the loss is tested for `NO_MEAN`. A guess."""
+"""In so many rounds after a start, the trainer tests whether the task's loss is a mean over examples. A guess."""
 _LOSS_TEST_EXAMPLES = 64
 """On how many examples it is tested. A guess."""
 
@@ -61,8 +63,8 @@ class ExampleNoise:
         terms: the charter's terms of the noise.
         suite: the cryptographic suite whose cipher generates the noise.
         entropy: returns the given number of unpredictable bytes, different ones each time.
-        count: under `terms.rate`, the member's noisy number of examples. With None, each trainer draws its own, which
-            suits only a trainer whose updates are never sent: the budget pays for one count.
+        count: the member's number of examples plus noise; used only if `terms.rate` is set. The privacy budget covers
+            one such count. With None, each trainer draws a new one, so its updates must never be sent.
     """
 
     terms: ExampleTerms
@@ -90,14 +92,14 @@ class ExampleNoise:
     def sampling(self, examples: int, batch_size: int) -> tuple[float, float]:
         """Return the probability that an example is in a step, and what the step's sum is divided by.
 
-        Under `terms.rate`, both follow from the noisy count of examples, and not from the true one: others can read the
-        divisor from the size of the noise in an update. Without it, all members have at least `terms.samples_min`.
+        The terms have either a `rate`, which keeps the number of examples secret, or a public `samples_min`.
 
         Raises:
             InvalidConfig: there are fewer examples than `terms.samples_min`.
         """
         terms = self.terms
         if terms.rate is not None:
+            # Others can infer the divisor from the noise in an update, so it must not depend on the true count.
             count = self.count or self.draw_count(examples)
             rate = min(terms.rate, batch_size / count)
             return rate, max(rate * count, min(MIN_DIVISOR, batch_size))
@@ -110,7 +112,9 @@ class ExampleNoise:
 
 
 class PrivateTrainer(Trainer):
-    """A `Trainer` that adds noise to each step. It is not reproducible, and its loss is always nan: that has no noise.
+    """A `Trainer` that adds noise to each step.
+
+    Its steps are not reproducible. It reports nan as its training loss, because no noise would protect the real one.
 
     Args:
         task: see `Trainer`. Its model and loss must accept a single example.
@@ -119,7 +123,7 @@ class PrivateTrainer(Trainer):
         local_steps: see `Trainer`.
         batch_size: the expected number of examples in a step, unless the terms' rate allows fewer.
         clip_norm: see `Trainer`.
-        seed: determines nothing in the steps.
+        seed: see `Trainer`. Sampling and noise do not depend on it.
         clock: see `Trainer`.
         device: see `Trainer`.
 
@@ -157,21 +161,22 @@ class PrivateTrainer(Trainer):
         self._parameters = [each for each in self._model.parameters() if each.requires_grad and each in optimized]
         self._gradients: TableGradients | ExampleGradients
         clip = example_noise.terms.clip
-        expected = math.ceil(self._divisor)
-        if type(task) is Tabular3:  # A subclass may have another model or loss.
+        expected_batch_size = math.ceil(self._divisor)
+        # The built-in task for tables has a faster way. A subclass may have another model or loss, and cannot use it.
+        if type(task) is Tabular3:
             self._gradients = TableGradients(self._model, data.train, clip)
             self._loss_tests_left = 0
         else:
             self._gradients = ExampleGradients(
-                task, self._model, self._parameters, data.train, clip, expected, example_noise.entropy
+                task, self._model, self._parameters, data.train, clip, expected_batch_size, example_noise.entropy
             )
             self._loss_tests_left = _LOSS_TESTS
         self.notes: dict[str, str] = {} if len(data.train) else {NO_EXAMPLES: NO_EXAMPLES}
-        """What the operator should know, by its template. `train` reports each kind once."""
+        """The notes for the operator. The key is a note's template, so that each kind is reported only once."""
         self._reported_notes = 0
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
-        """See `Trainer.train`. The note has what is new in `notes`."""
+        """See `Trainer.train`. The result's `note` joins the entries of `notes` that were not reported before."""
         trained = super().train(vector, round, seconds, mixed)
         if self._gradients.fault:
             self._note(COUNTS_AS_ZERO, reason=self._gradients.fault)
@@ -198,7 +203,7 @@ class PrivateTrainer(Trainer):
         self.notes.setdefault(template, template.format(**values))
 
     def _test_loss(self) -> None:
-        """Note it if the task's loss means something else for single examples."""
+        """Warn the operator if the task's loss is not a mean over examples, as gradients of single examples assume."""
         try:
             is_a_mean = self._is_a_mean()
         except Exception:  # noqa: BLE001 - no example may end a training, and the steps note those that fail
@@ -221,7 +226,7 @@ class PrivateTrainer(Trainer):
         return True
 
     def _examples_for_loss_test(self) -> torch.Tensor:
-        """Return the indices of random examples, after one of each class: rare classes have the large weights."""
+        """Return the indices of one example of each class, since class weights are the usual fault, and random ones."""
         examples = self._data.train
         generator = torch.Generator().manual_seed(self._loss_tests_left)
         at_random = torch.randperm(len(examples), generator=generator)[:_LOSS_TEST_EXAMPLES]
@@ -236,7 +241,7 @@ class PrivateTrainer(Trainer):
         return float(self._task.loss(call(self._model, inputs), targets))
 
     def _without_steps(self, number: int, vector: Vector) -> Trained:
-        """Refuse a round in which the task wrote statistics of its data into the model."""
+        """Raise an error. `Trainer` calls this instead of `_steps` if the task wrote statistics into the model."""
         del vector
         raise RoundFailed(
             f"round {number}: {type(self._task).__name__}.measure took numbers from the data that no noise hides; "
@@ -244,16 +249,20 @@ class PrivateTrainer(Trainer):
         )
 
     def _steps(self, number: int, until: float, steer: Callable[[], None] | None = None) -> tuple[float, int]:
-        """Make up to `local_steps` steps, with new coins and noise; return nan and their number."""
+        """Make up to `local_steps` steps of round `number`; return nan as the loss, and the number of steps.
+
+        No step but the first begins after the time `until`. `steer`, a callback that changes gradients, is refused.
+        """
         if steer is not None:
             raise LocalError("nothing that is computed from the data may change gradients with noise")
         noise = self._noise
         coins = Coins(noise.suite, noise.entropy(SEED_BYTES), self._rate)
-        gaussian = noise.gaussian(DEVIATION)
+        gaussian = noise.gaussian(DEVIATION)  # `with_noise` scales these draws to the noise of the terms
         self._model.train()
         steps = 0
         while steps < self._local_steps and (steps == 0 or self._clock() < until):
-            chosen = torch.from_numpy(np.flatnonzero(coins.take(len(self._data.train))))
+            is_sampled = coins.take(len(self._data.train))
+            chosen = torch.from_numpy(np.flatnonzero(is_sampled))
             noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
             self._step(number, torch.from_numpy(noisy_sum / self._divisor))
             steps += 1

@@ -148,7 +148,7 @@ class OwnBest:
         self._best_losses = losses
         self._best_rounds = rounds
         self._origin = _Origin.THIS_TRAINING
-        tensors = {"model": model, "own": losses.own.numpy(), "blank": losses.blank.numpy()}
+        tensors = {"model": model, "own": losses.model.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
     def _last_or_best(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
