@@ -1,9 +1,16 @@
-"""Keeping step with the neighbors on an overlay, where not all peers take part in each round.
+"""Keeps a peer in step with its neighbors when the members form a fixed graph.
 
-In each round some peers are drawn as centers. A center with its neighbors, the leaves, is a *star*, and makes one sum.
-A star is *whole* if its center and enough leaves are there. A member's `claim` is the round that it says to be in.
+On a graph, some peers are drawn as centers in each round. A center and its neighbors, the leaves, form a *star*, which
+computes one masked sum. A star is *complete* if its center and enough leaves are present. A peer can be in no star in
+a round, so the sums alone do not keep the peers in the same round. `GroupMachine` therefore asks `StarPace`:
 
-In groups nothing of this is needed: there the sum itself keeps the members together.
+1. During a round: should this peer give up the round's sum (`sits_out`)? If its star is incomplete, it first waits
+   while neighbors are still in earlier rounds, and then for one more timeout.
+2. After a round: may it begin the next (`may_enter_next`)? It waits until its neighbors have entered the round that it
+   has just ended, or until a deadline.
+
+Members are identified by their index in the roster, and a member's `claim` is the round that it has last reported.
+Without a graph (`plan.graph` is None) nothing waits here, because every member is in a sum in every round.
 """
 
 from typing import NamedTuple
@@ -17,21 +24,23 @@ from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 
 
-class _VainWait(NamedTuple):
-    """A wait for a neighbor to enter `round`, at whose end the neighbor was still in the round `claim`."""
+class _TimedOutWait(NamedTuple):
+    """A wait for a neighbor to enter `round` that reached its deadline, with the neighbor in `neighbor_round`."""
 
     round: Round
-    claim: Round
+    neighbor_round: Round
 
 
 class StarPace:
-    """Decides when a peer passes a round without its star, and when it may enter the next round.
+    """Decides when a peer gives up its star, and when it may enter the next round.
+
+    `GroupMachine` sets its timers by the two deadlines, and writes all three attributes between rounds.
 
     Attributes:
-        skip_at: when this peer stops waiting for a star that lacks its center, or too many leaves; None if it is whole.
-        enter_at: until when this peer waits for its neighbors: after a round, or in one whose star is not whole.
-        unready: neighbors that are not awaited, because they kept stars from beginning. A peer that they have delayed
-            could not catch up otherwise.
+        skip_at: the deadline for an incomplete star. None at the start of a round, and while the star is complete.
+        enter_at: the deadline for neighbors to enter this peer's round.
+        unready: neighbors that have repeatedly kept stars from beginning (`unready.py`). This peer does not wait for
+            them, or it could never make up for the delay that they cause.
     """
 
     def __init__(self, plan: GroupPlan, members: Members, presence: Presence) -> None:
@@ -41,19 +50,19 @@ class StarPace:
         self.skip_at: float | None = None
         self.enter_at = 0.0
         self.unready: frozenset[int] = frozenset()
-        self._last_broken_round: Round | None = None
-        """The last round whose star was not whole."""
-        self._vain_waits: dict[int, _VainWait] = {}
-        """By neighbor, the last one."""
+        self._last_incomplete_round: Round | None = None
+        """The last round in which this peer began to wait for an incomplete star."""
+        self._timed_out_waits: dict[int, _TimedOutWait] = {}
+        """For each neighbor, the last wait for it that timed out."""
 
     def sits_out(self, session: Session, round: Round, now: Seconds, stage: float) -> bool:
-        """Return whether this peer is in no star of this round, or in one that cannot sum.
+        """Return whether this peer should give up the round's sum, and update `skip_at`.
 
         Args:
-            session: the round's session.
-            round: its number.
+            session: this peer's part in the round's sum. Its `terms` say who is in the star.
+            round: the round.
             now: the time.
-            stage: how many seconds a stage of a round waits for an answer.
+            stage: the timeout of one stage of the sum's protocol, in seconds.
         """
         terms = session.terms
         has_begun = session.is_member or session.spent  # This peer has joined the sum, or even sent its update.
@@ -61,36 +70,39 @@ class StarPace:
             return False
         if terms.center is None:  # This peer is in no star.
             return True
-        # `needs_unready`: the star cannot do without a member that this peer leaves out (`unready.py`).
-        if session.needs_unready or self._have_leaves_gone_on(session.terms):
+        # Waiting cannot help if the star depends on one of the `unready`, or its leaves are past this round.
+        if session.needs_unready or self._have_too_many_leaves_left(terms):
             self.skip_at = now
             return True
         if self._presence.are_enough_for_sum(terms, round):
             self.skip_at = None
             return False
-        return self._has_waited_for_star(round, now, stage)
+        return self._wait_for_star(round, now, stage)
 
-    def _has_waited_for_star(self, round: Round, now: Seconds, stage: float) -> bool:
-        """Return whether the wait for a star that is not whole is over: for the neighbors, or else for one stage."""
-        if self._last_broken_round != round:  # The wait begins.
-            self._last_broken_round = round
+    def _wait_for_star(self, round: Round, now: Seconds, stage: float) -> bool:
+        """Begin or continue the wait for an incomplete star; return whether it is over."""
+        if self._last_incomplete_round != round:  # The wait begins.
+            self._last_incomplete_round = round
             self.enter_at = now + self._plan.deadlines.round
-        # This peer would wait for its neighbors after the round anyway, and they may make the star whole.
+        # This peer would wait for its neighbors after the round anyway, and they may complete the star.
         if self._waits_for_neighbors(round, now):
             self.skip_at = self.enter_at
             return False
+        # No neighbor is awaited any more, so the star gets at most one more timeout.
         self.skip_at = now + stage if self.skip_at is None else min(self.skip_at, now + stage)
+        # Even then this peer stays until enough neighbors have reached the round, so that it does not run on alone.
         return now >= self.skip_at and self._presence.are_enough_here(round)
 
-    def _have_leaves_gone_on(self, terms: Terms) -> bool:
-        """Return whether too many leaves of this peer's own star are in later rounds. A wait would keep it behind."""
-        if not terms.guards.keeps_step or terms.center != terms.me:
+    def _have_too_many_leaves_left(self, terms: Terms) -> bool:
+        """Return whether this peer is a center, and so many of its leaves are in later rounds that no sum can begin."""
+        has_rule = terms.guards.keeps_step  # Charters have this rule from protection level 4 on.
+        if not has_rule or terms.center != terms.me:
             return False
-        to_come = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
-        return len(to_come) < len(terms.group) and not terms.may_begin(to_come)
+        remaining = [who for who in terms.group if who == terms.me or self._members[who].claim <= terms.round]
+        return len(remaining) < len(terms.group) and not terms.may_begin(remaining)
 
     def has_sat_out(self, session: Session) -> bool:
-        """Return whether a session that has ended lacked its center, or too many leaves."""
+        """Return whether a session has ended without this peer because its star was incomplete."""
         return self.skip_at is not None and not session.is_member
 
     def may_enter_next(self, round: Round, now: Seconds, *, had_sum: bool) -> bool:
@@ -101,17 +113,18 @@ class StarPace:
         Args:
             round: the round that is over for this peer.
             now: the time.
-            had_sum: whether its star released an average. Without one, enough others have to be in this round.
+            had_sum: whether its star produced an average. If not, enough neighbors must have reached this round.
         """
         if self._plan.graph is None:
             return True
-        is_far_behind = self._members.front(self._plan.colluders) >= round + 2
+        others_round = self._members.front(self._plan.colluders)  # reported by more members than may lie
+        is_far_behind = others_round >= round + 2
         if is_far_behind:
             return True
         return not self._waits_for_neighbors(round, now) and (had_sum or self._presence.are_enough_here(round))
 
     def waiting(self, round: Round) -> Waiting:
-        """Return the event that too few neighbors have come to a round for this peer to leave it."""
+        """Return the event that tells the operator which neighbors have not reached `round` yet."""
         plan = self._plan
         missing = tuple(plan.names[who] for who in plan.neighbors if not self._members.claiming((who,), round))
         return Waiting(round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
@@ -125,23 +138,23 @@ class StarPace:
         for who in awaited:
             # It is only marked as late, and later stars still wait for it: a star with a liar may hold it back.
             self._members[who].in_step = False
-            self._vain_waits[who] = _VainWait(round, self._members[who].claim)
+            self._timed_out_waits[who] = _TimedOutWait(round, self._members[who].claim)
         return False
 
     def _is_awaited(self, place: int, round: Round) -> bool:
-        """Return whether a round waits for a neighbor that has a link.
+        """Return whether this peer should wait for a connected neighbor to enter `round`.
 
-        A late neighbor is no faster than this peer, so it catches up only while this peer waits. One that has stayed in
-        its round since the last wait is awaited again when it is 2 rounds behind, then 4, 8 and so on.
+        A late neighbor catches up only while this peer waits. But one that is stuck must not cost a deadline in every
+        round. So if it has not moved since the last wait, it is awaited only when it is 2, 4, 8, ... rounds behind.
         """
         claim = self._members[place].claim
-        if claim >= round:  # It has come.
+        if claim >= round:  # It has arrived.
             return False
-        last_wait = self._vain_waits.get(place)
+        last_wait = self._timed_out_waits.get(place)
         if last_wait is None:
             return True
-        if last_wait.round == round:
+        if last_wait.round == round:  # It has had its time in this round.
             return False
-        has_moved_on = claim != last_wait.claim
+        has_moved_on = claim != last_wait.neighbor_round
         is_power_of_two = (round - claim).bit_count() == 1
         return has_moved_on or is_power_of_two

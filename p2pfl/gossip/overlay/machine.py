@@ -1,22 +1,23 @@
 """The protocol of one peer that averages with its neighbors on a fixed graph, as a machine without I/O.
 
-The peer links to its neighbors. Then in each round it trains, sends its model, waits and averages. After the last
-training round it keeps averaging until all members agree.
+A driver passes each input (a message, a timer, a finished computation) to `PeerMachine.handle`, and carries out the
+effects that it returns. The peer goes through four states:
 
-* A round waits for the neighbors that are linked and keep step, at most until the charter's deadline. A neighbor that
-  lost its link, left, or missed a deadline is not waited for until an update of the current round arrives from it.
-  So a failed neighbor costs at most one deadline, and a closed connection costs no time. The weight of a missing
-  neighbor goes to the peer itself, and the record of the round names the neighbor with the reason.
-* `p2pfl.gossip.overlay.neighborhood` bypasses neighbors that stay unreachable.
-* A peer that falls far behind its neighbors jumps to their round with the model that it has.
+    LINKING    It waits for connections (*links*) to its neighbors.
+    TRAINING   In each round it trains, sends its model (an *update*), waits for the neighbors' updates, and averages.
+    SETTLING   The same rounds without training, until all members' models agree (`settle.py` finds that out).
+    LEAVING    It says goodbye, and stays until its neighbors have done so too.
+
+A round goes through `_begin_round`, `_exchange`, `_average`, `_on_averaged` and `_next_round`. Failures are handled so:
+
+* A round waits for updates at most until a deadline. A neighbor that lost its link, left, or missed a deadline is no
+  longer `in_step`, and is not waited for until its updates come in time again. Its weight in the average goes to the
+  peer itself. So a failed neighbor costs at most one deadline.
+* A neighbor that stays unreachable is *bypassed*: other members take its place (`neighborhood.py`).
+* Messages carry their sender's round, which is kept as the neighbor's `claim`. A peer that is far behind these rounds
+  jumps ahead, with the model that it has.
 * The peer keeps one update per neighbor for the current and the next rounds, and refuses all others before memory is
   allocated for them.
-
-The peer's `State` goes from LINKING through TRAINING and SETTLING, the rounds without training, to LEAVING. Each round
-goes through `_begin_round`, `_exchange`, `_average`, `_on_averaged` and `_next_round`; `_Stage` says where it is.
-
-A neighbor's `claim` is the round that it says to be in. An update's `Claim` is another thing: what it says of how far
-apart the models are, from which all learn when to stop settling; see `p2pfl.gossip.overlay.settle`.
 """
 
 from enum import Enum, auto
@@ -104,11 +105,33 @@ class _Stage(Enum):
     """That wait is over, and the average is being computed."""
 
 
+class _Checkpoints:
+    """Paces the checkpoints of a peer: one is written at a time, and at most one in each `CHECKPOINT_PAUSE`."""
+
+    def __init__(self) -> None:
+        self._is_writing = False
+        self._next_at = 0.0
+
+    def save_if_due(self, checkpoint: Checkpoint, now: Seconds) -> list[Effect]:
+        """Have a checkpoint written in the background; the next rounds do not wait for the disk."""
+        if self._is_writing or now < self._next_at:
+            return []
+        self._is_writing = True
+        self._next_at = now + CHECKPOINT_PAUSE
+        return [Persist("checkpoint", checkpoint)]
+
+    def on_written(self) -> None:
+        """Note that the checkpoint is on the disk."""
+        if not self._is_writing:
+            raise OutOfTurn("a checkpoint was saved that this machine did not ask for")
+        self._is_writing = False
+
+
 class PeerMachine:
     """The machine of one peer that averages with its neighbors on a fixed graph.
 
     Args:
-        plan: what follows from the charter.
+        plan: this peer's neighbors, their weights, the rounds and the deadlines, from the members' agreed charter.
         initial: the common initial model, float32 [parameters].
         resume: the state that this peer saved before it was restarted, if it was.
         weight: this peer's weight in averages, in units of 1 / WEIGHT_ONE.
@@ -120,43 +143,45 @@ class PeerMachine:
         self._vector = initial
         self._round = Round(0)
         self._mixed = False
-        """Whether `_vector` is an average with a neighbor's in a training round."""
+        """Whether the last round was one of training in which `_vector` was averaged with at least one neighbor."""
         self.last_average: LastAverage | None = None
         """The last vector of this run that was mixed with a neighbor's. Any other may be this peer's steps alone."""
         self._bounds = Bounds(plan, initial)
+        """Computes each average, and limits how far the neighbors can move the model with it."""
         if resume is not None:
-            checkpoint = resume.checkpoint
-            self._vector = checkpoint.base
-            self._round = checkpoint.round
-            self._mixed = checkpoint.mixed
-            last_trained = min(checkpoint.round, plan.rounds) - 1
-            self._bounds.missed = max(0, last_trained - checkpoint.released)
-            self._bounds.steps.resume(initial, checkpoint)
+            self._restore(resume.checkpoint, initial)
         self._neighborhood = Neighborhood(plan)
+        """`members` has all other members, and `weights` the current neighbors. Iterating yields those neighbors."""
+        self._checkpoints = _Checkpoints()
         self._state = State.STARTING
         self._heartbeat_due = Seconds(0.0)
 
         # The start
         self._start_at = Seconds(0.0)
         """When this peer begins with the neighbors that are linked."""
-        self._links_until = 0.0
-        """When it fails if none is linked."""
+        self._give_up_at = 0.0
+        """When it fails if no neighbor at all is linked."""
 
         # The present round
         self._stage = _Stage.NOT_EXCHANGING
         self._round_began = Seconds(0.0)
         self._loss: float | None = None
 
-        # Checkpoints
-        self._is_persisting = False
-        self._persist_from = Seconds(0.0)
-        """The earliest time of the next checkpoint."""
-
         # The end
         self._settling = self._settling_from(self._round)
         self._agreed = False
         """Whether settling has proved that all members' models agree."""
         self._stop_asked = False
+
+    def _restore(self, checkpoint: Checkpoint, initial: Vector) -> None:
+        """Continue with the model and the round that were saved before a restart."""
+        self._vector = checkpoint.base
+        self._round = checkpoint.round
+        self._mixed = checkpoint.mixed
+        # `released` is the last round with an average. The bounds allow for each training round since then.
+        last_trained = min(checkpoint.round, self._plan.rounds) - 1
+        self._bounds.missed = max(0, last_trained - checkpoint.released)
+        self._bounds.steps.resume(initial, checkpoint)
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:  # noqa: PLR0912 - a case for each input
         """Handle one input; see `p2pfl.core.machine.Machine`."""
@@ -169,10 +194,12 @@ class PeerMachine:
                 return self._on_link_up(peer, now)
             case LinkDown(peer, reason):
                 return self._on_link_down(peer, reason, now)
+            case Received(peer, message) | BulkOffered(peer, message) if fault := self._sender_error(peer, message):
+                return self._drop(peer, fault)
             case Received(peer, message):
-                return self._drop_if_foreign(peer, message, now) or self._on_message(peer, message, now)
-            case BulkOffered(peer, message):
-                return self._drop_if_foreign(peer, message, now) or self._on_offer(peer, message, now)
+                return self._on_message(peer, message, now)
+            case BulkOffered(peer, message):  # the header of an update, whose model follows only if it is accepted
+                return self._on_offer(peer, message, now)
             case BulkReceived(peer, message, payload):
                 return self._on_update(peer, message, payload, now)
             case TimerFired(key):
@@ -186,19 +213,17 @@ class PeerMachine:
             case StopRequested():
                 return self._on_stop(now)
             case Persisted():
-                if not self._is_persisting:
-                    raise OutOfTurn("a checkpoint was saved that this machine did not ask for")
-                self._is_persisting = False
+                self._checkpoints.on_written()
                 return []
 
-    # Links
+    # Linking
 
     def _on_started(self, now: Seconds) -> list[Effect]:
         if self._state is not State.STARTING:
             raise OutOfTurn("started twice")
         effects = self._enter(State.LINKING)
-        self._links_until = now + self._plan.deadlines.start
-        self._start_at = Seconds(min(self._links_until, now + self._plan.gather))
+        self._give_up_at = now + self._plan.deadlines.start
+        self._start_at = Seconds(min(self._give_up_at, now + self._plan.gather))
         effects.append(SetTimer("start", self._start_at))
         return effects + self._set_heartbeat(now)
 
@@ -216,9 +241,10 @@ class PeerMachine:
             return effects + self._neighborhood.report_standings(self._round) + self._start_if_linked(now)
         # It keeps step again once an update of the current round arrives.
         neighbor.in_step = False
-        effects += self._repair(now)
+        effects += self._update_bypasses(now)
+        # Send again what the neighbor has missed while it had no link.
         if peer in self._neighborhood.weights and self._stage is not _Stage.NOT_EXCHANGING:
-            effects.append(self._update_for((peer,)))
+            effects.append(self._send_update((peer,)))
         if self._state is State.LEAVING:
             effects.append(Send(peer, Bye(self._plan.charter, Round(self._round - 1))))
         return effects + self._neighborhood.report_standings(self._round)
@@ -239,7 +265,7 @@ class PeerMachine:
         ahead = sum(neighbor.claim > self._round for neighbor in linked)
         if len(linked) == len(self._neighborhood.weights) or ahead > MAX_LIARS:
             return self._begin(now)
-        # So few may be lying. They only bring the start forward, to the next heartbeat.
+        # Up to `MAX_LIARS` neighbors could be lying about their round. Their word only brings the start forward.
         soon = Seconds(now + self._plan.deadlines.heartbeat)
         if ahead == 0 or self._start_at <= soon:
             return []
@@ -249,8 +275,8 @@ class PeerMachine:
     def _on_start_deadline(self, now: Seconds) -> list[Effect]:
         if any(neighbor.linked for _, neighbor in self._neighborhood):
             return self._begin(now)
-        if now < self._links_until:
-            self._start_at = Seconds(min(now + self._plan.deadlines.heartbeat, self._links_until))
+        if now < self._give_up_at:
+            self._start_at = Seconds(min(now + self._plan.deadlines.heartbeat, self._give_up_at))
             return [SetTimer("start", self._start_at)]
         names = ", ".join(self._name(peer) for peer in self._neighborhood.weights)
         waited = f"no neighbor answered within {self._plan.deadlines.start:g} s"
@@ -262,29 +288,28 @@ class PeerMachine:
 
     def _begin(self, now: Seconds) -> list[Effect]:
         for neighbor in self._neighborhood.members.values():
-            neighbor.lost_at = now
+            neighbor.lost_at = now  # The time until an unlinked member is bypassed counts from here.
         return [CancelTimer("start"), *self._catch_up(), *self._begin_round(now)]
 
-    def _repair(self, now: Seconds) -> list[Effect]:
-        """Bypass neighbors that stay unreachable, or end that. The round may then have nobody left to wait for."""
+    def _update_bypasses(self, now: Seconds) -> list[Effect]:
+        """Bypass unreachable neighbors, and restore those that are back. That may end the round's wait."""
         effects = self._neighborhood.repair(now)
         return [] if effects is None else effects + self._proceed()
 
     # Messages
 
-    def _drop_if_foreign(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
-        """Drop the link of a stranger, or for another charter. Else note the sign of life, and return no effects."""
-        neighbor = self._neighborhood.members.get(peer)
-        if neighbor is None:
-            return self._drop(peer, NotAMember("is not a member", peer))
+    def _sender_error(self, peer: PeerId, message: Message) -> RemoteError | None:
+        """Return an error if the sender is no member, or runs under another charter."""
+        if peer not in self._neighborhood.members:
+            return NotAMember("is not a member", peer)
         if message.charter != self._plan.charter:
             theirs, ours = message.charter.hex()[:12], self._plan.charter.hex()[:12]
-            return self._drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
-        neighbor.heard_at = now
-        return []
+            return WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer)
+        return None
 
     def _on_message(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
         neighbor = self._neighborhood.members[peer]
+        neighbor.heard_at = now
         match message:
             case Hello(_, round):
                 neighbor.claim = round
@@ -295,9 +320,9 @@ class PeerMachine:
                 return [*self._neighborhood.report_standings(self._round), *self._proceed()]
             case _:
                 return []
-        return self._on_claim(now)
+        return self._on_neighbor_round(now)
 
-    def _on_claim(self, now: Seconds) -> list[Effect]:
+    def _on_neighbor_round(self, now: Seconds) -> list[Effect]:
         """React to a neighbor that has named its round: begin, or stop waiting if the others are far ahead."""
         if self._state is State.LINKING:
             return self._start_if_linked(now)
@@ -305,26 +330,28 @@ class PeerMachine:
 
     def _on_offer(self, peer: PeerId, message: Message, now: Seconds) -> list[Effect]:
         """Accept the first update of a neighbor for this round or the next few, if it has the model's size."""
+        neighbor = self._neighborhood.members[peer]
+        neighbor.heard_at = now
         if not isinstance(message, Update):
             return self._drop(peer, Malformed("announced a payload with a message that has none", peer))
-        model_bytes = 4 * self._plan.parameters
+        model_bytes = 4 * self._plan.parameters  # float32
         if message.length != model_bytes:
             kind = TooLarge if message.length > model_bytes else Malformed
             reason = f"sent a model of {message.length / 4:g} values, the charter's has {self._plan.parameters}"
             return self._drop(peer, kind(reason, peer))
         if message.weight < self._plan.min_weight:
             return self._drop(peer, Malformed("sent a weight below the charter's minimum", peer))
-        neighbor = self._neighborhood.members[peer]
         neighbor.claim = max(neighbor.claim, message.round)
         if peer not in self._neighborhood.weights:
             return [RefuseBulk("this peer does not average with the sender now")]
         neighbor.offered_round = max(neighbor.offered_round, message.round)
-        if message.round < self._round or (message.round == self._round and self._stage is _Stage.AVERAGING):
+        has_just_missed = message.round == self._round and self._stage is _Stage.AVERAGING
+        if message.round < self._round or has_just_missed:
             neighbor.note_late()
             return [RefuseBulk(f"late: it is of round {message.round}, but this peer is in round {self._round}")]
         if message.round > self._round + LOOKAHEAD:
             early = RefuseBulk(f"early: it is of round {message.round}, but this peer is in round {self._round}")
-            return [early, *self._on_claim(now)]
+            return [early, *self._on_neighbor_round(now)]
         if message.round in neighbor.updates:
             return [RefuseBulk(f"the update of round {message.round} has already arrived")]
         return [AcceptBulk()]
@@ -336,9 +363,9 @@ class PeerMachine:
         neighbor.heard_at = now
         if message.round < self._round or message.round in neighbor.updates:
             return []
-        neighbor.updates[message.round] = NeighborUpdate(
-            np.frombuffer(payload, np.dtype("<f4")), Claim(message.spread, message.complete), message.weight
-        )
+        vector = np.frombuffer(payload, np.dtype("<f4"))
+        agreement = Claim(message.spread, message.complete)  # the sender's view of how far apart the models are
+        neighbor.updates[message.round] = NeighborUpdate(vector, agreement, message.weight)
         if message.round == self._round:
             neighbor.misses = 0
         neighbor.in_step = True
@@ -354,10 +381,12 @@ class PeerMachine:
         return self._round >= self._plan.rounds
 
     def _settling_from(self, round: Round) -> Settling:
+        """Return a new state of settling for a peer that starts at, or jumps to, `round`."""
         step = max(0, round - self._plan.rounds)
         return Settling(self._plan.diameter, members=len(self._plan.names), step=step, joined=step)
 
     def _is_behind(self) -> bool:
+        """Return whether the neighbors' round (`front`) is so far ahead that their updates are refused."""
         return self._neighborhood.front() > self._round + LOOKAHEAD
 
     def _catch_up(self) -> list[Effect]:
@@ -367,7 +396,8 @@ class PeerMachine:
         before = self._round
         self._round = self._neighborhood.front()
         self._settling = self._settling_from(self._round)
-        self._bounds.skip(max(0, min(self._round, self._plan.rounds) - before))
+        skipped_training_rounds = max(0, min(self._round, self._plan.rounds) - before)
+        self._bounds.skip(skipped_training_rounds)
         self._neighborhood.drop_updates_before(self._round)
         text = f"went from round {before} to {self._round}, where the neighbors are"
         return [Emit(Note(text)), Adopt(Round(self._round - 1), self._vector, self._mixed)]
@@ -392,12 +422,12 @@ class PeerMachine:
     def _exchange(self, now: Seconds) -> list[Effect]:
         self._stage = _Stage.WAITING
         deadline = Seconds(now + self._plan.deadlines.round)
-        return [self._update_for(self._neighborhood.linked()), SetTimer("round", deadline), *self._proceed()]
+        return [self._send_update(self._neighborhood.linked()), SetTimer("round", deadline), *self._proceed()]
 
-    def _update_for(self, peers: tuple[PeerId, ...]) -> Effect:
-        claim = self._settling.claim
+    def _send_update(self, peers: tuple[PeerId, ...]) -> Effect:
+        agreement = self._settling.claim
         size = self._vector.nbytes
-        message = Update(self._plan.charter, self._round, size, claim.spread, claim.complete, self._weight)
+        message = Update(self._plan.charter, self._round, size, agreement.spread, agreement.complete, self._weight)
         return SendBulk(peers, message, self._vector)
 
     def _proceed(self) -> list[Effect]:
@@ -412,6 +442,7 @@ class PeerMachine:
         return self._average()
 
     def _average(self) -> list[Effect]:
+        """End the wait, and have the driver average the updates that have come. `_on_averaged` gets the result."""
         self._stage = _Stage.AVERAGING
         own = self._vector
         contributions = {}
@@ -440,32 +471,29 @@ class PeerMachine:
         effects: list[Effect] = []
         for peer in result.rejected:
             effects += self._drop(peer, Malformed("sent NaN, infinity or values over 1e30 in an update", peer))
-        effects.append(Emit(self._record(result, now)))
+        effects.append(Emit(self._round_report(result, now)))
         self._vector = result.vector
         self._mixed = bool(result.heard) and not self._is_settling
         if result.heard:
             self.last_average = LastAverage(self._round + 1, self._vector)
         effects.append(Adopt(self._round, self._vector, self._mixed))
         if self._is_settling:
-            heard = [self._neighborhood.members[peer].updates[self._round].agreement for peer in result.heard]
-            # All neighbors of the charter's overlay count: a bypassed member may still run, with another model.
-            complete = set(self._plan.weights) <= set(result.heard)
-            self._settling = self._settling.after_round(result.spread, heard, complete)
+            self._advance_settling(result)
         for neighbor in self._neighborhood.members.values():
             neighbor.updates.pop(self._round, None)
-        return effects + self._persist(now) + self._next_round(now)
+        checkpoint = Checkpoint(Round(self._round + 1), self._vector, None, mixed=self._mixed)
+        return effects + self._checkpoints.save_if_due(checkpoint, now) + self._next_round(now)
 
-    def _persist(self, now: Seconds) -> list[Effect]:
-        """Save a checkpoint in the background; the next rounds do not wait for the disk."""
-        if self._is_persisting or now < self._persist_from:
-            return []
-        self._is_persisting = True
-        self._persist_from = Seconds(now + CHECKPOINT_PAUSE)
-        return [Persist("checkpoint", Checkpoint(Round(self._round + 1), self._vector, None, mixed=self._mixed))]
+    def _advance_settling(self, result: Average) -> None:
+        """Tell `Settling` what this round has shown about the distances between the models."""
+        reports = [self._neighborhood.members[peer].updates[self._round].agreement for peer in result.heard]
+        # All neighbors of the original graph count: a bypassed member may still run, with another model.
+        has_heard_all = set(self._plan.weights) <= set(result.heard)
+        self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
 
-    def _record(self, result: Average, now: Seconds) -> RoundEnded:
+    def _round_report(self, result: Average, now: Seconds) -> RoundEnded:
         absent = {
-            self._name(peer): self._absence(peer, result)
+            self._name(peer): self._absence_reason(peer, result)
             for peer in self._neighborhood.weights
             if peer not in result.heard
         }
@@ -479,7 +507,7 @@ class PeerMachine:
             settling=self._is_settling,
         )
 
-    def _absence(self, peer: PeerId, result: Average) -> str:
+    def _absence_reason(self, peer: PeerId, result: Average) -> str:
         neighbor = self._neighborhood.members[peer]
         if peer in result.rejected:
             return "rejected: not finite"
@@ -503,9 +531,9 @@ class PeerMachine:
 
     def _is_settled(self) -> bool:
         """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
-        verdict = self._settling.verdict()
+        verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
         if verdict is not None and verdict.bound <= self._plan.tolerance:
-            self._agreed = verdict.proven
+            self._agreed = verdict.proven  # False if a lost message leaves the bound in doubt for some members
             return True
         alone = all(not neighbor.linked or neighbor.left_before(self._round) for _, neighbor in self._neighborhood)
         return alone or self._settling.step >= self._plan.settle_rounds
@@ -566,14 +594,14 @@ class PeerMachine:
 
     def _on_heartbeat(self, now: Seconds) -> list[Effect]:
         # A late timer means that this peer was suspended, not that its neighbors were silent: their messages wait.
-        slept = now - self._heartbeat_due > self._plan.deadlines.heartbeat
+        was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
         effects = self._set_heartbeat(now)
         if self._state not in (State.LINKING, State.LEAVING):
-            effects += self._repair(now)
+            effects += self._update_bypasses(now)
         for peer, neighbor in self._neighborhood.members.items():
             if not neighbor.linked:
                 continue
-            if slept:
+            if was_suspended:
                 neighbor.heard_at = now
             silent = now - neighbor.heard_at
             if silent > self._plan.deadlines.silence:

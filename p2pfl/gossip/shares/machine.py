@@ -1,14 +1,18 @@
-"""One member's part in a study on shares, as a machine without I/O. docs/design/shares.md specifies it.
+"""One member's part in a study that computes on secret shares, as a machine without I/O.
 
-It has two stages:
+A *study* is a statistical analysis of all members' rows. Here it is a circuit, which an `Engine` evaluates together
+with the other members. The engine keeps a *chain*, a hash of all that the members must have seen alike. The machine has
+two stages:
 
-1. A `ScriptMachine` carries the messages, and begins a new *attempt* whenever a member has started again. Its script
-   runs the study on a new engine, writes the answer to disk, and only then shows the engine's hash *chain* to all.
-2. Once all have shown the same chain, this member has *agreed*. It drops the script machine, so that it makes no
-   further attempt: a cheater would get a second answer. It stays a little, and says `AGREED` to all.
+1. Computing. `_attempt` is a *script*: a generator that yields what to send, receive and store. A `ScriptMachine` runs
+   it, and runs it anew whenever a member has restarted. The script evaluates the circuit, writes the answer to disk,
+   and only then compares its chain with the other members'.
+2. Agreed. Once all chains are equal, the script machine gets no more inputs, because another attempt would give a
+   cheating member a second answer. This member repeats `AGREED` to all, until they have said so too or `LINGER` is
+   over.
 
-A member that hears `AGREED` takes its own answer with that chain, also one from before a crash. These are the rules of
-`gossip/study/machine.py`.
+A member that hears `AGREED` while it computes takes its stored answer with that chain, even one from before a crash.
+`gossip/study/machine.py` ends in the same way. docs/design/shares.md is the specification.
 """
 
 from collections.abc import Callable, Sequence
@@ -38,14 +42,14 @@ class SharesMachine:
     """One member's part in a study on shares.
 
     Args:
-        party: who takes part. Holders and dealer are the first members of its roster.
+        party: who takes part. The order of its members decides their roles in the computation; see `roles_among`.
         suite: the charter's cipher suite.
-        study: begins the study anew. Its result is this member's answer.
+        study: returns a new circuit for each attempt. The circuit's result is this member's answer.
         entropy: returns so many secret random bytes.
-        colluders: so many members together must learn nothing from their shares.
-        secret: see `StudyMember`. It must be on the member's disk.
+        colluders: the largest number of members that must learn nothing even if they pool their shares.
+        secret: this member's seed for random draws that a restart must repeat. It must be on the member's disk.
         earlier: the answers that earlier starts have written. Other members may have agreed on one of them.
-        tell: takes reports of progress.
+        tell: is called with reports of progress.
 
     Attributes:
         agreed: the answer, once all members have shown the same chain.
@@ -70,7 +74,7 @@ class SharesMachine:
         self._member = replace(party.member(suite, entropy, tell), secret=secret)
         self._roles = roles_among(self._member.place, self._member.members, colluders)
         self._others = {peer: name for peer, name in party.names.items() if peer != party.me}
-        self._scripts = ScriptMachine(
+        self._script_machine = ScriptMachine(
             party.charter,
             self._others,
             entropy(INCARNATION_BYTES),
@@ -104,13 +108,14 @@ class SharesMachine:
     # 1. Computing
 
     def _compute(self, input: m.Input, now: float) -> list[m.Effect]:
-        effects = self._scripts.handle(input, Seconds(now))
-        if self._scripts.result is not None:
-            # Its last effects can go: all others have their answers on disk, so `AGREED` is all that they need.
-            return self._agree(self._scripts.result, now)
-        if isinstance(self._scripts.error, Unreachable):
-            # For a study that is final, like any failure. Another start would give a cheater another try.
-            error = RoundFailed(str(self._scripts.error))
+        effects = self._script_machine.handle(input, Seconds(now))
+        if self._script_machine.result is not None:
+            # `effects` is dropped. All others have their answers on disk by now, so `AGREED` is all that they need.
+            return self._agree(self._script_machine.result, now)
+        if isinstance(self._script_machine.error, Unreachable):
+            # A job that ends with `Unreachable` may be started again. A study must not: a cheater would get another
+            # try.
+            error = RoundFailed(str(self._script_machine.error))
             return [m.Finish(error) if isinstance(effect, m.Finish) else effect for effect in effects]
         return effects
 
@@ -118,10 +123,12 @@ class SharesMachine:
         """Run the study with new keys, and return its answer once all members have shown the same chain."""
         engine = Engine(self._roles, self._suite, self._party.charter, self._member.entropy, self._member.secret)
         content = yield from run_circuit(engine, self._study(self._member), list(self._party.names.values()))
+        # A study of sums records their number as `round`. Here, the number of openings of shared values stands there.
         answer = Answered(Round(engine.openings), engine.chain, content)
         # The answer is written first. Then no member that crashes now needs anybody else's copy.
         yield Keep(answer)
         self._answers[answer.chain] = answer
+        # Send this member's chain to all, then read theirs. `read_tag` raises if one differs.
         for name in self._others.values():
             yield Write(name, tag_of(engine))
         for name in self._others.values():
@@ -142,6 +149,7 @@ class SharesMachine:
         return [*self._say_agreed(answer, now), *self._finish_if_all_agree()]
 
     def _linger(self, answer: Answered, input: m.Input, now: float) -> list[m.Effect]:
+        """Handle an input after the agreement: repeat `AGREED` now and then, until it is time to leave."""
         if isinstance(input, m.BulkOffered):
             return [m.RefuseBulk("the study has ended")]
         if isinstance(input, m.StopRequested) or now >= self._leave_at:

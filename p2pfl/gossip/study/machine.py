@@ -1,18 +1,22 @@
-"""Masked sums in sequence among fixed members, as a machine without I/O. docs/design/studies.md specifies it.
+"""One member's part in a study of masked sums, as a machine without I/O. docs/design/studies.md specifies it.
 
-A member goes through these stages. `_awaited` says in which it is:
+A *study* is a statistical analysis that needs one sum over all members after another. Each member hides its numbers,
+as 64-bit *words*, under masks that cancel in the sum. A driver passes each input to `StudyMachine.handle`, and carries
+out the effects that it returns. The stages are named after the `Topic` of the messages that the member waits for:
 
 1. `KEY`: it collects a public key from every member. With all keys it begins an *attempt*, one run of the study.
-2. None: the study computes this member's masked words for the next sum (`attempt.py`).
+2. No topic: the study computes this member's masked words for the next sum (`attempt.py`).
 3. `UPLOAD`: it sends those words, and adds up the others'. A small sum goes whole to everybody, and is then complete.
-4. `RESULT`: a large sum is cut into a piece for each member, who adds it up and sends that result to all.
+4. `RESULT`: a large sum is cut into a *piece* for each member, who adds it up and sends that result to all.
    Stages 2 to 4 repeat for each sum. An upload or a result is called a *part*.
 5. `END`: it has written its answer, and compares *chains*: the hashes over all that each member has seen.
 6. `AGREED`: all chains are equal. It stays a little for members that do not know this yet.
 
-Unlike a round of training, a sum does not survive the loss of a member: two sums over the same rows that differ by one
-member would be that member's numbers. A member that starts again shows a new key, and then all begin a new attempt at
-the first sum, with new masks.
+Parts and `END` carry a *tag*: the attempt's id and the sender's chain so far. Different tags within an attempt end the
+study. The field `round` of a message is the number of the sum; only in a `KEY` it counts the sender's earlier starts.
+
+A sum does not survive the loss of a member: two sums over the same rows that differ by one member would reveal that
+member's numbers. So a member that restarts sends a new key, and all begin a new attempt at the first sum.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -47,7 +51,7 @@ LONGEST_PAUSE = 30.0
 LINGER = 10.0
 """Seconds for which a member that has the answer stays for those that do not."""
 EARLY_BYTES = 32 << 20
-"""The bytes, of all other members together, that are taken of a sum whose size this member does not know yet."""
+"""How many bytes this member accepts, from all others together, for a sum whose size it does not know yet."""
 Tell = Callable[[str, int, int], None]
 """Takes a study's reports of its progress; see `StudyMember`."""
 
@@ -78,6 +82,25 @@ class Party:
         place = list(self.names).index(self.me)
         expand = partial(_expand, suite)
         return StudyMember(self.names[self.me], place, len(self.names), self.min_rows, entropy, expand, tell)
+
+
+@dataclass
+class _Wait:
+    """The present stage of a member.
+
+    Attributes:
+        topic: what it waits for from the others; None while it computes, or writes its answer.
+        since: when the stage began.
+        next_request_after: after how many seconds in this stage it next asks for what is missing.
+    """
+
+    topic: Topic | None
+    since: float = 0.0
+    next_request_after: float = 0.0
+
+    @property
+    def is_for_parts(self) -> bool:
+        return self.topic in (Topic.UPLOAD, Topic.RESULT)
 
 
 class StudyMachine:
@@ -114,13 +137,7 @@ class StudyMachine:
         self._member = party.member(suite, entropy, tell)
         self._keys = Keys(suite, me, party.start, entropy(32))
         self._has_failed = False
-
-        # The stage, and how long it has lasted
-        self._awaited: Topic | None = Topic.KEY
-        """What this member waits for from the others; None while it computes or writes."""
-        self._waiting_since = 0.0
-        self._next_request_after = 0.0
-        """After how many seconds of waiting this member next asks for what is missing."""
+        self._wait = _Wait(Topic.KEY)
         self._heard_at: dict[PeerId, float] = {}
 
         # The attempt and its present sum
@@ -132,8 +149,8 @@ class StudyMachine:
         self._pieces: list[Array] = []
         """This member's masked words, whole or in pieces. The piece that it adds up is replaced by the result."""
         self._parts = Parts()
-        self._postponed: set[PeerId] = set()
-        """Whose part of the next sum was refused, because it came early and was large."""
+        self._refused_senders: set[PeerId] = set()
+        """The members whose upload was refused because it came early and was large. They are asked for it again."""
 
         # The end
         self._answers = {each.chain: each for each in earlier}
@@ -151,10 +168,6 @@ class StudyMachine:
     def _work_key(self) -> str:
         """The key of `Compute` and `Persist`. It tells this attempt's work from that of an earlier one."""
         return self._attempt_id.hex()
-
-    @property
-    def _awaits_parts(self) -> bool:
-        return self._awaited in (Topic.UPLOAD, Topic.RESULT)
 
     def handle(self, input: m.Input, now: Seconds) -> list[m.Effect]:
         """See `p2pfl.core.machine.Machine`."""
@@ -175,14 +188,15 @@ class StudyMachine:
             case m.Computed(key, Masked() | Ended() as result) if key == self._work_key and self.agreed is None:
                 return self._upload(result, now) if isinstance(result, Masked) else self._write_answer(result)
             case m.Persisted(key) if key == self._work_key and self.agreed is None:
-                self._wait_for(Topic.END, now)
+                self._wait = _Wait(Topic.END, since=now)
                 return [*self._signs_of_life(), *self._compare_ends(now)]
             case m.LinkUp(peer):
-                self._next_request_after = 0.0
+                self._wait.next_request_after = 0.0
                 return [self._sign_of_life(peer)]
-            case m.Started() | m.TimerFired():
-                if isinstance(input, m.Started):
-                    self._waiting_since = now
+            case m.Started():
+                self._wait.since = now
+                return [m.SetTimer("tick", Seconds(now + TICK))]
+            case m.TimerFired():
                 return [m.SetTimer("tick", Seconds(now + TICK)), *self._tick(now)]
             case m.WorkFailed(error):
                 return self._fail(error)
@@ -199,26 +213,36 @@ class StudyMachine:
         if self.agreed is not None:
             return []  # A member with an answer takes no new key: a cheater would get a second answer.
         if message.topic == Topic.KEY:
-            return self._take_key(peer, message.round, body, now)
+            return self._take_key(peer, start=message.round, public=body, now=now)
         if message.topic == Topic.WANT and len(body) == 1:
-            sending = self._parts.sent.get(PartKey(peer, message.round, topic=body[0]))
-            return [] if sending is None else [sending]
+            return self._send_again(PartKey(peer, message.round, topic=body[0]))
         if message.topic == Topic.END and attempt_of(body) == self._attempt_id:
-            self._end_tags[peer] = body
-            # A member that ends without a sum that this one is still making has seen something else.
-            is_early = self._awaits_parts and message.round <= self._sum_number
-            return self._fail_as_different(peer) if is_early else self._compare_ends(now)
+            return self._take_end(peer, tag=body, sum_count=message.round, now=now)
         if message.topic == Topic.STOP:
-            silent = [name for place, name in enumerate(self._party.names.values()) if place in body]
-            why = f"it heard nothing from {', '.join(silent)}" if silent else "its own message says why"
-            return self._fail(RoundFailed(f"{self._party.names[peer]} has ended the study: {why}"), body)
+            return self._take_stop(peer, silent_places=body)
         return []
+
+    def _send_again(self, part: PartKey) -> list[m.Effect]:
+        sending = self._parts.sent.get(part)
+        return [] if sending is None else [sending]
+
+    def _take_end(self, peer: PeerId, tag: bytes, sum_count: int, now: float) -> list[m.Effect]:
+        self._end_tags[peer] = tag
+        # A member that ends without a sum that this one is still making has seen something else.
+        is_early = self._wait.is_for_parts and sum_count <= self._sum_number
+        return self._fail_as_different(peer) if is_early else self._compare_ends(now)
+
+    def _take_stop(self, peer: PeerId, silent_places: bytes) -> list[m.Effect]:
+        """Fail because `peer` has given up. Each byte of `silent_places` is the roster index of a member it blames."""
+        silent = [name for place, name in enumerate(self._party.names.values()) if place in silent_places]
+        why = f"it heard nothing from {', '.join(silent)}" if silent else "its own message says why"
+        return self._fail(RoundFailed(f"{self._party.names[peer]} has ended the study: {why}"), silent_places)
 
     # Keys
 
     def _take_key(self, peer: PeerId, start: int, public: bytes, now: float) -> list[m.Effect]:
         if not self._keys.is_new(peer, start):
-            return []  # Never return to an old key: its masks have served.
+            return []  # An old key would give the same masks again, which must never be used twice.
         if start >= MAX_STARTS:
             return self._fail(RoundFailed(f"{self._party.names[peer]} has started {start + 1} times; propose it anew"))
         try:
@@ -245,7 +269,7 @@ class StudyMachine:
 
     def _compute(self, total: Array | None, now: float) -> list[m.Effect]:
         """Let the study go on with the total of the last sum, or begin if there is none."""
-        self._wait_for(None, now)
+        self._wait = _Wait(None, since=now)
         if self._attempt is None:
             return []
         size = self._party.table_bytes + (0 if total is None else total.nbytes)
@@ -254,32 +278,36 @@ class StudyMachine:
     def _upload(self, masked: Masked, now: float) -> list[m.Effect]:
         self._tag = self._attempt_id + masked.chain
         self._pieces = masked.pieces
-        self._wait_for(Topic.UPLOAD, now)
+        self._wait = _Wait(Topic.UPLOAD, since=now)
         uploads = [self._send_part(peer, Topic.UPLOAD, self._piece_for(peer)) for peer in self._others]
-        requests = [self._request(peer, Topic.UPLOAD) for peer in self._others if peer in self._postponed]
-        self._postponed = set()
+        requests = [self._request(peer, Topic.UPLOAD) for peer in self._others if peer in self._refused_senders]
+        self._refused_senders = set()
         return [*uploads, *requests, *self._add_up(now)]
 
     def _piece_for(self, peer: PeerId) -> Array:
         """Return the piece of this member's words that `peer` adds up: all of them, if the sum is not cut."""
         return self._pieces[self._roster.index(peer)] if len(self._pieces) > 1 else self._pieces[0]
 
-    def _piece_like(self, sender: PeerId, topic: int) -> Array:
-        """Return the piece of this member's words that has the shape of the sender's upload or result."""
+    def _matching_piece(self, sender: PeerId, topic: int) -> Array:
+        """Return the piece of this member's words whose shape a received part must have.
+
+        An upload is for the piece that this member adds up, and a result for the piece that its sender adds up.
+        """
         return self._piece_for(self._party.me if topic == Topic.UPLOAD else sender)
 
     def _answer_offer(self, peer: PeerId, message: Message) -> list[m.Effect]:
-        """Check a part's size before memory is allocated for it."""
+        """Accept or refuse a part by its header, before memory is allocated for it."""
         if not isinstance(message, JobMessage) or not self._is_wanted(message):
             return [m.RefuseBulk("not needed")]
-        if self._is_under_way(message):
-            if message.length != self._piece_like(peer, message.topic).nbytes:
+        if self._is_of_running_sum(message):
+            if message.length != self._matching_piece(peer, message.topic).nbytes:
                 return [m.RefuseBulk("it has another size"), *self._fail_as_different(peer)]
             return [m.AcceptBulk()]
-        # Faster members are always early, and a refused part travels twice. So one like the last is taken, too.
+        # This member has not computed its own words for that sum yet, so it cannot check the size. That is usual with
+        # faster members, and a refused part has to be sent twice. So accept a modest size, or up to twice the last one.
         last_bytes = self._piece_for(self._party.me).nbytes if self._pieces else 0
         if message.length > max(EARLY_BYTES // len(self._others), 2 * last_bytes):
-            self._postponed.add(peer)
+            self._refused_senders.add(peer)
             return [m.RefuseBulk("its size is not known yet")]
         return [m.AcceptBulk()]
 
@@ -291,27 +319,28 @@ class StudyMachine:
             # The sender may have got the last key before this member, and be at the first sum of the next attempt.
             return message.topic == Topic.UPLOAD and message.round == FIRST_SUM
         if message.topic == Topic.RESULT:
-            return self._is_under_way(message)
+            return self._is_of_running_sum(message)
         if message.topic != Topic.UPLOAD:
             return False
         if message.round == self._sum_number:
-            return self._awaited is not Topic.RESULT  # By that stage, the uploads are added up.
+            return self._wait.topic is not Topic.RESULT  # By that stage, the uploads are added up.
         return message.round == self._sum_number + 1
 
-    def _is_under_way(self, message: JobMessage) -> bool:
+    def _is_of_running_sum(self, message: JobMessage) -> bool:
         """Return whether a part is of the sum for which this member has sent its own, so that it knows the size."""
         is_of_this_sum = attempt_of(message.body) == self._attempt_id and message.round == self._sum_number
-        return is_of_this_sum and self._awaits_parts
+        return is_of_this_sum and self._wait.is_for_parts
 
     def _add_up(self, now: float) -> list[m.Effect]:
         """Once all awaited parts are here, check them; then add up the uploads, or join the results."""
-        topic = self._awaited
-        if topic is None or not self._awaits_parts or self._missing():
+        topic = self._wait.topic
+        if topic is None or not self._wait.is_for_parts or self._missing():
             return []
+        # In the stage `RESULT`, this member's own piece already holds its result.
         words = {self._party.me: self._piece_for(self._party.me)}
         for peer in self._others:
             part = self._parts.pop(PartKey(peer, self._sum_number, topic))
-            expected = self._piece_like(peer, topic)
+            expected = self._matching_piece(peer, topic)
             if part.tag != self._tag or len(part.payload) != expected.nbytes:
                 return self._fail_as_different(peer)
             words[peer] = np.frombuffer(part.payload, "<u8").reshape(expected.shape)
@@ -323,7 +352,7 @@ class StudyMachine:
     def _send_result(self, result: Array, now: float) -> list[m.Effect]:
         """Send all others the total of the piece that this member has added up, and wait for theirs."""
         self._pieces[self._member.place] = result
-        self._wait_for(Topic.RESULT, now)
+        self._wait = _Wait(Topic.RESULT, since=now)
         results = [self._send_part(peer, Topic.RESULT, result) for peer in self._others]
         return [*results, *self._add_up(now)]
 
@@ -342,7 +371,8 @@ class StudyMachine:
         return [m.Persist(self._work_key, answer)]
 
     def _compare_ends(self, now: float) -> list[m.Effect]:
-        if self._awaited is not Topic.END:
+        """Fail if a member has ended with another tag than this one, and agree once all have ended with the same."""
+        if self._wait.topic is not Topic.END:
             return []
         for peer, tag in self._end_tags.items():
             if tag != self._tag:
@@ -354,7 +384,7 @@ class StudyMachine:
         effects: list[m.Effect] = []
         if self.agreed is None:
             self.agreed = answer
-            self._wait_for(Topic.AGREED, now)
+            self._wait = _Wait(Topic.AGREED, since=now)
             effects += self._signs_of_life()
         if len(self._agreeing) == len(self._others):
             effects.append(m.Finish())
@@ -374,14 +404,9 @@ class StudyMachine:
 
     # Waiting
 
-    def _wait_for(self, topic: Topic | None, now: float) -> None:
-        self._awaited = topic
-        self._waiting_since = now
-        self._next_request_after = 0.0
-
     def _missing(self) -> list[PeerId]:
         """Return the members from which this one lacks what it waits for: a key, an end, or a part of this attempt."""
-        match self._awaited:
+        match self._wait.topic:
             case None:
                 return []
             case Topic.KEY:
@@ -393,13 +418,13 @@ class StudyMachine:
 
     def _tick(self, now: float) -> list[m.Effect]:
         """Give signs of life, ask for what is missing, and give up once the patience is spent."""
-        waited = now - self._waiting_since
+        waited = now - self._wait.since
         if waited < TICK:
             return []
         effects = self._signs_of_life()
         if self.agreed is not None:
             return [m.Finish()] if waited > LINGER else effects
-        if self._awaited is Topic.END:  # A member that has started again needs the key.
+        if self._wait.topic is Topic.END:  # A member that has started again needs the key.
             effects += [self._send_key(peer) for peer in self._others]
         missing = self._missing()
         if not missing:
@@ -421,12 +446,12 @@ class StudyMachine:
 
     def _due_requests(self, missing: list[PeerId], waited: float) -> list[m.Effect]:
         """Ask these members again, after longer and longer pauses, because a large part may still be on its way."""
-        if self._awaited is None or self._awaited is Topic.KEY:  # Keys come unasked, as signs of life.
+        if self._wait.topic is None or self._wait.topic is Topic.KEY:  # Keys come unasked, as signs of life.
             return []
-        if waited < self._next_request_after:
+        if waited < self._wait.next_request_after:
             return []
-        self._next_request_after = waited + min(waited, LONGEST_PAUSE)
-        return [self._request(peer, self._awaited) for peer in missing]
+        self._wait.next_request_after = waited + min(waited, LONGEST_PAUSE)
+        return [self._request(peer, self._wait.topic) for peer in missing]
 
     # Messages
 
@@ -437,9 +462,10 @@ class StudyMachine:
         return [self._sign_of_life(peer) for peer in self._others]
 
     def _sign_of_life(self, peer: PeerId) -> m.Effect:
+        """Repeat the latest of `KEY`, `END` and `AGREED`, which also makes up for a lost message."""
         if self.agreed is not None:
             return m.Send(peer, self._message(Topic.AGREED, self.agreed.chain))
-        if self._awaited is Topic.END:
+        if self._wait.topic is Topic.END:
             return m.Send(peer, self._message(Topic.END, self._tag))
         return self._send_key(peer)
 

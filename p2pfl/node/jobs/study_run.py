@@ -1,7 +1,11 @@
-"""Builds the machine that runs a study at this member, and keeps its answers in the job's folder.
+"""Builds the protocol machine that runs a study at this member, and keeps its answers in the job's folder.
 
-A study can start several times, so a member may compute more than one answer. Each is an *ending*, and is named by its
-*chain*, the hash of the run that led to it. In the end, the members agree on one chain.
+A *study* is a statistical analysis of all members' rows. Most studies consist of masked sums (`StudyMachine`); some
+compute on secret shares (`SharesMachine`). The job's *charter* is the description that all members have approved.
+
+When a member crashes, the study starts again, so a member may compute more than one answer. Each is stored as an
+*ending*, under its *chain*: a hash of the run that led to it. In the end, the members agree on one chain. The files
+are:
 
     endings/CHAIN   the number of sums, a line feed, and JSON: the answer, or `no_answer` with the reason
     chain.txt       the agreed chain, in hexadecimal
@@ -38,28 +42,30 @@ CHAIN_FILE = "chain.txt"
 
 
 def study_machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine | SharesMachine:
-    """Read this member's rows, count a start of the study, and return its machine."""
+    """Read this member's rows, record on disk that the study starts once more, and return its machine."""
     charter = job.charter
     verify_engine(job)
     study = charter.study
-    own = _exact_sums(job) if charter.rho is None else noisy_sums(job, charter.rho)
+    # `rho` is the budget of differential privacy. Without one, the sums get no noise.
+    sums = _exact_sums(job) if charter.rho is None else noisy_sums(job, charter.rho)
 
     def answer(member: StudyMember) -> Sums[bytes]:
+        """Run the study as a generator, which the machine drives from sum to sum; return the ending as JSON."""
         try:
-            ending: dict[str, Any] = (yield from own.begin(member)).to_json(models=True)
-        except NoAnswer as error:  # All members find it, and end in the usual way.
+            ending: dict[str, Any] = (yield from sums.begin(member)).to_json(models=True)
+        except NoAnswer as error:  # All members reach the same refusal, and agree on it as on an answer.
             ending = {"no_answer": str(error)}
         return json.dumps(ending, allow_nan=False).encode()
 
     names = dict(zip(charter.roster(), charter.names(), strict=True))
     me = charter.roster()[charter.names().index(job.member)]
-    # By this size the driver decides whether a step needs a thread. A study's step takes longer than a training's for
-    # the same bytes, hence the factor.
-    size = 16 * own.table_bytes
-    party = Party(charter.hash(), me, names, study.min_rows, own.start, size)
+    # Computations above some size run in a thread, and that size was chosen for training. A study takes longer for the
+    # same bytes, so it reports more.
+    size = 16 * sums.table_bytes
+    party = Party(charter.hash(), me, names, study.min_rows, start=sums.start, table_bytes=size)
     cipher_suite = suite(charter.security.suite)
     earlier = endings_in(job.folder)
-    if own.secret is None:
+    if sums.secret is None:  # Only a study on shares has a secret.
         return StudyMachine(party, cipher_suite, answer, os.urandom, earlier, runtime.progress)
     return SharesMachine(
         party,
@@ -67,23 +73,26 @@ def study_machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMach
         answer,
         os.urandom,
         colluders=study.colluders,
-        secret=own.secret,
+        secret=sums.secret,
         earlier=earlier,
         tell=runtime.progress,
     )
 
 
 def _exact_sums(job: OwnJob[StudyCharter]) -> OwnSums:
+    """Read this member's rows for a study without noise, and record the start."""
     study = with_model_in(job.charter.study, job.files)
     prepared, _ = prepared_rows(job, job.charter.study, job.charter.columns)
-    # The secret is on the disk before the first start is counted. So a later start can tell that it is lost.
+    # A study on shares derives its random draws from a secret, so that a restart repeats them. The secret is written
+    # before the first start is recorded: a later start that finds none then knows that it was lost.
     secret = secret_of_draws(job.folder, prepared.rows) if study.on_shares else None
     table_bytes = sum(column.values.nbytes for column in prepared.rows.values())
-    return OwnSums(partial(study.run, prepared=prepared), count_start(job, prepared), table_bytes, secret)
+    earlier_starts = count_start(job, prepared)
+    return OwnSums(partial(study.run, prepared=prepared), earlier_starts, table_bytes, secret)
 
 
 def keep_agreed(folder: Path, answer: Answered) -> None:
-    """Write down on which answer all have agreed. The study never starts again, so its secret goes."""
+    """Write down on which answer all have agreed. The study never starts again, so its secret is deleted."""
     write_atomic(folder / CHAIN_FILE, answer.chain.hex().encode())
     (folder / SECRET_FILE).unlink(missing_ok=True)
 
@@ -94,21 +103,22 @@ def endings_in(folder: Path) -> list[Answered]:
 
 
 def keep_ending(folder: Path, record: Record) -> None:
-    """Write an answer of the study's machine durably."""
+    """Write an ending durably. Of the records that the machine asks to persist, only `Answered` is one."""
     if isinstance(record, Answered):
         (folder / ENDINGS_FOLDER).mkdir(exist_ok=True)
         write_atomic(folder / ENDINGS_FOLDER / record.chain.hex(), b"%d\n%s" % (record.round, record.answer), 0o600)
 
 
 def _ending(path: Path) -> Answered:
-    sums, _, answer = path.read_bytes().partition(b"\n")
-    return Answered(Round(int(sums)), bytes.fromhex(path.name), answer)
+    """Read the file of an ending. `Answered.round` is the number of sums that the study took."""
+    sum_count, _, answer = path.read_bytes().partition(b"\n")
+    return Answered(Round(int(sum_count)), bytes.fromhex(path.name), answer)
 
 
 def agreed_answer(job: OwnJob[StudyCharter]) -> Answer:
     """Return this member's answer under the chain on which all have agreed."""
     try:
-        chain = bytes.fromhex((job.folder / CHAIN_FILE).read_text())  # raises for any text that could be a path
+        chain = bytes.fromhex((job.folder / CHAIN_FILE).read_text())  # so only hex digits enter the path
         ending = _ending(job.folder / ENDINGS_FOLDER / chain.hex())
         values = json.loads(ending.answer)
     except (OSError, ValueError) as error:
