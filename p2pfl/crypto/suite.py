@@ -7,8 +7,8 @@
 | `gm` | SM2 | SM3 | SM4-GCM | SM4-CTR | Ed25519 and SM2 |
 
 The suites `sm4` and `gm` use GM/T algorithms, but none of the libraries is a certified module. Several libraries can
-serve each cipher. A suite uses only libraries that pass the known-answer tests, and of these the fastest. All give the
-same bytes. Whether a cipher runs in constant time depends on its library.
+serve each cipher; a `Provider` wraps one of them. A suite uses only libraries that pass the known-answer tests, and of
+these the fastest. All give the same bytes. Whether a cipher runs in constant time depends on its library.
 """
 
 import hashlib
@@ -55,7 +55,8 @@ __all__ = [
 ]
 
 _LIBRARIES = ("libgcrypt", "openssl")
-# Without a clock, the first library is used: the faster one on an x86 core with AVX-512 and GFNI, in pieces of 256 KiB.
+# The order of preference, for when the libraries are not timed on this machine. The first was the faster one on an x86
+# core with AVX-512 and GFNI, in pieces of 256 KiB.
 _AEAD_ORDER = {Cipher.AES_256: ("openssl", "libgcrypt"), Cipher.SM4: _LIBRARIES}
 _KEYSTREAM_ORDER = {Cipher.AES_256: _LIBRARIES, Cipher.SM4: _LIBRARIES}
 
@@ -77,7 +78,10 @@ class Suite(Protocol):
 
     @property
     def compiled_keystream(self) -> int | None:
-        """The `algorithm` with which `p2pfl.crypto.loops.Loops.mask` gives `keystream`; None if it cannot."""
+        """The cipher's number in the library that computes `keystream`; None if compiled code cannot call the library.
+
+        `p2pfl.crypto.loops.Loops.mask` takes this number as its `algorithm`, and then generates masks without Python.
+        """
 
     def hash(self, data: Buffer) -> bytes:
         """Return the 32-byte hash."""
@@ -145,13 +149,13 @@ class CipherSuite:
 
     @property
     def aead_provider(self) -> Provider:
-        """The library that encrypts messages; with AES, the long ones."""
-        return _serving(fastest_aead, self.aead_providers, self.terms.cipher, self.clock)
+        """The library that encrypts messages. With AES, short messages may use another; see `aead`."""
+        return _chosen_provider(fastest_aead, self.aead_providers, self.terms.cipher, self.clock)
 
     @property
     def keystream_provider(self) -> Provider:
-        """The library that expands masks."""
-        return _serving(fastest_keystream, self.keystream_providers, self.terms.cipher, self.clock)
+        """The library that generates keystreams, from which the masks of secure sums are made."""
+        return _chosen_provider(fastest_keystream, self.keystream_providers, self.terms.cipher, self.clock)
 
     @cached_property
     def compiled_keystream(self) -> int | None:
@@ -186,7 +190,8 @@ class CipherSuite:
         first = self.aead_providers[0]
         fastest = self.aead_provider
         if cipher is Cipher.AES_256 and fastest is not first:
-            return BySize(first.aead(cipher, key), partial(fastest.aead, cipher, key))
+            # The libraries were timed on long messages. Short ones stay with the first, whose calls cost the least.
+            return BySize(short=first.aead(cipher, key), make_long=partial(fastest.aead, cipher, key))
         return fastest.aead(cipher, key)
 
     def keystream(self, key: bytes) -> Keystream:
@@ -228,16 +233,17 @@ def _suite(name: str, providers: tuple[Provider, ...], clock: Clock | None) -> C
     try:
         hashes.Hash(terms.hash_algorithm)
     except UnsupportedAlgorithm as error:
-        raise _lacking(name, terms.hash_name) from error
+        raise _missing_algorithm(name, terms.hash_name) from error
     cipher = terms.cipher
-    aead = _all_right(is_right_aead, cipher, _AEAD_ORDER[cipher], providers)
-    keystream = _all_right(is_right_keystream, cipher, _KEYSTREAM_ORDER[cipher], providers)
+    aead = _passing_providers(is_right_aead, cipher, _AEAD_ORDER[cipher], providers)
+    keystream = _passing_providers(is_right_keystream, cipher, _KEYSTREAM_ORDER[cipher], providers)
     if not aead or not keystream:
-        raise _lacking(name, f"{cipher}-{'CTR' if aead else 'GCM'}")
+        missing_mode = "CTR" if aead else "GCM"
+        raise _missing_algorithm(name, f"{cipher}-{missing_mode}")
     return CipherSuite(name, terms, aead, keystream, clock)
 
 
-def _all_right(
+def _passing_providers(
     is_right: Callable[[Provider, Cipher], bool], cipher: Cipher, order: Sequence[str], providers: Sequence[Provider]
 ) -> tuple[Provider, ...]:
     """Return the providers that pass the known-answer test `is_right`, in the `order` of their names."""
@@ -246,7 +252,7 @@ def _all_right(
 
 
 @cache
-def _serving(
+def _chosen_provider(
     fastest: Callable[[Sequence[Provider], Cipher, Clock], Provider],
     providers: tuple[Provider, ...],
     cipher: Cipher,
@@ -256,7 +262,7 @@ def _serving(
     return providers[0] if clock is None else fastest(providers, cipher, clock)
 
 
-def _lacking(name: str, algorithm: str) -> InvalidConfig:
+def _missing_algorithm(name: str, algorithm: str) -> InvalidConfig:
     return InvalidConfig(
         f"the suite {name} needs {algorithm}, which no library on this machine computes correctly; "
         "install cryptography from its wheel, or libgcrypt 1.9 or later"

@@ -1,8 +1,16 @@
-"""Both sides of the protocol with which members pass a draft on, over an authenticated stream.
+"""The server and the client of the protocol by which members exchange a draft, over an authenticated stream.
 
-Two copies become one: the asking member takes over what the other one has, and gives it what it lacks. So every join
-and every signature reaches all members, whoever can reach whom. The *state* of a copy is a hash of all that is in it,
-so equal copies are not sent. Members also ask here for a draft's files, and for each other's last averages.
+The *charter* is the document in which the members agree on who takes part and what is trained. It is a *draft* until
+all have signed it. Each member has a copy, to which it adds its entry and its signature. In `exchange`, the client
+fetches the server's copy, merges it into its own, and sends the result back. So every addition reaches all members,
+even if not all can reach each other. The *state* of a copy is a hash of its content; equal copies are not sent.
+
+    request         answer               purpose
+    DraftRequest    DraftText            get the server's copy
+    DraftOffer      Verdict              give the server a copy to merge
+    FileRequest     FileSize, the bytes  get a file that comes with the draft, or an averaged model
+    StartRequest    StartAnswer          ask with which model the server's member begins a training
+    ResultRequest   StartAnswer          ask with which model it ended one, which is described in the same way
 """
 
 import os
@@ -65,27 +73,32 @@ class NoSuchFile(InvalidConfig):
 
 
 class DraftStores(Protocol):
-    """The drafts of a member: one `DraftStore`, or all of a `p2pfl.node.charter.change_exchange.ChangeExchange`."""
+    """Where the server finds a member's drafts.
+
+    A first charter has one draft, in a `DraftStore`. Later, several changes may be proposed at once, each with a draft;
+    `p2pfl.node.charter.change_exchange.ChangeExchange` has those.
+    """
 
     def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
-        """Return the draft that is meant by a peer whose copy is in the state `known`; None if it may have none."""
+        """Return the draft to serve to `peer`, whose copy has the state `known`; None if there is none for it."""
 
     def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
-        """Add a copy to its draft, and return the result."""
+        """Merge the sender's copy into the matching draft here, and return the result."""
 
 
 class DraftServer:
     """Answers questions about a draft on this member's disk, and about its averages.
 
     Args:
-        stores: the drafts; None if this member passes none on now.
-        averages: None if it has no charter with a training in force.
-        in_force: the charter under which this member's peer runs, for members who lack its last signatures.
+        stores: this member's drafts; None if it serves none.
+        averages: the averaged models that it may hand out; None if no training has been agreed on.
+        in_force: the fully signed charter that this member runs under, if any. It is sent to members whose copy of it
+            still lacks signatures.
 
     Attributes:
-        states: the state in which each member's draft was last known to be; see `state_of`.
-        know_start: the members who were told with which model this one begins.
-        were_sent: the members who were sent an average or its proof.
+        states: for each member, the state of its copy according to its last request.
+        know_start: the members whose `StartRequest` was answered.
+        were_sent: the members who were sent an averaged model, or the file that proves its origin.
     """
 
     def __init__(
@@ -97,6 +110,7 @@ class DraftServer:
         self._hash_in_force = None if in_force is None else in_force.hash()
         """Computed once, because each question of each member is compared with it."""
         self._allowances: dict[PeerId, Allowance] = {}
+        """The rate limit of each member."""
         self.states: dict[PeerId, bytes] = {}
         self.know_start: set[PeerId] = set()
         self.were_sent: set[PeerId] = set()
@@ -115,37 +129,39 @@ class DraftServer:
 
     async def _answer(self, stream: DuplexStream, question: Message, allowance: Allowance) -> None:
         peer = stream.peer
-        charter = self._in_force
         match question:
-            # `known` is ordinarily the state of the member's copy. If it is the hash of the charter in force instead,
-            # the member lacks that charter's last signatures.
-            case DraftRequest(known) if charter and known == self._hash_in_force and peer in charter.roster():
-                await send(stream, DraftText(render_charter(charter)))
             case DraftRequest(known):
-                self.states[peer] = known
-                store = self._store_for(peer, known)
-                draft = None if store is None else store.read()
-                if draft is None or state_of(draft) == known:
-                    await send(stream, DraftText(""))  # nothing new
-                else:
-                    await send(stream, DraftText(render_charter(draft)))
+                await send(stream, DraftText(self._text_for(peer, known)))
             case DraftOffer(text):
                 await allowance.spend(OFFER_COST)
-                reason = await trio.to_thread.run_sync(self._take, text, peer)
+                reason = await trio.to_thread.run_sync(self._merge, text, peer)
                 await send(stream, Verdict(reason[:LONGEST_REASON]))
             case FileRequest(name):
                 await self._give_file(stream, name, allowance)
             case StartRequest():
-                start = await trio.to_thread.run_sync(start_in, self._average(START_FILE, peer))
+                start = await trio.to_thread.run_sync(start_in, self._average_file(START_FILE, peer))
                 await send(stream, StartAnswer(start))
                 self.know_start.add(peer)
             case ResultRequest():
-                result = await trio.to_thread.run_sync(start_in, self._average(AVERAGE_FILE, peer))
+                result = await trio.to_thread.run_sync(start_in, self._average_file(AVERAGE_FILE, peer))
                 await send(stream, StartAnswer(result))
+
+    def _text_for(self, peer: PeerId, their_state: bytes) -> str:
+        """Return the charter or draft that answers a `DraftRequest`, as TOML; empty if there is nothing new."""
+        charter = self._in_force
+        # To get the missing signatures of the charter in force, a member sends that charter's hash in place of a state.
+        if charter and their_state == self._hash_in_force and peer in charter.roster():
+            return render_charter(charter)
+        self.states[peer] = their_state
+        store = self._store_for(peer, their_state)
+        draft = None if store is None else store.read()
+        if draft is None or state_of(draft) == their_state:
+            return ""
+        return render_charter(draft)
 
     async def _give_file(self, stream: DuplexStream, name: str, allowance: Allowance) -> None:
         """Send the average of this name, or else the draft's file, if the member may have it."""
-        average = self._average(name, stream.peer)
+        average = self._average_file(name, stream.peer)
         store = self._store_for(stream.peer)
         if average is not None:
             await _send_file(stream, average, allowance)
@@ -156,11 +172,11 @@ class DraftServer:
     def _store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
         return None if self._stores is None else self._stores.store_for(peer, known)
 
-    def _average(self, name: str, peer: PeerId) -> Path | None:
+    def _average_file(self, name: str, peer: PeerId) -> Path | None:
         return None if self._averages is None else self._averages.file_for(name, peer)
 
-    def _take(self, text: str, sender: PeerId) -> str:
-        """Add a copy to its draft; return why that was refused, or an empty text."""
+    def _merge(self, text: str, sender: PeerId) -> str:
+        """Merge an offered copy into its draft; return the reason for a refusal, or an empty text on success."""
         store = self._store_for(sender)
         if self._stores is None:
             return "there is no draft here"
@@ -168,7 +184,7 @@ class DraftServer:
         try:
             self._stores.take(parse_any_charter(text, copy), sender)
         except InvalidConfig as error:
-            # The sender reads this, and must not learn our paths.
+            # The sender will read this message. So word it from the sender's side, and take our file's path out of it.
             error.rename(copy, "ours")
             if store is not None:
                 error.rename(str(store.path), "their copy")
@@ -256,7 +272,7 @@ async def exchange(stream: DuplexStream, store: DraftStore) -> bytes:
 
 
 async def fetch_file(stream: DuplexStream, name: str, path: Path, sha256: str | None, largest: int = MAX_FILE) -> None:
-    """Copy a file beside a member's draft to `path`.
+    """Download a file from a member to `path`: one that comes with its draft, or an averaged model.
 
     Args:
         stream: to the member.

@@ -7,7 +7,9 @@ The header is authenticated with its record. A record with the rekey bit is the 
 replace the key of that direction after it. If a record cannot be decrypted, the connection ends, and nothing of the
 record is delivered.
 
-The handshake, and the decision who may connect, are in `channel`.
+`channel` makes the handshake, decides who may connect, and then creates a `Channel`. Above it runs the stream
+multiplexer (`yamux`), which cuts the data of its streams into *frames* and sends these as the plaintext of records.
+All models pass through here, so the code avoids copies, system calls and switches between tasks where it can.
 """
 
 import contextlib
@@ -46,19 +48,20 @@ MAX_RECORD = MAX_PLAINTEXT + OVERHEAD
 """Largest record, in bytes."""
 
 MAX_WRITE = MAX_RECORD + 1024
-"""Most bytes that are encrypted before they are sent. The record with a frame's header fits in before the largest one:
-sent alone, it would cost both ends a system call and a turn of their loops."""
+"""Most bytes that are encrypted before they are sent. The multiplexer sends a large frame as two records, a tiny one
+with its header and a large one with its data. The extra 1024 bytes let both go out in one system call."""
 
 EARLY_PLAINTEXT = 1024
 """Largest plaintext until both ends have accepted each other. The verdict has one byte; the rest is for later
 versions."""
 
-Place = Callable[[int], memoryview | None]
-"""Given the length of a plaintext, returns writable memory of that length to decrypt it into, or None."""
+Destination = Callable[[int], memoryview | None]
+"""A callback by which a reader has a record decrypted straight into its own memory, to save a copy. It gets the length
+of the plaintext, and returns writable memory of that length, or None to use the channel's buffer."""
 
 
-def anywhere(size: int) -> None:
-    """Return None: the `Place` for records that may be decrypted anywhere."""
+def no_destination(size: int) -> None:
+    """Return None: the `Destination` of a reader that offers no memory."""
     del size
 
 
@@ -120,18 +123,19 @@ class Channel(BaseSession):
         self._sending: CipherState = session.sending
         self._rekeyed_at = trio.current_time()
         self._write_lock = Turn()
+        """A cheaper `trio.Lock`, held by the task that writes."""
         self._sealed = WorkBuffer()
         """Records are encrypted into this."""
         self._bytes_since_checkpoint = 0
         """Bytes that were sent since other tasks last had a turn."""
         self.unsent = b""
-        """What the socket has not taken of a record from `write_now`. The next write begins with it."""
+        """The rest of a record that `write_now` could send only in part. The next write begins with it."""
         # Receiving
         self._receiving: CipherState = session.receiving
         self._max_plaintext = EARLY_PLAINTEXT
         self._received = received
-        self._opened = WorkBuffer()
-        """Records are decrypted into this, unless the reader has a `Place` for them."""
+        self._plaintext_buffer = WorkBuffer()
+        """Records are decrypted into this, unless the reader offers a `Destination` for them."""
         self._unread = bytearray()
         """Plaintext that `read` has decrypted and not returned yet."""
 
@@ -143,7 +147,7 @@ class Channel(BaseSession):
         self._max_plaintext = MAX_PLAINTEXT
 
     def set_fast(self, is_fast: bool) -> None:
-        """Say whether the connection is so fast that large records may wait in its socket."""
+        """Let the kernel queue more unsent data on a fast connection, and less on a slow one; see `pace`."""
         if self._socket is not None:
             self._socket.set_fast(is_fast)
 
@@ -174,9 +178,12 @@ class Channel(BaseSession):
             self._write_lock.release()
 
     def write_now(self, data: bytes) -> bool:
-        """Send 1 to `MAX_PLAINTEXT` bytes as a record, unless that means waiting; return whether they were taken.
+        """Try to send 1 to `MAX_PLAINTEXT` bytes as one record, without waiting.
 
-        If something is `unsent` afterwards, the caller must call `write_vec` soon, which also reports any error.
+        Returns:
+            False if nothing was sent; the caller then uses `write_vec`. True if the record is encrypted and on its way.
+            If the socket took only a part of it, the rest is in `unsent`, and the caller must soon call `write_vec`,
+            which sends that rest or reports the error.
         """
         is_busy = self.unsent or self._write_lock.is_taken
         if is_busy or self._socket is None or self._end_reason is not None:
@@ -188,7 +195,7 @@ class Channel(BaseSession):
             return False
         try:
             sent = self._socket.send_now(record)
-        except ConnectionClosedError:
+        except ConnectionClosedError:  # The record stays in `unsent`, so `write_vec` will meet the error too.
             sent = 0
         if sent < len(record):
             self.unsent = bytes(record[sent:])
@@ -204,17 +211,17 @@ class Channel(BaseSession):
         plaintexts = [plaintext for part in parts for plaintext in _cut(memoryview(part).cast("B"))]
         now = trio.current_time()
         total = sum(map(len, plaintexts)) + len(plaintexts) * OVERHEAD
-        room = self._sealed.take(min(total, MAX_WRITE))
-        end = 0  # `room[:end]` is encrypted, and not sent yet
+        buffer = self._sealed.take(min(total, MAX_WRITE))
+        end = 0  # `buffer[:end]` is encrypted, and not sent yet
         for plaintext in plaintexts:
             size = len(plaintext) + OVERHEAD
-            if end + size > len(room):
-                await self._send(room[:end])
+            if end + size > len(buffer):
+                await self._send(buffer[:end])
                 end = 0
-            self._seal(plaintext, room[end : end + size], now)
+            self._seal(plaintext, buffer[end : end + size], now)
             end += size
         if end:
-            await self._send(room[:end])
+            await self._send(buffer[:end])
 
     def _seal(self, plaintext: Buffer, record: memoryview, now: float) -> None:
         """Encrypt `plaintext` into `record`. If the key has served long enough, this is the last record under it."""
@@ -237,13 +244,15 @@ class Channel(BaseSession):
             # Usually the kernel takes everything at once. A cancel scope would cost as much as encrypting 64 KiB.
             rest = self._send_without_waiting(records)
             if rest:
-                await self._send_slowly(rest)
+                await self._send_with_deadline(rest)
                 return
         except (IOException, RawConnError) as error:
             await self._fail(f"{self._peer}: {error}", error)
-        # Other tasks get a turn after each small write, and after `UNYIELDED` bytes of large ones.
+        # The send did not wait, so no other task has run. Let them run now, but not after every large write.
         self._bytes_since_checkpoint += len(records)
-        if len(records) <= IDLE_BUFFER or self._bytes_since_checkpoint >= UNYIELDED:
+        is_small_write = len(records) <= IDLE_BUFFER
+        has_run_long = self._bytes_since_checkpoint >= UNYIELDED
+        if is_small_write or has_run_long:
             self._bytes_since_checkpoint = 0
             await trio.lowlevel.cancel_shielded_checkpoint()
 
@@ -254,7 +263,7 @@ class Channel(BaseSession):
                 rest = rest[sent:]
         return rest
 
-    async def _send_slowly(self, rest: memoryview) -> None:
+    async def _send_with_deadline(self, rest: memoryview) -> None:
         with trio.CancelScope(shield=True, deadline=trio.current_time() + SEND_DEADLINE) as waiting:
             if self._socket is not None:
                 await self._socket.send_rest(rest)
@@ -263,17 +272,17 @@ class Channel(BaseSession):
         if waiting.cancelled_caught:
             await self._fail(f"{self._peer}: reads nothing", None)
 
-    def read_record(self, place: Place = anywhere) -> Coroutine[Any, Any, memoryview]:
+    def read_record(self, place: Destination = no_destination) -> Coroutine[Any, Any, memoryview]:
         """Return the plaintext of the next record, which is valid until the next call. Cancelling loses no data.
 
-        Data that `read` has received and not returned comes first. `place` is called when the whole record has arrived,
-        and no other task runs until it is decrypted into that memory. If decryption fails, the memory holds zeros.
+        Data that `read` has received and not returned comes first. `place` is called when the whole record has arrived.
+        If it returns memory, no other task runs until the record is decrypted into it; after a failure it holds zeros.
 
         Raises:
             ConnectionClosedError: the connection ended or broke, or a record was invalid.
         """
         # Not `async`: returning the coroutine saves a call for each record.
-        return self._leftover_as_record() if self._unread else self._open_next(place)
+        return self._leftover_as_record() if self._unread else self._decrypt_next(place)
 
     async def _leftover_as_record(self) -> memoryview:
         return memoryview(self.leftover())
@@ -286,7 +295,7 @@ class Channel(BaseSession):
         """
         wanted = 1 if n is None else n
         while len(self._unread) < wanted:
-            self._unread += await self._open_next()
+            self._unread += await self._decrypt_next()
         size = len(self._unread) if n is None else n
         data = bytes(self._unread[:size])
         del self._unread[:size]
@@ -298,7 +307,7 @@ class Channel(BaseSession):
         self._unread.clear()
         return data
 
-    async def _open_next(self, place: Place = anywhere) -> memoryview:
+    async def _decrypt_next(self, place: Destination = no_destination) -> memoryview:
         """Wait for the next record, and return its plaintext. Any fault ends the connection."""
         self._verify_open()
         received = self._received
@@ -309,7 +318,8 @@ class Channel(BaseSession):
             size = header_bits & ~REKEY
             self._verify_record(size)
             record = received.peek_now(HEADER_BYTES + size) or await received.peek(HEADER_BYTES + size)
-            plaintext = place(size - TAG_BYTES) or self._opened.take(size - TAG_BYTES)
+            plaintext_size = size - TAG_BYTES
+            plaintext = place(plaintext_size) or self._plaintext_buffer.take(plaintext_size)
             self._receiving.open_into(record[HEADER_BYTES:], header, plaintext)
         except BadTag as error:
             await self._fail(f"{self._peer}: a record was changed, repeated, lost or reordered on its way", error)

@@ -19,19 +19,26 @@ from libp2p.io.exceptions import ConnectionClosedError
 from p2pfl.core.ids import PeerId
 
 READ_SIZE = 256 * 1024
-"""Bytes to read per system call: four Noise records, or many small frames. Measured."""
+"""Bytes to read per system call: four records of libp2p's encryption (Noise), or many small messages. Measured."""
 
 STRANGER_READ_SIZE = 2 * 1024
 """Bytes to read per system call from an unidentified peer, so that all of them together take little memory."""
 
-UNSENT_SLOW, UNSENT_FAST = 16 * 1024, 2 << 20
-"""Bytes that may wait in the kernel to be sent, and so delay a control message. The first is trio's number. On a fast
-connection the second takes 0.13 s at most, and saves a wait and a system call for nearly each large record."""
+UNSENT_SLOW = 16 * 1024
+"""How many unsent bytes the kernel may queue (TCP_NOTSENT_LOWAT). An urgent message has to wait behind them, so the
+limit is small. This is trio's default."""
+
+UNSENT_FAST = 2 << 20
+"""The same limit on a fast connection, which sends so many bytes in 0.13 s at most. A large record then fits into the
+queue at once, which saves a wait and a system call."""
+
+_NO_DESCRIPTOR = -1
+"""What `fileno` returns for a closed socket."""
 
 
 @dataclass
 class ByteCount:
-    """Bytes received and sent by the sockets of one transport, without TCP's own."""
+    """Bytes received and sent by the sockets of one transport, without the headers of TCP."""
 
     received: int = 0
     sent: int = 0
@@ -136,8 +143,10 @@ class SocketConnection(ReadWriteCloser):
             return size
         try:
             self._set_low_water(expected)
-            # trio's `recv_into` tries before it waits, which is in vain if the last call took all that there was.
-            if self._is_drained and (descriptor := self._stream.socket.fileno()) >= 0:
+            # trio's `recv_into` first tries to read, and waits only if that fails. When the last read has emptied the
+            # kernel's buffer, that try would most likely fail, so waiting first saves a system call.
+            descriptor = self._stream.socket.fileno()
+            if self._is_drained and descriptor != _NO_DESCRIPTOR:
                 await trio.lowlevel.wait_readable(descriptor)
                 if size := self.receive_now(view):
                     return size
@@ -172,7 +181,7 @@ class SocketConnection(ReadWriteCloser):
         Raises:
             ConnectionClosedError: the connection broke or was closed here.
         """
-        if self._leftover:
+        if self._leftover:  # These bytes come first, and only `receive_into` hands them out.
             return 0
         try:
             size = os.readv(self._stream.socket.fileno(), (view,))
@@ -201,16 +210,20 @@ class SocketConnection(ReadWriteCloser):
         return size
 
     async def send_rest(self, data: memoryview) -> None:
-        """Send what `send_now` has left. `write` would try in vain before each wait, for another turn of the loop.
+        """Send all of `data`, after `send_now` has found the kernel's buffer full.
+
+        Unlike `write`, this waits for room before each try, because a try on a full buffer would only cost time.
 
         Raises:
             ConnectionClosedError: the connection broke or was closed here.
         """
         while data:
-            with suppress(trio.ClosedResourceError):  # `send_now` reports that
-                if (descriptor := self._stream.socket.fileno()) >= 0:
+            descriptor = self._stream.socket.fileno()
+            if descriptor != _NO_DESCRIPTOR:
+                with suppress(trio.ClosedResourceError):
                     await trio.lowlevel.wait_writable(descriptor)
-            data = data[self.send_now(data) :]
+            sent = self.send_now(data)  # raises if the socket is closed
+            data = data[sent:]
 
     async def write(self, data: bytes | memoryview) -> None:
         """Send all of `data`.

@@ -1,10 +1,15 @@
-"""Writes the frames of a yamux connection (see `frames`): one complete frame at a time.
+"""Writes the frames of a yamux connection, one complete frame at a time.
 
-Frames without data, such as pings, are queued by `post`, and go out in front of the next write. If no stream writes,
-the task `run` sends them. Streams write their data with `write_data`, or with `write_now` if it is small.
+yamux carries many streams over one encrypted connection, the *channel*, by cutting their data into *frames* (see
+`frames`). Each connection has one `FrameWriter`, which is used in three ways:
 
-Our own encrypted channel (`RecordChannel`) sends data in *records*. There, the data of a large frame is a record of its
-own, so that neither end has to copy it. Over any other channel, a frame is one write.
+    post        queues a control frame, such as a ping. It goes out in front of the next write, or else `run` sends it.
+    write_data  writes one frame of a stream's data, after waiting for other writers.
+    write_now   is a shortcut for small data, which works only if no wait is needed.
+
+The channel is either p2pfl's (a `RecordChannel`) or one of libp2p's. The first encrypts data in units called *records*.
+There, the data of a large frame is sent as a separate record, so that neither end has to copy it. Over libp2p's
+channels, header and data are always joined into one write.
 """
 
 from collections.abc import Callable, Coroutine, Sequence
@@ -33,7 +38,10 @@ class RecordChannel(Protocol):
     unsent: bytes
 
     def write_now(self, data: bytes) -> bool:
-        """Send a record unless that means waiting; return whether it was taken. `write_vec` sends what is `unsent`."""
+        """Try to send a record without waiting; return False if nothing was sent.
+
+        If the socket takes only a part of the record, the rest is in `unsent`, and the next `write_vec` sends it.
+        """
 
     async def write_vec(self, parts: Sequence[bytes | bytearray | memoryview]) -> None:
         """Send each part as a record. Cancelling does not interrupt this, only `close` does."""
@@ -45,7 +53,7 @@ class RecordChannel(Protocol):
         """
 
     def set_fast(self, is_fast: bool) -> None:
-        """Say whether the connection is so fast that large records may wait in its socket."""
+        """Let the kernel queue more unsent data on a fast connection, and less on a slow one."""
 
     def leftover(self) -> bytes:
         """Return and remove the data that was read before the multiplexer took over."""
@@ -68,19 +76,23 @@ class FrameWriter:
     def __init__(self, channel: ISecureConn, limits: Limits, on_broken: Callable[[str], None]) -> None:
         self._channel = channel
         self._records = records_of(channel)
+        """The same channel if it is a `RecordChannel`; None if it is one of libp2p's."""
         self._limits = limits
         self._frame_size = limits.plain_frame if self._records is None else limits.frame
-        # Whether the connection is fast enough for `limits.fast_frame`, and for `limits.fastest_frame`.
+        """The most bytes of data in a frame, as long as the connection is not known to be fast."""
         self._pace = Pace()
-        self._fastest_pace = Pace(limits.fastest_frame / limits.fast_frame)
+        """Measures whether the connection is fast enough for frames of `limits.fast_frame` bytes."""
+        self._fastest_pace = Pace(times=limits.fastest_frame / limits.fast_frame)
+        """The same for the larger `limits.fastest_frame`, which takes a rate that is higher in proportion."""
         self._on_broken = on_broken
         self._outbox: list[bytes] = []
-        """The frames without data that wait to be written."""
+        """The control frames that wait to be written."""
         self._posted = trio.Event()
         """Set when `run` has something to write."""
         self._write_lock = Turn()
+        """A cheaper `trio.Lock`, held by the task that writes."""
         self._write_scope = trio.CancelScope()
-        """The scope of the latest write to a channel that is no `RecordChannel`, for `abort`."""
+        """Lets `abort` cancel a write to one of libp2p's channels. A `RecordChannel` ends its writes when it closes."""
         self._write_began_at: float | None = None
         """When the current write began; None between writes."""
         self._closed = False
@@ -88,12 +100,13 @@ class FrameWriter:
         """Set when all frames posted before `close` are written."""
 
     def post(self, frame: bytes) -> None:
-        """Queue a frame without data, ahead of all data. Ignored after `close`."""
+        """Queue a control frame, ahead of all data. Ignored after `close`."""
         if self._closed:
             return
         self._outbox.append(frame)
         self._posted.set()
-        if len(self._outbox) > self._limits.control:
+        is_overflowing = len(self._outbox) > self._limits.control
+        if is_overflowing:
             self._on_broken("the peer does not read our answers")
 
     def close(self) -> None:
@@ -121,13 +134,13 @@ class FrameWriter:
                     except MuxedStreamReset:
                         return
 
-    def write_now(self, number: int, data: bytes) -> bool:
+    def write_now(self, stream_id: int, data: bytes) -> bool:
         """Write `data` as one small frame of a stream, if nothing else waits to be written; return whether it was."""
         records = self._records
         is_busy = self._outbox or self._write_lock.is_taken
         if records is None or is_busy or self._closed or len(data) > self._frame_size:
             return False
-        is_taken = records.write_now(encode(DATA, 0, number, len(data)) + data)
+        is_taken = records.write_now(encode(DATA, 0, stream_id, len(data)) + data)
         if records.unsent:  # the socket took only a part, so `run` has to send the rest
             self._posted.set()
         return is_taken
@@ -166,7 +179,7 @@ class FrameWriter:
         """
         head = b"".join((*self._outbox, header))
         self._outbox = []
-        is_last_write = self._closed
+        is_last_write = self._closed  # Nothing is posted after `close`, so `head` has the last control frames.
         self._write_began_at = trio.current_time()
         try:
             if self._records is None:

@@ -24,7 +24,7 @@ OPEN = encode(WINDOW, SYN, 1, 0)
 
 
 class Memory:
-    """A `Place` that gives one piece of memory, and counts how often it was asked."""
+    """A `Destination` that gives one piece of memory, and counts how often it was asked."""
 
     def __init__(self, size: int) -> None:
         self.view = memoryview(bytearray(b"\xff" * size))

@@ -1,15 +1,20 @@
-"""Step 2: base transfers on the suite's curve (Chou and Orlandi 2015, "The simplest protocol for oblivious transfer").
+"""The 127 oblivious transfers on an elliptic curve from which this package derives all its others.
 
-There is one for each secret bit Δᵢ, for i from 1 to 127. The roles are the reverse of those in all later steps: the
-chooser gets two keys, and the offerer gets the one that Δᵢ names.
+In an oblivious transfer, one side gets two keys. The other side has a secret bit, and gets only the key that the bit
+selects. The protocol is that of Chou and Orlandi (2015, "The simplest protocol for oblivious transfer").
 
-    chooser                                    offerer
+The two members are named after their roles in the derived transfers, where the *offerer* gets both keys and the
+*chooser* one. Here it is the other way round. The offerer has a secret Δ of 128 bits (see `blocks.py`), and each of
+its bits Δ₁ to Δ₁₂₇ selects one of the chooser's two keys. With the curve's generator G, transfer i is:
+
+    chooser (`BaseChooser`)                    offerer (`answer_to`)
     draws r             --- R = rG --->
                         <-- Sᵢ = sᵢG + ΔᵢR --  draws sᵢ
     key 0 from rSᵢ                             key Δᵢ from sᵢR
     key 1 from r(Sᵢ - R)
 
-Sᵢ is uniform whatever Δᵢ is. For the other key the offerer would need r²G, which is a Diffie-Hellman problem.
+The chooser's point for key Δᵢ equals rsᵢG, which is the offerer's sᵢR. Sᵢ is uniform whatever Δᵢ is, so the chooser
+does not learn the bit. For the other key the offerer would need r²G, which is a Diffie-Hellman problem.
 """
 
 from typing import NamedTuple
@@ -22,7 +27,7 @@ from p2pfl.crypto.shares.transfers.blocks import BLOCK_BITS
 from p2pfl.crypto.suite import Suite
 
 BASE_TRANSFERS = BLOCK_BITS - 1
-"""The lowest bit of Δ is public, and needs none."""
+"""One for each bit of Δ but the lowest, which is always 1."""
 
 _SCALAR_BYTES = 48  # 128 bits more than the order has keep the bias of the reduction below 2^-128.
 _UNCOMPRESSED = b"\x04"
@@ -41,7 +46,7 @@ class BaseChooser:
 
     Args:
         salt: known to both members, and new for each direction and attempt.
-        secrets: a stream that only this member knows.
+        secrets: a source of random bytes that only this member knows.
 
     Attributes:
         point: R, its message.
@@ -61,11 +66,11 @@ class BaseChooser:
             Malformed: an Sᵢ is not on the curve, or equals R.
         """
         curve = self._curve
-        minus_r_times_r = _product(curve, curve.order - self._r, self.point)
+        correction = _product(curve, curve.order - self._r, self.point)  # -rR
         pairs = []
         for i, answer in enumerate(answers, start=1):
             shared_if_zero = _product(curve, self._r, answer)
-            shared_if_one = _sum(curve, shared_if_zero, minus_r_times_r)  # r(Sᵢ - R) = rSᵢ - rR
+            shared_if_one = _sum(curve, shared_if_zero, correction)  # r(Sᵢ - R) = rSᵢ - rR
             zero = _key(self._suite, self._salt, i, self.point, answer, shared_if_zero)
             one = _key(self._suite, self._salt, i, self.point, answer, shared_if_one)
             pairs.append(KeyPair(zero, one))
@@ -87,7 +92,7 @@ def answer_to(point: bytes, delta_bits: Array, suite: Suite, salt: bytes, secret
         delta_bits: Δ₁ to Δ₁₂₇.
         suite: gives the curve and HKDF.
         salt: that of the chooser.
-        secrets: a stream that only this member knows.
+        secrets: a source of random bytes that only this member knows.
 
     Raises:
         Malformed: R is not on the curve.
