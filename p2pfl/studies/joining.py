@@ -1,20 +1,25 @@
-"""Joins each small cell of a column with the cell whose rate of events is most like its own.
+"""Merges the bins of a column until none has so few rows that its counts could reveal a person.
 
-The exact rates are not at hand: with the size of each class, the counts of the open cells would give a small one away.
-So the choice rests on *rough counts*. Each member rounds its counts down to a multiple of `min_rows` before they are
-summed, and the few rows that make a cell small add nothing. Rough counts are still lower bounds: where the exact count
-of a joined bin equals its bound, the small cell has no row of that class. The verdict says so.
+`binning.py` divides a column into *cells*: ranges of a number or levels of a category, and missing values. It counts
+the rows of two *classes* in each, those without and those with an event, over all members. A count is *small* if a
+member, after subtracting its own rows, would see 1 to `min_rows` - 1 rows in it (`disclosure.py`). Each cell with a
+small count joins the cell whose rate of events is most like its own.
 
-*Cells* keep their numbers. A *group* is the cells that have joined so far; groups are numbered anew after each pass
-of `_join`. Within a pass, a group's *leader* is the first of the groups that it has joined.
+The exact rates cannot be used for that: the totals of the classes less the counts of the large cells would reveal a
+small one. So the choice rests on *rough counts*. Each member rounds its counts down to a multiple of `min_rows` before
+they are summed, so that the few rows that make a cell small add nothing. One leak remains, which the study declares: if
+the exact count of a joined bin equals its rough count, the small cell in it has no row of that class.
 
-Take a column with three ranges and missing values. The first two cells have joined already, and the third is small.
-It is a range, so it joins its neighbor:
+A *group* is the cells that have joined so far. Groups are numbered anew after each pass of `_join`. Within a pass, a
+group's *leader* is the first of the groups that it has joined. In this example, the first two cells have joined
+already, and the third is small. It is a range, so it joins its neighbor:
 
     cell                     0 (below 30)   1 (30 to 60)   2 (above 60)   3 (missing)
     group before the pass    0              0              1              2
     leader of that group     0              0              0              2
     group after the pass     0              0              0              1
+
+All members run this code in step. A function that returns `Sums` is a generator: `yield from` it to sum over members.
 """
 
 from collections.abc import Sequence
@@ -33,9 +38,9 @@ class Grouping:
 
     Attributes:
         own_counts: this member's rows without and with the event, int64 [cells, 2].
-        ranges: so many cells at the start are ranges of a number, which join only their neighbors.
-        group_of_cell: groups are numbered in the order of their first cells.
-        rough_counts: pooled, int64 [cells, 2]. None as long as no cell has been small.
+        ranges: how many cells are ranges of a number. They come first, and join only their neighbors.
+        group_of_cell: int [cells]. Groups are numbered in the order of their first cells.
+        rough_counts: summed over members, int64 [cells, 2]. None as long as no cell has been small.
     """
 
     own_counts: Array
@@ -50,8 +55,8 @@ class Grouping:
 
 def join_small_cells(member: StudyMember, groupings: Sequence[Grouping], rate: float) -> Sums[None]:
     """Change each grouping until no group is small, or only one is left. `rate` is that of events among all rows."""
-    # Cells are first tested by their rows alone. A cell that is small in one class and empty in the other would show
-    # the class of its rows.
+    # The first tests ignore the classes. If a cell had a few rows of one class and none of the other, a test by class
+    # would reveal the class of these rows.
     yield from _join_until_large(member, groupings, rate, by_class=False)
     yield from _join_until_large(member, groupings, rate, by_class=True)
 
@@ -72,6 +77,7 @@ def _join_until_large(member: StudyMember, groupings: Sequence[Grouping], rate: 
 
 
 def _add_rough_counts(member: StudyMember, groupings: Sequence[Grouping]) -> Sums[None]:
+    """Sum the members' rounded counts, and store them in each grouping."""
     if groupings:
         rounded = [each.own_counts - each.own_counts % member.min_rows for each in groupings]
         totals = yield from add_up("rough", *rounded, kind=np.int64)
@@ -80,9 +86,11 @@ def _add_rough_counts(member: StudyMember, groupings: Sequence[Grouping]) -> Sum
 
 
 def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float) -> None:
-    """Let each small group join its twins, or else its nearest partner. `is_small` is bool [groups].
+    """Make one pass: let each small group join another. `is_small` is bool [groups].
 
-    Neither choice nor order depends on the names of levels.
+    Usually a group joins the partner with the nearest rate. But small levels of a category that have equal rough
+    counts, called *twins*, all join each other. Any choice among them would depend on their names, and the result must
+    not.
     """
     assert grouping.rough_counts is not None  # noqa: S101
     counts = sums_by(grouping.group_of_cell, grouping.rough_counts)
@@ -104,7 +112,7 @@ def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float)
 
 
 class _Joins:
-    """Which of so many groups have joined each other in one pass. Those that have, have the same leader."""
+    """Records which groups join each other in one pass, by giving them the same leader (union-find)."""
 
     def __init__(self, group_count: int) -> None:
         self._leader_of_group = np.arange(group_count)
@@ -126,7 +134,7 @@ class _Joins:
 
 
 def _twins(group: int, partners: Array, rough_counts: Array, is_small: Array) -> list[int]:
-    """Return a group's *twins*: the small partners with the same rough counts. Only names could tell them apart."""
+    """Return a group's twins: the small partners with the same rough counts."""
     is_twin = (rough_counts[partners] == rough_counts[group]).all(1) & is_small[partners]
     twins: list[int] = partners[is_twin].tolist()
     return twins
@@ -140,15 +148,16 @@ def _nearest(group: int, partners: Array, rates: Array, sizes: Array) -> int:
 
 
 def _likely_rates(member: StudyMember, rough_counts: Array, common_rate: float) -> Array:
-    """Return each group's rate of events, if the rows that rounding may have lost have the common rate.
+    """Estimate each group's rate of events from its rough counts, [groups, 2].
 
-    So a group of few rows is an average one.
+    The rows that rounding may have dropped are assumed to have the rate of all rows, `common_rate`. This draws the
+    estimate of a group with few rows toward that rate.
     """
     others, events = rough_counts.T
     sizes = others + events
     lost_rows = member.members * member.min_rows
     rates: Array = (events + common_rate * lost_rows) / (sizes + lost_rows)
-    rates[sizes == 0] = common_rate  # without an error of rounding
+    rates[sizes == 0] = common_rate  # exactly, as the division may be off in the last digit
     return rates
 
 
@@ -164,12 +173,15 @@ def _partners(group: int, group_count: int, range_group_count: int) -> Array:
 
 
 def evenest_counts(member: StudyMember, rough_counts: Array, classes: Array) -> Array:
-    """Return the counts, float64 [cells, 2], that fit the rough ones and lie nearest to the common odds of events.
+    """Estimate the exact counts, float64 [cells, 2], so that the cells differ as little as the rough counts allow.
 
-    Their information value is about the least that the cells can have. `classes` are the pooled sizes of both.
+    `binning.py` uses this for a low estimate of how well the column predicted the event before its cells were joined.
+    `classes` has the numbers of all rows without and with the event, [2].
     """
     most_lost = member.members * (member.min_rows - 1)
-    # What each class would have in a cell if the other class's count were right, and the odds were the common ones.
+    # Estimate each class of a cell from the other one, as if the cell had the same odds of events as all rows.
     of_other_class = rough_counts[:, ::-1]
-    at_common_odds = of_other_class * (classes / classes[::-1])
+    ratio_to_other_class = classes / classes[::-1]
+    at_common_odds = of_other_class * ratio_to_other_class
+    # An exact count is at least the rough one, and exceeds it by no more than rounding can have dropped.
     return np.asarray(at_common_odds.clip(rough_counts, rough_counts + most_lost))

@@ -1,8 +1,12 @@
-"""Translates a member's table into a network's inputs, each row by itself.
+"""Translates a member's table into the inputs and targets of a neural network, each row by itself.
 
-A row's inputs and target follow from that row, the terms and the kept answers, and from no other row. Noise for each
-row needs this: it hides what one row adds, and not what one row does to the others. For the same reason no line or
-cell is an error. Only the notes depend on all rows, and they stay with the member.
+Two things decide how a row is read. The *terms* are what all members have agreed on: the columns, with the range of
+each number and the values of each category. The *answers* describe this member's file: its delimiter, decimal mark,
+order of dates and so on. They were guessed once, and the member has *kept* them since (see `answers.py`).
+
+No row depends on any other row. Differential privacy needs this: its noise hides what one row adds to a result, but not
+what one row does to the reading of the others. For the same reason, a bad line or cell is never an error. It is left
+out or read as missing, and gets a *note*. Notes depend on all rows, and so they stay with the member.
 
 Version 3 of the task `tabular` imports from here, so this module keeps its path.
 """
@@ -56,17 +60,21 @@ class TranslatedTable:
 def translate_table(
     path: Path, terms: TableTerms, options: ReadOptions | None = None, *, clips_target: bool = True
 ) -> TranslatedTable:
-    """Read each row of a file by itself. Ranges and categories translate, whatever the terms say they refuse.
+    """Return the inputs and targets of the rows of a file.
 
-    A number outside its range becomes the nearer end, an unknown value becomes other, and a cell that cannot be read
-    is missing. Where the terms have no input for that, a missing number is their mean, or else the middle of the
-    range; and a category has no input set.
+    No value is refused, even where the terms ask for that:
+
+    * A number outside its range becomes the nearer end of the range.
+    * An unknown value of a category becomes "other" if the terms have that, and is missing otherwise.
+    * A cell that cannot be read is missing. If the model has no input that marks missing cells, a number is replaced
+      by the terms' mean or else by the middle of the range, and a category has none of its inputs set.
 
     Args:
         path: the table.
         terms: the job's columns.
-        options: the member's answers, with the kept ones; within `Task.data`, None stands for those in `[data]`.
-            Without kept answers about this file they are guessed now, which no job with other members may do.
+        options: the member's settings for reading, with its kept answers. Inside `Task.data`, None means those of the
+            member's `[data]` section. If no answers about this file are kept, they are guessed now from many rows,
+            which is not allowed in a job with other members.
         clips_target: whether a target beyond its range is returned as the nearer end.
 
     Raises:
@@ -75,14 +83,9 @@ def translate_table(
     options = options or current_options()
     answers = _answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    columns = read_kept(path, answers, frozenset(wanted), options)
-    if fault := next(name_faults(columns.names, wanted), None):
-        raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
-    notes = [*misfit_warnings(path, answers, options), *columns.notes]
-    if columns.ragged:
-        problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
-        notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
+    columns, notes = _read_columns(path, wanted, answers, options)
 
+    # The target comes first, because rows without a usable one are left out.
     target, column_notes = _translated(
         columns, terms.target.column, target_column(terms.target), answers, is_target=True
     )
@@ -93,9 +96,9 @@ def translate_table(
 
     inputs = np.zeros((InputLayout.of(terms).width, len(columns)), np.float32).T  # filled column by column
     profiles = []
-    for name, places in places_of(terms).items():
+    for name, input_positions in places_of(terms).items():
         column, cell_notes = _translated(columns, name, terms.columns[name], answers, is_target=False)
-        encode(_with_stand_in(column), inputs, places)
+        encode(_with_stand_in(column), inputs, input_positions)
         column_notes += [*cell_notes, *_stand_in_notes(columns, name, column)]
         profiles.append(profile_of(name, column, is_target=False))
     profiles.append(profile_of(terms.target.column, target, is_target=True))
@@ -103,18 +106,32 @@ def translate_table(
     notes += merged(column_notes)
     if len(columns):
         notes += [warning for profile in profiles for warning in profile.warnings]
-    remember_file(
-        path.name, [note for note in notes if not note.is_warning], [note for note in notes if note.is_warning]
-    )
+    remarks = [note for note in notes if not note.is_warning]
+    warnings = [note for note in notes if note.is_warning]
+    remember_file(path.name, remarks, warnings)  # to be shown to the operator later
     unread = tuple(name for name in columns.names if name not in terms.columns and name != terms.target.column)
     targets = targets_of(target, clips=clips_target)
     return TranslatedTable(np.ascontiguousarray(inputs), targets, tuple(notes), tuple(profiles), unread)
 
 
+def _read_columns(
+    path: Path, wanted: list[str], answers: FileAnswers, options: ReadOptions
+) -> tuple[Columns, list[Note]]:
+    """Return the cells of the wanted columns, and notes about the file as a whole."""
+    columns = read_kept(path, answers, frozenset(wanted), options)
+    if fault := next(name_faults(columns.names, wanted), None):
+        raise InvalidConfig(f"{path}: {fault.problem}", advice=f"{fault.advice} ({GUESS_AGAIN})")
+    notes = [*misfit_warnings(path, answers, options), *columns.notes]
+    if columns.ragged:
+        problem = f"cells do not fit the header in {rows_text(columns.ragged)}, which is left out"
+        notes.append(Note("row_left_out", f"{problem}; correct it, or {GUESS_AGAIN}"))
+    return columns, notes
+
+
 def absent_columns(path: Path, wanted: Collection[str], options: ReadOptions | None = None) -> tuple[str, ...]:
     """Return the wanted columns that a file does not have exactly once.
 
-    With kept answers in `options`, no row is looked at. So a policy may tell the result to a proposer.
+    With kept answers in `options`, no row is looked at. So the result may be told to a member who proposes a job.
 
     Raises:
         InvalidConfig: the file cannot be opened.
@@ -129,7 +146,7 @@ def _answers_about(path: Path, options: ReadOptions) -> FileAnswers:
 
 
 def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> ColumnAnswers:
-    """Return the kept answers about a column, with those of the member's `reading` in their place."""
+    """Return a column's decimal mark and order of dates. What the member has declared overrides the kept answers."""
     options = columns.options
     column = _kept_answers(name, answers)
     declared = options.of(name)
@@ -150,26 +167,29 @@ def _kept_answers(name: str, answers: FileAnswers) -> ColumnAnswers:
 def _translated(
     columns: Columns, name: str, terms: ColumnTerms, answers: FileAnswers, *, is_target: bool
 ) -> tuple[Column, list[Note]]:
-    """Return a column, in which all that the terms have no place for is missing; and notes about it."""
-    declared = own_terms(name, terms, columns.options)
+    """Return the values of a column, and notes about it. A cell that does not fit the terms is missing."""
+    member_terms = own_terms(name, terms, columns.options)  # with this member's notation and codes for missing values
     if terms.kind == "number":
-        values, notes = translate_numbers(columns, name, declared, _column_answers(columns, name, answers))
+        values, notes = translate_numbers(columns, name, member_terms, _column_answers(columns, name, answers))
         return Column(terms, values, np.isnan(values)), [note.about(name) for note in notes]
-    texts, codes = shown_texts(columns.cells(name))
-    labels = category_labels(columns.labels_of(name), terms.values or ())
+    texts, codes = shown_texts(columns.cells(name))  # Row i has the text `texts[codes[i]]`.
+    labels = category_labels(columns.labels_of(name), terms.values or ())  # Statistics files may label their codes.
     text = _without_repeats([labels.get(each, each) for each in texts], codes)
-    places, notes = places_among(columns, text, declared)
-    if (unknown := places == UNKNOWN_CODE).any():
+    # For each row, the index of its value in the terms; or `MISSING_CODE` or `UNKNOWN_CODE`, which are negative.
+    indices, notes = places_among(columns, text, member_terms)
+    is_unknown = indices == UNKNOWN_CODE
+    if is_unknown.any():
         effect = "cannot be a target" if is_target else "is read as missing"
-        problem = f"{unknown_text(columns, text, unknown)} {effect}; the terms have {listed(terms.values or ())}"
+        problem = f"{unknown_text(columns, text, is_unknown)} {effect}; the terms have {listed(terms.values or ())}"
         notes.append(Note("other", problem))
-    return Column(terms, places.clip(min=MISSING_CODE), places < 0), [note.about(name) for note in notes]
+    column = Column(terms, indices.clip(min=MISSING_CODE), missing=indices < 0)
+    return column, [note.about(name) for note in notes]
 
 
 def _without_repeats(texts: list[str], codes: NDArray[np.int64]) -> TextColumn:
     """Return the column whose row i holds `texts[codes[i]]`, with one code for each distinct text.
 
-    Different cells may have the same text, without their spaces or by their labels. `MISSING_CODE` stays as it is.
+    Texts can repeat once spaces are stripped and labels applied. `MISSING_CODE` stays as it is.
     """
     code_of_text: dict[str, int] = {}
     new_code_of_old = np.array([code_of_text.setdefault(text, len(code_of_text)) for text in texts], np.int64)
@@ -179,16 +199,22 @@ def _without_repeats(texts: list[str], codes: NDArray[np.int64]) -> TextColumn:
     return TextColumn(tuple(code_of_text), new_codes)
 
 
+def _has_missing_input(terms: ColumnTerms) -> bool:
+    """Return whether the model has an input that marks the missing cells of this column."""
+    return terms.missing == "zero"
+
+
 def _with_stand_in(column: Column) -> Column:
     """Return numbers with the terms' mean in place of missing ones, if the model has no input that marks these."""
     terms = column.terms
-    if terms.mean is None or terms.missing == "zero":
+    if terms.mean is None or _has_missing_input(terms):
         return column
     return Column(terms, np.where(column.missing, terms.mean, column.values), column.missing)
 
 
 def _stand_in_notes(columns: Columns, name: str, column: Column) -> list[Note]:
-    if column.terms.missing == "zero" or not column.missing.any():
+    """Return a note if the column has missing cells that the model cannot tell from real values."""
+    if _has_missing_input(column.terms) or not column.missing.any():
         return []
     stand_in = "a number in the middle" if column.terms.kind == "number" else "none of the values"
     problem = f"missing in {columns.where(column.missing)}, for which the model has no input; it sees {stand_in}"
@@ -196,7 +222,7 @@ def _stand_in_notes(columns: Columns, name: str, column: Column) -> list[Note]:
 
 
 def _unused_notes(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str]) -> list[Note]:
-    """Return which rows are left out for their target. An empty line is no reason for a warning."""
+    """Return notes on the rows without a usable target. Blank lines and repeated headers get a milder note."""
     unused = np.flatnonzero(~is_used)
     is_empty = np.ones(len(unused), np.bool_)
     for name in wanted:
