@@ -1,8 +1,11 @@
 """The attacks of simulated attackers, as pure functions: false models, and poisoned data.
 
-An attacker has its part of the data and trains like an honest peer. Then it sends a false model, the same to everybody,
-or it has trained on poisoned data. On the engine dense, attackers know what all peers send in the same round, and
-cooperate. On the engine simnet, each knows only its own model.
+An attacker has its part of the data and trains like an honest peer. It can *poison* that data before training, and it
+can *lie*: send everybody the same false model in place of the one that it has trained. A model is a vector of P values.
+
+What attackers know depends on the simulator. The engine `dense` computes all peers at once; its attackers cooperate,
+and see what the honest peers send in the same round. The engine `simnet` runs the code of real peers; there each
+attacker knows only its own model, and is a `LoneLiar`.
 """
 
 import inspect
@@ -55,13 +58,13 @@ Lie = Callable[[Scene, float, np.random.Generator], Floats]
 class Attack:
     """An attack. A subclass overrides `lie`, `poison` or both.
 
-    The fields of a dataclass are `attackers.options`.
+    If the subclass is a dataclass, a scenario sets its fields in `attackers.options`.
 
     Attributes:
         name: its name in scenarios.
         source: the publication.
         strength: the default of `attackers.strength`; nan if it has none.
-        alone: whether it works without knowing what other peers send. Only then real peers can run it.
+        alone: whether it works without knowing what other peers send. The engine simnet runs only such attacks.
     """
 
     name: str
@@ -93,7 +96,7 @@ class Attack:
 
     @property
     def words(self) -> str:
-        """What the attack does, from the docstring of its class."""
+        """The description of the attack for users, which is the docstring of its class."""
         return inspect.getdoc(type(self)) or ""
 
     @property
@@ -164,7 +167,8 @@ def deviations(peers: int, attackers: int) -> float:
     the quantile (n - a - s) / (n - a) of the normal distribution (algorithm 3 of the paper); 0 with too few attackers.
     """
     honest = peers - attackers
-    share = (honest - (peers // 2 + 1 - attackers)) / honest
+    needed_for_majority = peers // 2 + 1 - attackers  # s
+    share = (honest - needed_for_majority) / honest
     return NormalDist().inv_cdf(share) if 0.5 < share < 1 else 0.0
 
 
@@ -257,7 +261,7 @@ class LoneLiar:
     Attributes:
         lie: the lie of an attack that works without this.
         strength: the strength of the attack.
-        draw: (round, number of the vector) -> the source of randomness.
+        draw: returns the source of randomness for a round and the index of a vector; see `sent`.
         limit: the largest absolute value that it can send; None for no limit.
     """
 
@@ -267,25 +271,28 @@ class LoneLiar:
     limit: float | None
 
     def sent(self, before: Floats, own: Floats, round: int, width: int) -> Floats:
-        """Return what it sends in a round.
+        """Return the false vectors that the attacker sends in a round, [k * width].
+
+        A peer sends k vectors, joined into one array. The first is its model. Some algorithms add others, such as
+        gradient estimates. The attack is applied to each separately, and treats those others as changes from 0.
 
         Args:
-            before: its vector before the round, [k * width].
-            own: the vector that it has trained, [k * width].
+            before: the attacker's vectors before the round, [k * width].
+            own: the vectors that it would send if it were honest, [k * width].
             round: the round.
-            width: the number of parameters. The first `width` values are a model. Other vectors may follow, which are
-                treated as changes from 0.
+            width: the number of the model's parameters.
         """
-        sent = []
-        for number, first in enumerate(range(0, len(own), width)):
-            part = own[first : first + width]
-            began = np.zeros_like(part) if number else before[:width]
-            nobody = part[None][:0]  # [0, width]: it knows no honest peer's vector.
-            scene = Scene(honest=nobody, own=part[None], honest_before=began, own_before=began[None])
+        false_vectors = []
+        for index, start in enumerate(range(0, len(own), width)):
+            vector = own[start : start + width]
+            is_model = index == 0
+            origin = before[:width] if is_model else np.zeros_like(vector)
+            no_vectors = np.empty((0, len(vector)), vector.dtype)
+            scene = Scene(honest=no_vectors, own=vector[None], honest_before=origin, own_before=origin[None])
             with np.errstate(over="ignore", invalid="ignore"):
-                sent.append(self.lie(scene, self.strength, self.draw(round, number))[0])
-        lies = np.concatenate(sent)
-        return lies if self.limit is None else lies.clip(-self.limit, self.limit)
+                false_vectors.append(self.lie(scene, self.strength, self.draw(round, index))[0])
+        sent = np.concatenate(false_vectors)
+        return sent if self.limit is None else sent.clip(-self.limit, self.limit)
 
 
 def poisoned(attack: Attack, examples: Examples, chosen: NDArray[np.int64], seed: int) -> Examples:

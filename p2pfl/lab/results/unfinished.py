@@ -1,7 +1,10 @@
-"""The file from which a run that was stopped goes on, bit for bit: `unfinished.bin` in the run's folder.
+"""Saves the state of a simulation, so that a run that was stopped can continue with bit-identical results.
 
-It is written every minute, and after the current round if the user presses Ctrl-C. The folder's name contains the hash
-of the scenario, so the file is that of the same settings, data and version of p2pfl.
+The state is the file `unfinished.bin` in the run's folder. It is written every minute, and after the current round if
+the user presses Ctrl-C. The folder's name contains the hash of the scenario, so a file that is found there belongs to
+the same settings, data and version of p2pfl.
+
+A run has a `Curve` of results for each seed. `packed` and `unpack` convert these for the file.
 """
 
 import json
@@ -24,22 +27,22 @@ from p2pfl.learning.tensor_codec import DECODE_ERRORS, decode, encode
 from p2pfl.node.disk.store import write_atomic
 
 EVERY_SECONDS = 60.0
-"""A guess: so much work may be lost if the process is killed, and writing takes a small part of it."""
+"""Seconds between two saves. A guess: a killed process loses little work, and saving costs little time."""
 
 
 class Unfinished:
-    """The state of a run that has not ended.
+    """Reads and writes the saved state of one run.
 
     Args:
-        folder: the run's folder; None: nothing is read or written.
-        device: where the run computes. Results of other devices have other bits.
-        observed: whether a callback adds numbers to the curves.
+        folder: the run's folder. With None, nothing is read or written.
+        device: where the run computes. Devices round differently, so a run must continue on the same one.
+        observed: whether a user's callback adds columns to the results. That must not change within a run either.
     """
 
     def __init__(self, folder: Path | None, device: str = "cpu", *, observed: bool = False) -> None:
         self._folder = folder
-        self._written = time.monotonic()
-        self._made_by = {"device": device, "torch": torch.__version__, "callback": "yes" if observed else "no"}
+        self._written_at = time.monotonic()
+        self._conditions = {"device": device, "torch": torch.__version__, "callback": "yes" if observed else "no"}
 
     def read(self) -> dict[str, Any] | None:
         """Return what was written; None if there is nothing.
@@ -49,25 +52,26 @@ class Unfinished:
         """
         if self._folder is None or not (path := self._folder / UNFINISHED_FILE).exists():
             return None
-        anew = "delete the file to begin anew"
+        advice = "delete the file to begin anew"
         try:
             state = decode(path.read_bytes())
-            made_by = state["made_by"]
+            conditions = state["made_by"]
         except OSError as error:
             raise InvalidConfig(f"{path}: cannot be read: {error.strerror}") from error
         except DECODE_ERRORS as error:
-            raise InvalidConfig(f"{path}: is damaged; {anew}") from error
-        for name, value in self._made_by.items():
-            if made_by.get(name) != value:
+            raise InvalidConfig(f"{path}: is damaged; {advice}") from error
+        for name, value in self._conditions.items():
+            before = conditions.get(name)
+            if before != value:
                 raise InvalidConfig(
-                    f"{path}: the run was begun with {name}: {made_by.get(name)}, and now it is {value}; change it "
-                    f"back, or {anew}"
+                    f"{path}: the run was begun with {name}: {before}, and now it is {value}; change it "
+                    f"back, or {advice}"
                 )
         return state
 
     def due(self) -> bool:
         """Return whether it is time to write the state."""
-        return self._folder is not None and time.monotonic() - self._written >= EVERY_SECONDS
+        return self._folder is not None and time.monotonic() - self._written_at >= EVERY_SECONDS
 
     def write(self, state: Mapping[str, object]) -> None:
         """Replace the file.
@@ -76,29 +80,36 @@ class Unfinished:
             InvalidConfig: it cannot be written.
         """
         if self._folder is not None:
-            content = encode({**state, "made_by": self._made_by}, "the state of the run")
+            content = encode({**state, "made_by": self._conditions}, "the state of the run")
             write_atomic(made_folder(self._folder) / UNFINISHED_FILE, content)
-            self._written = time.monotonic()
+            self._written_at = time.monotonic()
 
 
 def packed(curves: Sequence[Curve]) -> list[dict[str, object]]:
-    """Return the curves in types that a file can hold."""
+    """Return the curves as texts, tensors and plain containers, which is all that the file can hold."""
     entries: list[dict[str, object]] = []
     for curve in curves:
-        peers = pd.concat(curve.peers, ignore_index=True) if curve.peers else pd.DataFrame()
-        columns = {name: torch.from_numpy(peers[name].to_numpy(copy=True)) for name in peers}
-        entries.append({"rows": json.dumps(curve.rows), "peers": columns, "outcome": curve.outcome,
-                      "rule": curve.rule.state()})  # fmt: skip
+        # `curve.peers` has a table for each evaluated round, with a row for each peer. They are saved as one.
+        peer_table = pd.concat(curve.peers, ignore_index=True) if curve.peers else pd.DataFrame()
+        peer_columns = {name: torch.from_numpy(peer_table[name].to_numpy(copy=True)) for name in peer_table}
+        entries.append(
+            {
+                "rows": json.dumps(curve.rows),  # the metrics of each round
+                "peers": peer_columns,
+                "outcome": curve.outcome,  # why this seed has ended early, if it has
+                "rule": curve.rule.state(),  # the state of early stopping
+            }
+        )
     return entries
 
 
 def unpack(state: Sequence[Mapping[str, Any]], curves: Sequence[Curve]) -> None:
-    """Give curves the content of those that were packed."""
-    for curve, kept in zip(curves, state, strict=True):
-        curve.rows[:] = json.loads(kept["rows"])
-        curve.outcome = kept["outcome"]
-        curve.peers[:] = [pd.DataFrame({name: column.numpy() for name, column in kept["peers"].items()})]
-        curve.rule.restore(kept["rule"])
+    """Fill `curves` in place from what `packed` has returned."""
+    for curve, saved in zip(curves, state, strict=True):
+        curve.rows[:] = json.loads(saved["rows"])
+        curve.outcome = saved["outcome"]
+        curve.peers[:] = [pd.DataFrame({name: column.numpy() for name, column in saved["peers"].items()})]
+        curve.rule.restore(saved["rule"])
 
 
 @contextmanager
