@@ -1,19 +1,20 @@
-"""Ends a standstill without knowing its cause: the members are suspended in turn, until a round has a sum.
+"""Ends a standstill, a series of failed rounds with an unknown cause, by leaving out one member after the other.
 
-Messages with the right timing can make honest members miss each other, and leave nothing to prove. But a suspended
-member neither leads nor joins a session, so nobody waits for what it says. The turn follows from the round's
-number alone. So peers that saw different things agree again once all have seen the standstill.
+A liar can time its messages so that honest members miss each other, and leave no proof of that. But nobody waits for a
+*suspended* member, so the round in which the liar is suspended succeeds. Whose turn it is follows from the round's
+number alone, so all peers that have seen the standstill suspend the same member.
 
-A peer is in one of three states:
+A peer is in one of three phases:
 
-    counting   nobody is suspended; `FAILURES` failed rounds in a row lead to turns
-    turns      another member is suspended in each round; the first sum without it makes it the *culprit*
-    culprit    that member stays suspended for some rounds, and then counting begins anew; a failure leads back to turns
+    counting   Nobody is suspended. After `FAILURES` failed rounds in a row, the turns begin.
+    turns      Each round suspends another member. If a round succeeds without that member, it is the *culprit*.
+    culprit    The culprit stays suspended for some rounds; then counting begins anew. A failure restarts the turns.
 
-This is for rounds with all members in one group. With several groups, those without the liar go on. `suspension.py`
-calls it.
+This is only for rounds with all members in one group: with several groups, those without the liar go on anyway.
+`suspension.py` calls it. Members are named by their place in the roster.
 """
 
+import math
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -21,15 +22,15 @@ from p2pfl.gossip.round.losses import FORGIVEN
 from p2pfl.gossip.round.rules import Terms
 
 FAILURES = 3
-"""After so many failed rounds in a row, the turns begin. A guess: a death or a restart costs one."""
+"""After so many failed rounds in a row, the turns begin. A guess: a member's crash or restart fails one round."""
 FIRST_ROUNDS = 4
-"""For how many more rounds the member stays suspended whose turn brought a sum."""
+"""For how many more rounds a culprit stays suspended."""
 REPEAT_ROUNDS = 16
-"""The same, if the standstill returns within `FORGIVEN` rounds of the last suspension."""
+"""The same, if the last culprit's suspension ended fewer than `FORGIVEN` rounds ago."""
 
 
 class Culprit(NamedTuple):
-    """A member whose turn has brought a sum, and for how many more rounds it stays suspended."""
+    """A member without which a round has succeeded, and for how many more rounds it stays suspended."""
 
     who: int
     rounds: int
@@ -40,35 +41,39 @@ class Standstill:
 
     def __init__(self) -> None:
         self._failures = 0.0
-        """How many rounds have failed since the last sum; one with a known cause counts half."""
+        """How many rounds have failed since counting began; one with a known cause counts half."""
         self._next_round = 0
         """The round after the last one that was counted."""
         self._culprit: int | None = None
-        """The member whose turn has brought a sum, while it stays suspended."""
-        self._suspended_until = -FORGIVEN
-        """The last round in which it is suspended; at first, long enough ago to be forgiven."""
+        """The culprit while it is suspended; None in the other two phases."""
+        self._suspended_until = -math.inf
+        """The last round of the latest culprit's suspension; minus infinity before the first culprit."""
 
     def suspended(self, terms: Terms) -> int | None:
-        """Return who is suspended in a round. Nobody is, for a peer that has missed the round before."""
-        if not terms.guards.suspends_for_failures or terms.round != self._next_round:
+        """Return the member that is suspended in the round that `terms` describe; None if there is none."""
+        has_missed_a_round = terms.round != self._next_round
+        if not terms.guards.suspends_for_failures or has_missed_a_round:
             return None
-        has_all_members = terms.center is None and len(terms.group) == len(terms.roster)
+        is_star = terms.center is not None  # In a star, one member sums for its neighbors.
+        has_all_members = not is_star and len(terms.group) == len(terms.roster)
         can_spare_one = len(terms.group) > terms.min_survivors
         if not has_all_members or not can_spare_one:
             return None
         if self._culprit is not None:
             return self._culprit
-        return terms.group[terms.round % len(terms.group)] if self._failures >= FAILURES else None
+        if self._failures < FAILURES:
+            return None
+        return terms.group[terms.round % len(terms.group)]
 
     def note(
         self, terms: Terms, averaged: Collection[int], *, was_tried: bool, has_cause: bool = False
     ) -> Culprit | None:
-        """Count a round.
+        """Record how a round has ended, and go to the next phase if that is due.
 
         Args:
-            terms: the round's terms.
-            averaged: who was in its session, if that gave a whole average; else nobody.
-            was_tried: whether enough members were there for a sum.
+            terms: the round's number, its group and its rules.
+            averaged: the members that took part, if the round gave a whole average; empty if it failed.
+            was_tried: whether enough members were there for a sum. If not, its failure is not counted.
             has_cause: whether a known cause explains its failure. Then it counts half, so that the rule for that cause
                 gets its chance first.
 
@@ -76,21 +81,27 @@ class Standstill:
             The culprit, if this round has found one.
         """
         suspended = self.suspended(terms)
-        # Only a sum ends the count. A liar can make each peer in turn miss some rounds.
+        # Rounds that this peer has missed do not reset the count: a liar could make each peer in turn miss some.
         self._next_round = terms.round + 1
-        if not averaged:
-            if was_tried:
-                self._failures += 0.5 if has_cause else 1.0
-            self._culprit = None
-            return None
-        has_served = self._culprit is not None and terms.round >= self._suspended_until
-        if suspended is None or suspended in averaged or has_served:  # Back to counting.
+        if averaged:
+            return self._note_success(terms.round, averaged, suspended)
+        if was_tried:
+            self._failures += 0.5 if has_cause else 1.0
+        self._culprit = None  # Suspending it has not helped, so the turns go on.
+        return None
+
+    def _note_success(self, round: int, averaged: Collection[int], suspended: int | None) -> Culprit | None:
+        """Record a round that gave an average; return the culprit if this round has found one."""
+        is_suspension_over = self._culprit is not None and round >= self._suspended_until
+        # The other members may have let in the one that this peer had suspended. Then it was not the obstacle.
+        if suspended is None or suspended in averaged or is_suspension_over:
             self._failures = 0
             self._culprit = None
-        elif self._culprit is None:  # The first sum after the standstill, and it was made without this member.
-            is_relapse = terms.round < self._suspended_until + FORGIVEN
-            rounds = REPEAT_ROUNDS if is_relapse else FIRST_ROUNDS
-            self._culprit = suspended
-            self._suspended_until = terms.round + rounds
-            return Culprit(suspended, rounds)
-        return None
+            return None
+        if self._culprit is not None:  # It stays suspended.
+            return None
+        is_relapse = round < self._suspended_until + FORGIVEN
+        rounds = REPEAT_ROUNDS if is_relapse else FIRST_ROUNDS
+        self._culprit = suspended
+        self._suspended_until = round + rounds
+        return Culprit(suspended, rounds)

@@ -1,14 +1,17 @@
-"""Suspends members from some sums, without proof and without an accusation.
+"""Suspends members that seem to disturb a group's sums, where nothing can be proved against them.
 
 A suspended member adds nothing to a sum, still adopts its average, and returns by itself. `machine.py` asks `suspended`
-before each round, and calls `note` after it. There are four causes, and each has its own file:
+before each round, and calls `note` after it. There are four rules, each in a file of its own. This file tells each rule
+what it needs to know about a round, and turns its decisions into events for the trace:
 
-    common_cause.py    the member was in all sums that were spoiled
     standstill.py      rounds fail, and nobody knows why
     unready.py         the member has kept sessions from beginning
-    round/losses.py    chunks were lost because of the member
+    round/losses.py    chunks, the pieces in which vectors are summed, were lost because of the member
+    common_cause.py    the member was in all sums that were *spoiled*: their average was far, or checksums were false
 
-A *session* is the sum of one round. An average is *far* if it is far beyond the norm bound (`gossip/norm_bound.py`).
+A *session* is the sum of one round. Its members vote on its *survivors*, those whose vectors are in the sum. It is
+*released* if it gave a whole average. An average is *far* if it is much further from this peer's model than honest
+updates can explain (`gossip/norm_bound.py`). Members are named by their place in the roster.
 """
 
 from p2pfl.core.machine import Effect, Emit, Vector
@@ -25,7 +28,7 @@ from p2pfl.gossip.round.session import Session
 
 
 class Suspensions:
-    """All that one peer suspends members for."""
+    """The four rules for suspending members, as one peer applies them."""
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
@@ -36,11 +39,17 @@ class Suspensions:
         """Whether the last round gave this peer no whole average."""
         self.unready = Unready()
         self._far_digest: bytes | None = None
-        """The digest of the last average, if it was far and members may stop; else None."""
+        """The digest of the last average, if it was far in a training that may stop early; else None."""
 
     def suspended(self, terms: Terms, for_mismatch: frozenset[int]) -> Suspended:
-        """Return whom a new session leaves out, beside those that the norm check suspends, `for_mismatch`."""
-        # Each member once, and in this order: the session leaves out as many of them as the sum can spare.
+        """Return whom a new session leaves out.
+
+        Args:
+            terms: the session's round, group and rules.
+            for_mismatch: the members that a fifth rule suspends, the check of the updates' norms. They are passed on.
+        """
+        # The session treats the members of these two rules alike. It leaves out as many as the sum can spare, from the
+        # first on. So remove duplicates, and keep the order.
         for_losses = tuple(dict.fromkeys((*self._losses.suspended, *self._common_cause.suspended(terms))))
         return Suspended(
             for_mismatch=for_mismatch,
@@ -51,7 +60,12 @@ class Suspensions:
         )
 
     def note(self, session: Session, *, far: Vector | None) -> list[Effect]:
-        """Count a session that has ended, given its average if that was far away; return notes on new suspensions."""
+        """Tell all rules about a session that has ended; return the events that report new suspensions.
+
+        Args:
+            session: the session.
+            far: its average if that was far; else None.
+        """
         self._has_last_round_failed = not session.is_released
         causes = session.causes_of_loss()
         return [
@@ -63,10 +77,12 @@ class Suspensions:
 
     def _note_standstill(self, session: Session, far: Vector | None, *, has_cause: bool) -> list[Effect]:
         terms = session.terms
-        was_tried = terms.may_begin([who for who in terms.group if session.took_part(who)])
-        counts_as_failed = self._counts_as_failed(session, far)
+        participants = [who for who in terms.group if session.took_part(who)]
+        was_tried = terms.may_begin(participants)  # Enough members were there for a sum.
+        counts_as_failed = far is not None and self._does_far_average_count_as_failure(session)
         self._far_digest = digest(far) if far is not None and terms.may_stop else None
-        averaged = session.enrolled if session.is_released and not counts_as_failed else ()
+        has_succeeded = session.is_released and not counts_as_failed
+        averaged = session.enrolled if has_succeeded else ()
         suspension = self._standstill.note(
             terms, averaged, was_tried=was_tried, has_cause=has_cause or counts_as_failed
         )
@@ -75,15 +91,18 @@ class Suspensions:
         who, rounds = suspension
         return [Emit(events.suspended_for_standstill(terms.round, self._plan.names[who], rounds))]
 
-    def _counts_as_failed(self, session: Session, far: Vector | None) -> bool:
-        """Return whether a round counts towards a standstill although it gave an average, because that was far.
+    def _does_far_average_count_as_failure(self, session: Session) -> bool:
+        """Return whether a round whose average was far counts towards a standstill, like a round without an average.
 
-        Only where members may stop early: there a rule (`AnonymitySets`) can forbid to suspend the liar whose far
-        averages keep their models apart.
+        Ordinarily it does not, because `CommonCause` finds the liar. But in a training that may stop early, a rule on
+        privacy (`AnonymitySets`) can forbid the suspension that `CommonCause` asks for. Then only `Standstill` helps.
         """
-        # If enough members have adopted the last far average as it was, this peer's bound is merely narrower.
-        was_last_adopted = self._far_digest is not None and session.is_base_of_enough(self._far_digest)
-        return far is not None and session.terms.may_stop and not was_last_adopted
+        if not session.terms.may_stop:
+            return False
+        # If enough members began this round from the previous far average, it was not far for them. Then this peer's
+        # bound is merely narrower than theirs.
+        have_others_accepted_it = self._far_digest is not None and session.is_base_of_enough(self._far_digest)
+        return not have_others_accepted_it
 
     def _note_unready(self, session: Session) -> list[Effect]:
         return [
@@ -92,24 +111,33 @@ class Suspensions:
         ]
 
     def _note_losses(self, session: Session, causes: set[int]) -> list[Effect]:
-        if session.survivors is None:  # No survivors were certified, so the causes are those of split votes.
+        """Blame one of the `causes`, the members that may have caused the loss of a chunk, if there are any."""
+        # This is empty if the session failed before this peer had acknowledged whose uploads it received.
+        members = session.acknowledged_for
+        has_vote_failed = session.survivors is None
+        if has_vote_failed:
+            # All peers must blame the same member, or their next vote on the survivors would fail as well.
             causes = self._losses.turn_after_split(causes) - {self._plan.me}
-            if session.acknowledged_for:
+            if members:  # The suspended members cannot have caused this failure, so both rules let them in again.
                 self._losses.end()
                 self._common_cause.note_void(session.terms)
-        suspension = self._losses.note(session.acknowledged_for, causes)
+        suspension = self._losses.note(members, causes)
         if suspension is None:
             return []
         who, sums = suspension
         return [Emit(events.suspended_for_losses(session.terms.round, self._plan.names[who], sums))]
 
     def _note_spoiled(self, session: Session, *, is_far: bool) -> list[Effect]:
+        """Tell `CommonCause` who was in a sum, and whether one of these members has spoiled it."""
         plan = self._plan
+        # A group may be a star, whose center sums for the other members, its leaves. Only the center judges such a sum.
         is_leaf = session.terms.center not in (None, plan.me)
         if not plan.guards.suspends_for_losses or is_leaf or session.survivors is None:
             return []
-        # Without a check of the sum, an aggregator that is not in it could have led the average away.
-        has_false_update = is_far and bool(session.audit) and not plan.has_median
+        # A far average points to a survivor's update only if the sum was checked. Otherwise a member that summed a
+        # chunk could have falsified it. And the median of several groups' averages is not this group's sum at all.
+        was_sum_checked = bool(session.audit)
+        has_false_update = is_far and was_sum_checked and not plan.has_median
         is_spoiled = has_false_update or session.has_wrong_checksums
         suspension = self._common_cause.note(session.terms, session.survivors, is_spoiled=is_spoiled)
         if suspension is None:
