@@ -1,9 +1,14 @@
-"""The base class of all studies, which holds their common terms and the course of a run.
+"""The base class of all studies, which holds their common options (*terms*) and the course of a run.
 
-Each member reads the columns that `needs` names, and has `prepare` filter and check its own rows before it approves.
-Then all members execute `run`, which calls the study's `compute`. These are generators (`Sums`): each `yield` hands
-over this member's numbers, and gets back their total over all members. A count is *small* if some member would see only
-a few rows of the others in it (`disclosure.py`).
+A study is a statistical analysis of all members' rows, in which no member shows its rows. It goes like this:
+
+1. One member proposes it. Each member reads the columns that `needs` names, and `prepare` filters and checks its rows.
+2. Each member approves: either a person does, or a *policy*, which is a member's standing rule for what to approve.
+3. All members execute `run`, which calls the study's `compute`. These are generators (`Sums`): each `yield` hands over
+   this member's numbers, and gets back their total over all members.
+
+Every member sees every total, and can subtract its own part. A count is *small* if that would leave some member with
+fewer than `min_rows` rows of the others, but not none. Most studies hide such *small cells* (`disclosure.py`).
 """
 
 from abc import abstractmethod
@@ -30,10 +35,11 @@ from p2pfl.studies.rows import Rows, count, take, verify_size
 
 MAX_COLUMNS = 2000
 MAX_LEVELS = 254
-"""With "(other)" and a missing value, a level fits one byte."""
+"""The most levels of a category. With two more codes, for "(other)" and for a missing value, a level fits one byte."""
 MAX_GROUPS = 50
 MAX_MIN_ROWS = 100
 WITHOUT_MEMBER = "propose the study to the others only, each with --member, or rehearse without this table"
+"""The advice in an error about a member whose rows do not suit the study."""
 
 
 def _distinct(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -50,7 +56,7 @@ Levels = Annotated[
 ]
 Positive = Annotated[MaybeName, Field(description="The value of the outcome that is the event, if not 1 or yes.")]
 Usable = Callable[[], Mapping[str, ColumnTerms]]
-"""Reads a table, and returns its columns that are no keys or free text."""
+"""A function that reads a table, and returns the columns that a study can use: all but ids and free text."""
 
 
 def only_numbers(usable: Usable) -> Usable:
@@ -59,16 +65,16 @@ def only_numbers(usable: Usable) -> Usable:
 
 
 class Needs(NamedTuple):
-    """The columns that a study reads. Each may stand in several of these.
+    """The names of the columns that a study reads. A column may stand in several of these fields.
 
     Attributes:
-        columns: those that may have missing values.
-        complete: rows that lack one of these are left out.
-        categories: those that are read as categories even if they hold numbers.
-        outcomes: categories of which the proposal lists even rare values.
-        target: an outcome if it has few values, and else a number.
+        columns: columns that may have missing values.
+        complete: columns that must have a value. Rows that lack one are left out.
+        categories: columns that are read as categories even if they hold numbers.
+        outcomes: categories that hold the study's outcome. The proposal lists all their values, even rare ones.
+        target: a column to predict. It is treated like `outcomes` if it has few values, and else as a number.
         keys: those of `complete` that only say which of a member's rows belong together, such as a patient's id. They
-            may hold text, and their values are never listed. A row has a number that stands for its value.
+            may hold text. Their values are never listed, and the study gets a number in place of each.
     """
 
     columns: tuple[str, ...] = ()
@@ -104,8 +110,8 @@ class Study(Settings):
         kind: its name in commands, proposals and policies.
         reveals: what every member learns from it, for the proposal.
         compares_groups: whether `compute` handles `by` itself. Otherwise it runs once for each group.
-        on_shares: whether `compute` is a circuit (`crypto/shares/gates.py`), which yields gates as well as sums. Such a
-            study opens only the few sums that its `reveals` names, so two members may run it.
+        on_shares: whether `compute` works on secret shares (`crypto/shares/gates.py`), so that nobody sees its
+            intermediate totals. Such a study opens only the few sums that `reveals` names, so two members may run it.
     """
 
     kind: ClassVar[str]
@@ -169,7 +175,7 @@ class Study(Settings):
             raise ValueError(f"{self.by!r} divides the rows, and so cannot be studied too; remove it from one of them")
         parse_filter(self.where)
         needs = self.all_needs()
-        made = set(self.made_columns())
+        made = set(self.made_columns())  # the columns that `propensity` adds and this study uses
         if self.propensity and not made:
             raise ValueError(f"--propensity adds {', '.join(PROPENSITY_COLUMNS)}; use one of them, as in --weights ATE")
         if misused := made & {*needs.categories, *needs.keys}:
@@ -196,15 +202,15 @@ class Study(Settings):
         return []
 
     def needs_person(self) -> str:
-        """Return why no policy may approve the study; empty if one may.
+        """Return why a person must approve the study, and no policy may; an empty text if a policy may.
 
-        Showing small cells (`detail`) is one reason. A study that hides them may have another, such as running the
-        proposer's model.
+        By default the only reason is that it shows small cells (`detail`). A subclass may have another, such as running
+        the proposer's model.
         """
         return self.detail()
 
     def detail(self) -> str:
-        """Return which small cells the study shows; empty if it hides them, even if it `needs_person`."""
+        """Describe the small cells that the study shows; return an empty text if it hides them all, as most do."""
         return ""
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
@@ -216,9 +222,10 @@ class Study(Settings):
         return False
 
     def expressions(self) -> tuple[str, ...]:
-        """Return what selects rows, word for word. A policy must list all of it."""
+        """Return the texts that select or divide rows. A policy approves the study only if it lists each of them."""
         levels = (f"{name}={','.join(values)}" for name, values in self.levels.items())
-        # A policy cannot know a job's id. The member has approved that job, so the policy only allows such use.
+        # `propensity` is the id of an earlier job, which a policy cannot know in advance. The member has approved that
+        # job already, so it is enough that the policy lists the option's name.
         propensity = "--propensity" if self.propensity else ""
         return tuple(each for each in (self.where, self.by, *levels, propensity) if each)
 
@@ -227,7 +234,7 @@ class Study(Settings):
         return tuple(name for name in self.all_needs().names() if self.propensity and name in PROPENSITY_COLUMNS)
 
     def completed(self, usable: Usable) -> Self:
-        """Return the terms with `columns` filled in, if the study has that key and it is empty."""
+        """Return the study with all usable columns as its `columns`, if it has that option and the user named none."""
         lacks_columns = "columns" in type(self).model_fields and not dict(self)["columns"]
         if not lacks_columns:
             return self
@@ -246,7 +253,10 @@ class Study(Settings):
         return {"kind": self.kind, **self.model_dump(mode="json", exclude_none=True)}
 
     def as_job(self) -> dict[str, Any]:
-        """Return the terms that were given, for `p2pfl.Consortium.propose`. A data set may have a higher `min_rows`."""
+        """Return only the terms that the user gave, for `p2pfl.Consortium.propose`.
+
+        Defaults are left out, because the proposer's data set may demand a higher `min_rows` than the default.
+        """
         return {"kind": self.kind, **self.model_dump(mode="json", exclude_unset=True)}
 
     def all_needs(self) -> Needs:
@@ -258,6 +268,7 @@ class Study(Settings):
             columns=(*needs.columns, *filtered),
             complete=(*needs.complete, *by, *(self.complete or ())),
             categories=(*needs.categories, *needs.outcomes, *by, *self.levels),
+            # A filter or a list of levels needs a column's real values, so such a column is not read as a key.
             keys=tuple(name for name in needs.keys if name not in (*filtered, *self.levels)),
         )
 
@@ -278,7 +289,7 @@ class Study(Settings):
         needed = self.colluders + 2
         if members > MAX_MEMBERS:
             raise InvalidConfig(f"a study may have at most {MAX_MEMBERS} members; invite fewer")
-        if self.on_shares or self.epsilon is not None:  # A member's own noise protects it among any number.
+        if self.on_shares or self.epsilon is not None:  # Secret shares or noise protect a member among any number.
             return
         if 1 < members < needed and self.detail():
             raise InvalidConfig(f"this study shows small cells, so it needs at least {needed} members, not {members}")
@@ -292,7 +303,7 @@ class Study(Settings):
         Raises:
             InvalidConfig: the rows are too few, or do not fit. The message is for their owner only.
         """
-        if self.epsilon is not None:
+        if self.epsilon is not None:  # `studies/noisy` runs such a study. Here, the noise would be left out silently.
             raise InvalidConfig(f"{self.kind} would run without its noise here; remove --epsilon")
         rows = take(rows, matches(parse_filter(self.where), rows))
         complete = self._complete_rows(rows)
@@ -330,24 +341,30 @@ class Study(Settings):
             raise NoAnswer("no row meets the filter and has all values; widen --where")
         if (yield from is_small_count(member, count(rows))):
             raise NoAnswer(f"too few rows meet the filter and have all values; widen --where, or {LOWER_MIN_ROWS}")
-        # An alternative that adds few rows would carry them into a large group, whose sums may be known.
+        # With "A or B", where B adds few rows, subtracting the answer of a study of A would reveal these rows.
         added = np.array(rows_by_alternative(parse_filter(self.where), rows), np.int64)
         if added.size and (yield from small_cells(member, added)).any():
             raise NoAnswer(
                 "an alternative of the filter adds too few rows to those before it; "
                 f"remove rare ones from --where, write a range in their place, or {LOWER_MIN_ROWS}"
             )
-        can_allow_own_sums = self.on_shares or not self.detail()
-        # The proposal of a study on shares has told so few members which of their sums the others learn.
-        is_known_to_show_them = self.on_shares and member.members < self.colluders + 2
-        if member.members == 1 or is_known_to_show_them or (self.open_sums and can_allow_own_sums):
+        yield from self._verify_enough_members_have_rows(member, rows)
+
+    def _verify_enough_members_have_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
+        """Refuse a filter that leaves rows at so few members that they could work out each other's sums."""
+        if member.members == 1:
             return
-        # Each member counts as one row here. So nobody learns how many have rows, if they are enough.
+        # A study on shares may have too few members anyway. Its proposal has then told them what the others learn.
+        if self.on_shares and member.members < self.colluders + 2:
+            return
+        may_waive_rule = self.on_shares or not self.detail()
+        if self.open_sums and may_waive_rule:
+            return
+        # The test for small counts is applied to the number of members with enough rows: each adds 1 or 0. It fails if
+        # some member would see only 1 to `colluders` others, and it does not reveal the number.
         has_enough_rows = count(rows) >= member.min_rows
         if (yield from is_small_count(member, count=int(has_enough_rows), min_rows=self.colluders + 1)):
-            advice = (
-                "widen --where, or go on without this rule by --open-sums" if can_allow_own_sums else "widen --where"
-            )
+            advice = "widen --where, or go on without this rule by --open-sums" if may_waive_rule else "widen --where"
             raise NoAnswer(
                 f"fewer than {self.colluders + 2} members have {member.min_rows} rows that meet the filter, "
                 f"so the others could work out one member's sums; {advice}"
@@ -363,11 +380,11 @@ class Study(Settings):
         Raises:
             NoAnswer: the study has no answer.
         """
-        member.tell("adds up", 0, 0)
+        member.tell("adds up", 0, 0)  # shows progress: no step is done, and their number is unknown
         if self.where:
             yield from self._verify_filtered_rows(member, prepared.rows)
         (dropped,) = yield from counts_shown(member, np.array([prepared.dropped]))
-        rows = yield from with_stabilized_weights(member, prepared.rows)
+        rows = yield from with_stabilized_weights(member, prepared.rows)  # completes the columns of `propensity`
         if self.by and not self.compares_groups:
             answer = yield from self._answer_by_group(member, rows)
         else:
@@ -385,23 +402,27 @@ class Study(Settings):
         if rare:
             notes.append(f"Left out of all groups for too few rows: {', '.join(rare)}.")
         answers = {}
+        # Derive 32 bytes for each group from the member's secret seed, so that no group repeats another's random draws.
         secrets = np.frombuffer(member.expand(member.secret, 32 * len(groups)), np.uint8).reshape(-1, 32)
         for (level, group), secret in zip(groups.items(), secrets, strict=True):
-            try:  # With a secret of its own, no group repeats another's draws.
+            try:
                 answers[level] = yield from self.compute(replace(member, secret=secret.tobytes()), group)
-            except NoAnswer as error:  # One group does not take the others' answers with it.
+            except NoAnswer as error:  # The other groups still get their answers.
                 notes.append(f"No answer for {self.by} = {level}: {error}.")
         if not answers:
             raise NoAnswer(" ".join(notes))
         return side_by_side(self.by, answers, notes)
 
     def _without_rare_values(self, member: StudyMember, rows: Rows) -> Sums[tuple[Rows, list[str]]]:
-        """Return the rows without the rare values whose group the answers would show, and names for these values."""
+        """Remove the values that very few rows have; return the remaining rows, and names for what was removed.
+
+        Otherwise the answers for the groups would show in which group such a row is.
+        """
         needs = self.needs()
         rare_levels: list[str] = []
         rare_numbers: list[str] = []
-        # A study that a person approves, knowing that it can show single rows, is not held to these rules. Rare levels
-        # stay only if it shows small cells anyway; rare numbers stay whatever the reason for which it needs a person.
+        # Both rules have an exception for studies that a person approves, knowing that they can show single rows. Rare
+        # levels stay if the study shows small cells anyway. Rare numbers stay in every study that needs a person.
         if not self.detail():
             categories = [name for name in needs.names() if rows[name].levels]
             rows, rare_levels = yield from without_rare_levels(member, rows, categories)

@@ -1,4 +1,13 @@
-"""Lays out the summaries of columns as the "Table 1" of a paper. Nothing here is summed, or decides what is hidden."""
+"""Lays out the summaries of columns as the "Table 1" of a paper, with one column for each group of rows.
+
+                                  all             treated         control         SMD
+    age, mean (SD)                54.1 (12.3)     55.0 (12.0)     53.2 (12.5)     0.147
+    sex, n (% of known)                                                           0.040
+      female                      510 (51.0)      260 (52.0)      250 (50.0)
+
+The caller has computed the summaries already. It has also put the text `HIDDEN` in place of each figure that would
+reveal too few rows. This file only formats them.
+"""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,14 +22,17 @@ MAX_DECIMALS = 8
 
 
 class _Line(NamedTuple):
-    """A line of the table. Its label alone does not tell it from others, because a level may have any name."""
+    """The key of a line in the table. The label alone is not unique, because a category's level may have any name."""
 
     kind: Literal["heading", "mean", "quantile", "level"]
     label: str
 
 
 class NumberSummary(NamedTuple):
-    """A number in one group. Each cell is a number, `HIDDEN`, or None if the group has no value."""
+    """The summary of a numeric column in one group. `present` counts the rows that have a value.
+
+    Each cell is a number, `HIDDEN`, or None if the group has no value.
+    """
 
     present: Cell
     mean: Cell
@@ -37,7 +49,7 @@ class LevelSummary(NamedTuple):
 
 
 class CategorySummary(NamedTuple):
-    """A category in one group: how many rows have a value, which may be `HIDDEN`, and its levels."""
+    """A categorical column in one group: how many rows have a value, which may be `HIDDEN`, and its levels."""
 
     present: Cell
     levels: list[LevelSummary]
@@ -60,57 +72,72 @@ def percent(share: float) -> str:
 def table_one(
     summaries: Mapping[str, Mapping[str, Summary]],
     sizes: Mapping[str, int],
-    shares: Sequence[float],
+    probabilities: Sequence[float],
     differences: Table | None,
 ) -> Table:
     """Return a table of texts, with a column for each group, and one for their standardized differences.
 
     Args:
         summaries: by column and group. A column may lack the group `ALL`, which is then hidden.
-        sizes: the rows of each group.
-        shares: of the quantiles.
-        differences: the `differences_table`, if there are groups.
+        sizes: the number of rows of each group, `ALL` among them.
+        probabilities: the probabilities of the quantiles in the summaries, such as `QUARTILES`.
+        differences: the standardized mean differences (SMD) between the groups, if there are groups. Its rows are
+            (column, level, difference), where the level None stands for the whole column.
     """
     head = ["", *sizes]
     lines = [["rows", *map(number_text, sizes.values())]]
     first_lines = {}
     for name, by_group in summaries.items():
         first_lines[name] = len(lines)
-        lines += _lines_of(name, by_group, sizes, shares)
+        lines += _lines_of(name, by_group, sizes, probabilities)
     if differences:
         head.append("SMD")
-        lines = [[*line, ""] for line in lines]
+        # The difference of a column stands in its first line. Those of single levels are not shown.
+        smd_by_line = {}
         for name, level, difference in differences.rows:
-            if level is None:  # The difference of a whole column stands in its first line.
-                lines[first_lines[name]][-1] = _rounded(difference, 3)
+            if level is None:
+                smd_by_line[first_lines[name]] = _rounded(difference, 3)
+        lines = [[*line, smd_by_line.get(number, "")] for number, line in enumerate(lines)]
     return Table("table1", "Table 1", head, lines)
 
 
 def _lines_of(
-    name: str, by_group: Mapping[str, Summary], sizes: Mapping[str, int], shares: Sequence[float]
+    name: str, by_group: Mapping[str, Summary], sizes: Mapping[str, int], probabilities: Sequence[float]
 ) -> list[list[str]]:
-    texts: dict[_Line, dict[str, str]] = {}  # by line and group
+    """Return the table's lines for the column `name`. Each has a label, and then a text for each group."""
+    lines = []
+    for line, text_by_group in _texts_by_line(name, by_group, probabilities).items():
+        cells = []
+        for group in sizes:
+            if line.kind == "heading":
+                cells.append("")
+            elif group in text_by_group:
+                cells.append(text_by_group[group])
+            elif group in by_group:  # The group has no row of this level, which happens to the level "(other)".
+                cells.append("0 (0.0)")
+            else:  # The summary of `ALL` is hidden.
+                cells.append(HIDDEN)
+        lines.append([line.label, *cells])
+    missing_rows = {group: missing(summary, sizes[group]) for group, summary in by_group.items()}
+    if any(missing_rows.values()):
+        lines.append(["  missing", *(number_text(missing_rows.get(group, HIDDEN)) for group in sizes)])
+    return lines
+
+
+def _texts_by_line(
+    name: str, by_group: Mapping[str, Summary], probabilities: Sequence[float]
+) -> dict[_Line, dict[str, str]]:
+    """Format the summaries of the column `name`; return the texts by line and group."""
+    texts: dict[_Line, dict[str, str]] = {}
     decimals = _decimals(by_group.values())
     for group, summary in by_group.items():
         if isinstance(summary, NumberSummary):
-            of_group = _number_texts(name, summary, shares, decimals)
+            of_group = _number_texts(name, summary, probabilities, decimals)
         else:
             of_group = _category_texts(name, summary)
         for line, text in of_group.items():
             texts.setdefault(line, {})[group] = text
-
-    # A group lacks the line "(other)" if it has no such row. The whole lacks all lines if it is hidden.
-    absent = {ALL: HIDDEN} | dict.fromkeys(by_group, "0 (0.0)")
-    lines = []
-    for (kind, label), cells in texts.items():
-        if kind == "heading":
-            lines.append([label, *[""] * len(sizes)])
-        else:
-            lines.append([label, *(cells.get(group, absent[group]) for group in sizes)])
-    lacking = {group: missing(summary, sizes[group]) for group, summary in by_group.items()}
-    if any(lacking.values()):
-        lines.append(["  missing", *(number_text(lacking.get(group, HIDDEN)) for group in sizes)])
-    return lines
+    return texts
 
 
 def _decimals(summaries: Iterable[Summary]) -> int:
@@ -120,17 +147,17 @@ def _decimals(summaries: Iterable[Summary]) -> int:
     return max(2 - math.floor(math.log10(least)), 0)
 
 
-def _number_texts(name: str, summary: NumberSummary, shares: Sequence[float], decimals: int) -> dict[_Line, str]:
-    # Beside a deviation, a mean of "0.00" says that it is small. Without one, it would be the value of all rows.
-    mean = _rounded(summary.mean, decimals) if summary.deviation else _rounded_unless_lost(summary.mean, decimals)
+def _number_texts(name: str, summary: NumberSummary, probabilities: Sequence[float], decimals: int) -> dict[_Line, str]:
+    # "0.00 (1.25)" rightly reads as a small mean. But "0.00 (0.00)" would wrongly say that all rows have the value 0.
+    mean = _rounded(summary.mean, decimals) if summary.deviation else _rounded_but_not_to_zero(summary.mean, decimals)
     deviation = _rounded(summary.deviation, decimals)
-    quantiles = [_rounded_unless_lost(cell, decimals) for cell in summary.quantiles]
+    quantiles = [_rounded_but_not_to_zero(cell, decimals) for cell in summary.quantiles]
     texts = {_Line("mean", f"{name}, mean (SD)"): _text("{} ({})", mean, deviation)}
-    if shares == QUARTILES:
+    if probabilities == QUARTILES:
         lower, median, upper = quantiles
         texts[_Line("quantile", "  median [quartiles]")] = _text("{} [{}, {}]", median, lower, upper)
     else:
-        for share, quantile in zip(shares, quantiles, strict=True):
+        for share, quantile in zip(probabilities, quantiles, strict=True):
             texts[_Line("quantile", f"  {percent(share)}")] = quantile
     return texts
 
@@ -138,15 +165,15 @@ def _number_texts(name: str, summary: NumberSummary, shares: Sequence[float], de
 def _category_texts(name: str, summary: CategorySummary) -> dict[_Line, str]:
     texts = {_Line("heading", f"{name}, n (% of known)"): ""}
     for level, rows, share in summary.levels:
-        count = _rounded_unless_lost(rows, 0 if isinstance(rows, int) else 1)
+        count = _rounded_but_not_to_zero(rows, 0 if isinstance(rows, int) else 1)
         texts[_Line("level", f"  {level}")] = f"{count} ({100 * share:.1f})" if isinstance(share, float) else count
     return texts
 
 
-def _rounded_unless_lost(cell: Cell, decimals: int) -> str:
-    """Return a cell as `_rounded` does, but never 0 for another number, such as the median of a skewed column."""
-    is_lost = isinstance(cell, float) and cell != 0 and round(cell, decimals) == 0
-    return number_text(cell) if is_lost else _rounded(cell, decimals)
+def _rounded_but_not_to_zero(cell: Cell, decimals: int) -> str:
+    """Return a cell as `_rounded` does, but with more digits if it would become 0, as a skewed column's median may."""
+    would_become_zero = isinstance(cell, float) and cell != 0 and round(cell, decimals) == 0
+    return number_text(cell) if would_become_zero else _rounded(cell, decimals)
 
 
 def _rounded(cell: Cell, decimals: int) -> str:
@@ -161,5 +188,5 @@ def _rounded(cell: Cell, decimals: int) -> str:
 
 
 def _text(form: str, first: str, *others: str) -> str:
-    """Return texts in a form. If the first is hidden or does not exist, that is all that the result says."""
+    """Fill the texts into the template `form`. If the first text is hidden or empty, return only that one."""
     return first if first in (HIDDEN, "") else form.format(first, *others)

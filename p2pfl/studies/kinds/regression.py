@@ -1,4 +1,13 @@
-"""The study "regression": its terms, its checks and its model's file. `fitting/glm.py` computes the fit."""
+"""The study "regression": its options, the checks of a member's rows, its answer, and the file of its model.
+
+Several members fit one model to all their rows without sharing any. Each runs `compute` on its rows. Functions that
+return `Sums` are generators: they yield this member's numbers and receive the totals over all members, so each `yield
+from` is a step that all members make together. The functions of `rules` are such steps. They end the study if a later
+total would reveal a few rows, or one member's sums.
+
+`fitting/glm.py` fits the generalized linear models, `FAMILIES`. `further_families.py` has the `FURTHER_FAMILIES`:
+negative binomial, and the two whose outcome is a category, `WITH_CLASSES`.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -52,10 +61,10 @@ class Regression(WeightedStudy):
         if self.positive and self.family != "logistic":
             raise InvalidConfig("--positive is for --family logistic; add that, or remove it")
         if self.family in FURTHER_FAMILIES:
-            self._verify_plain()
+            self._verify_no_glm_options()
         return self.needs_with(outcome[0].column) if has_classes else self.needs_with()
 
-    def _verify_plain(self) -> None:
+    def _verify_no_glm_options(self) -> None:
         """Check that there is no option that only generalized linear models have."""
         for option in ("robust", "weights", "cluster", "member_intercepts"):
             if getattr(self, option):
@@ -85,55 +94,75 @@ class Regression(WeightedStudy):
             verify_size(f"{name} without its offset", FAMILIES[self.family].net_outcome(y, self.offset_of(rows)))
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
-        """Return whether this is a linear or logistic model that release 0.2 reads and fits in the same way."""
+        """Return whether members that still run release 0.2 can take part: it must compute this model identically."""
         formula = self.parsed()
-        has_new_terms = any((self.merge_rare, self.weights, self.cluster, self.member_intercepts, self.contrasts))
-        # The others need further sums for the null model and the likelihood.
+        has_new_options = any((self.merge_rare, self.weights, self.cluster, self.member_intercepts, self.contrasts))
+        # All other models exchange sums for the null model and the likelihood, which release 0.2 does not know.
         has_same_fit = self.family == "linear" or (self.family == "logistic" and not formula.offset)
-        # If an approver adds a second value, that release may sort the two in another way.
+        # If the proposal lists a single level of a category, another member may add a second one when it approves.
+        # Release 0.2 may order the two differently, and so take another one as the reference.
         has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
-        return has_same_fit and reads_as_in_0_2(self.formula) and not (has_new_terms or has_single_value)
+        return has_same_fit and reads_as_in_0_2(self.formula) and not (has_new_options or has_single_value)
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the coefficients with their tests, the figures of the fit, and the model."""
         if self.family in FURTHER_FAMILIES:
             return (yield from further_answer(self, self.family, member, rows))
-        formula = self.parsed()
         family = FAMILIES[self.family]
         outcome = self._outcome(rows)
         offset = self.offset_of(rows)
+        has_offset = bool(self.parsed().offset)
         if self.member_intercepts and not self.open_sums:
-            is_active = len(offset) >= member.min_rows and has_finite_intercept(family, outcome.values)
-            yield from rules.verify_many_members(
-                member,
-                self.colluders,
-                is_active=is_active,
-                needs="enough rows and events for an intercept",
-                advice="remove --member-intercepts",
-            )
+            yield from self._verify_enough_intercepts(member, outcome)
         design = yield from self.design(member, rows)
         weights = yield from self.checked_weights(member, rows)
-        if formula.offset:
-            log_weights = family.first_log_weights(offset) + (np.log(weights.values) if weights else 0)
-            yield from rules.verify_offset(member, str(formula.offset), offset, log_weights)
-            # The fit checks only the net outcome, in which an offset can cover up that few rows differ.
-            yield from rules.verify_many_differ(member, [outcome.name], [outcome.values])
+        if has_offset:
+            yield from self._verify_offset(member, outcome, offset, weights.values if weights else None)
         options = GlmOptions(
             robust=self.robust,
             weights=weights,
             clusters=self.clusters_of(rows),
             member_intercepts=bool(self.member_intercepts),
-            has_offset=bool(formula.offset),
+            has_offset=has_offset,
         )
         try:
             fit = yield from fit_glm(member, list(design.columns), design.x, outcome, offset, family, options)
-        except Separation as separation:
+        except Separation as separation:  # Some terms predict the outcome perfectly; say what to do about it.
             raise self.advised(separation, design) from None
 
+        answer = self._answer(member, rows, design, fit, outcome.name)
+        terms = yield from self._model_terms(design, fit, offset)
+        models = {MODEL_FILE: self._model(rows, design, fit, terms).to_json()} if _has_intercept(fit) else {}
+        return replace(answer, models=models)
+
+    def _verify_enough_intercepts(self, member: StudyMember, outcome: Outcome) -> Sums[None]:
+        """Refuse `member_intercepts` if few members get one. The others add nothing to the sums, and hide nobody."""
+        has_enough_rows = len(outcome.values) >= member.min_rows
+        yield from rules.verify_many_members(
+            member,
+            self.colluders,
+            is_active=has_enough_rows and has_finite_intercept(FAMILIES[self.family], outcome.values),
+            needs="enough rows and events for an intercept",
+            advice="remove --member-intercepts",
+        )
+
+    def _verify_offset(self, member: StudyMember, outcome: Outcome, offset: Array, weights: Array | None) -> Sums[None]:
+        """Refuse an offset with which the sums of the fit would reveal a few rows."""
+        # The offset sets each row's weight in the fit's first step. A few rows must not have most of that weight.
+        log_weights = FAMILIES[self.family].first_log_weights(offset)
+        if weights is not None:
+            log_weights = log_weights + np.log(weights)
+        yield from rules.verify_offset(member, str(self.parsed().offset), offset, log_weights)
+        # An outcome must not be equal in all but a few rows. The fit tests that only after it has taken off the offset,
+        # which can make all rows differ. So test the outcome itself here.
+        yield from rules.verify_many_differ(member, [outcome.name], [outcome.values])
+
+    def _answer(self, member: StudyMember, rows: Rows, design: Design, fit: GlmFit, outcome_name: str) -> Answer:
+        """Return the tables and notes that describe a fit."""
         answer = fit.with_figures(fit.coefficients.answer(design.terms, self.contrasts, design.references))
         notes = [*answer.notes, *self._error_notes(), *design.notes]
         if self.family == "logistic":
-            notes.append(f"The model predicts {outcome.name} = {rows[outcome.name].event(self.positive)}.")
+            notes.append(f"The model predicts {outcome_name} = {rows[outcome_name].event(self.positive)}.")
         notes += self._member_notes(member, fit)
         tables = list(answer.tables)
         if self.family == "gamma":
@@ -141,9 +170,7 @@ class Regression(WeightedStudy):
         if self.member_intercepts:
             own = [[member.name, fit.intercept]]
             tables.append(Table("intercept", "Own intercept", ["member", "estimate"], own, is_own=True))
-        terms = yield from self._model_terms(design, fit, offset)
-        models = {} if math.isnan(fit.intercept) else {MODEL_FILE: self._model(rows, design, fit, terms).to_json()}
-        return replace(answer, tables=tables, notes=notes, models=models)
+        return replace(answer, tables=tables, notes=notes)
 
     def _error_notes(self) -> list[str]:
         if self.cluster:
@@ -159,7 +186,7 @@ class Regression(WeightedStudy):
         if not self.member_intercepts:
             advice = "If members differ in the outcome and in the inputs, that misleads; add --member-intercepts."
             return [f"All members share one intercept. {advice}"] if member.members > 1 else []
-        if math.isnan(fit.intercept):
+        if not _has_intercept(fit):
             return [
                 f"Each member has its own intercept. {member.name} gets none, and no model: no outcome varies there."
             ]
@@ -198,8 +225,13 @@ class Regression(WeightedStudy):
         return Fitted(about("regression", rows, inputs, part_of(outcome)), body)
 
 
+def _has_intercept(fit: GlmFit) -> bool:
+    """Return whether this member has an intercept. With `member_intercepts`, a constant outcome gives it none."""
+    return not math.isnan(fit.intercept)
+
+
 def _with_former_z(table: Table) -> Table:
-    """Repeat the coefficients' column `t` as `z`, under which programs for release 0.2.0 read it in gamma models."""
+    """Copy the coefficients' column `t` to `z`, its name in gamma models of release 0.2.0, which programs may read."""
     if table.name != "coefficients" or "t" not in table.columns:
         return table
     rows = [[*row, statistic] for row, statistic in zip(table.rows, table["t"], strict=True)]
