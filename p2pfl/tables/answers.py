@@ -1,6 +1,10 @@
-"""How a file is read: all that a reader would otherwise decide from many of its rows.
+"""The stored decisions on how to read a member's data file, such as its delimiter and its decimal mark.
 
-The answers are guessed once (`guess.py`) and kept by the member. With them, each row is read by itself.
+A file leaves questions open: is 1,234 one thousand or about one, and is 01/02/2024 in January? Their *answers* are
+guessed once from the whole file (`guess.py`), and the member's folder keeps them. From then on, each row is read with
+these answers alone, so that one person's row cannot change how the other rows are read.
+
+`FileAnswers` holds all answers for one file, and `described` puts them into words for the member.
 """
 
 from typing import Annotated, Literal
@@ -12,16 +16,22 @@ from p2pfl.tables.faults import listed
 
 Decimal = Literal[".", ","]
 DateOrder = Literal["day-first", "month-first"]
-ONLY_HEADER, NO_SPARE, ONLY_ROWS = -1, 0, 1
-"""Which lines of a text file end with a spare separator that the others lack."""
+
+# The values of `TextAnswers.spare`. A *spare* separator is one at the end of a line, as in "a,b,".
+ONLY_HEADER = -1
+"""The header ends with a spare separator, and the rows do not."""
+NO_SPARE = 0
+"""The header and the rows end alike."""
+ONLY_ROWS = 1
+"""The rows end with a spare separator, and the header does not."""
 
 
 class TextAnswers(Settings):
     """Where the table is in a text file.
 
     Attributes:
-        delimiter: between cells.
-        header: the last line of the header, from 1.
+        delimiter: the character between cells.
+        header: the number of the header's last line; the file's first line is 1.
         above: how many lines are above the header.
         quotes: whether quotes enclose cells.
         line_breaks: whether a quoted cell may go on in the next line.
@@ -46,10 +56,11 @@ class SheetAnswers(Settings):
     """Where the table is in a workbook.
 
     Attributes:
-        name: of the sheet.
+        name: the name of the sheet.
         header: the row of the sheet that has the names, from 1.
         merged: whether a cell that is merged over rows counts for each of them, and not only for the first.
-        uncalculated: whether a formula whose result is 0 was never calculated.
+        uncalculated: whether the workbook was saved without calculating its formulas, so that a stored result of 0 is
+            only a placeholder.
     """
 
     name: str
@@ -63,10 +74,10 @@ class ColumnAnswers(Settings):
 
     Attributes:
         decimal: the decimal mark, if it is not that of the file.
-        dates: the order of 01/02/2024.
-        percent: whether they have a percent sign.
+        dates: whether the day or the month comes first in a date such as 01/02/2024.
+        percent: whether the numbers have a percent sign.
         currency: the currency whose sign they have.
-        yes_no: whether they are yes and no.
+        yes_no: whether the cells are words for yes and no, which are read as numbers.
     """
 
     decimal: Decimal | None = None
@@ -80,15 +91,16 @@ class FileAnswers(Settings):
     """How a file is read.
 
     Attributes:
-        format: as `format_of` names it; of a zip file, that of the table in it.
-        names: of the columns.
-        encoding: of its texts, as Python names it, if the format leaves that open.
-        text: for a text file.
-        sheet: for a workbook.
+        format: the file's format, as `format_of` names it. For a zip file, it is the format of the table inside.
+        names: the names of the columns.
+        encoding: the encoding of the file's texts, as Python names it, if the format leaves that open.
+        text: where the table is, if this is a text file.
+        sheet: where the table is, if this is a workbook.
         decimal: the decimal mark of columns that have none of their own.
-        columns: by name, those whose numbers are not plain.
-        no_rows: what marks a line as no row of the table, such as totals: some of its cells, by column.
-        stamp: of kept answers, what `stamp_of` gave for the file at the time of the guess.
+        columns: the answers for each column whose numbers are not written plainly, by its name.
+        no_rows: the lines to skip because they hold no data, such as a line of totals. Each is recognized by some of
+            its cells, which are given by column: {"name": "Total"}.
+        stamp: the file's size and modification time when the answers were guessed, if the answers are stored.
     """
 
     format: str
@@ -122,7 +134,9 @@ def described(answers: FileAnswers) -> list[str]:
         for phrase in _phrases(column):
             columns_by_phrase.setdefault(phrase, []).append(name)
     lines += [f"{phrase}: {listed(tuple(names))}" for phrase, names in columns_by_phrase.items()]
-    lines += [f"no row: a line with {listed(tuple(filter(None, cells.values())))}" for cells in answers.no_rows]
+    for cells in answers.no_rows:
+        texts = tuple(text for text in cells.values() if text)
+        lines.append(f"no row: a line with {listed(texts)}")
     return lines
 
 
@@ -142,11 +156,16 @@ def _text_lines(text: TextAnswers) -> list[str]:
 
 
 def _phrases(column: ColumnAnswers) -> list[str]:
-    phrases = {
-        f"decimal mark {column.decimal!r}": column.decimal,
-        f"dates {column.dates}": column.dates,
-        "percent signs": column.percent,
-        f"amounts in {column.currency}": column.currency,
-        "yes and no": column.yes_no,
-    }
-    return [phrase for phrase, answer in phrases.items() if answer]
+    """Return a phrase for each way in which a column's numbers are not written plainly."""
+    phrases = []
+    if column.decimal:
+        phrases.append(f"decimal mark {column.decimal!r}")
+    if column.dates:
+        phrases.append(f"dates {column.dates}")
+    if column.percent:
+        phrases.append("percent signs")
+    if column.currency:
+        phrases.append(f"amounts in {column.currency}")
+    if column.yes_no:
+        phrases.append("yes and no")
+    return phrases

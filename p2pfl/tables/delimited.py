@@ -1,7 +1,11 @@
 """Reads a CSV file as text cells, in two steps.
 
 `read_layout` finds the encoding, the separator and the header in the start of the file. `read_cells` then has Arrow
-parse the rows. A row is *ragged* if it has more or fewer cells than the header.
+parse the rows. Rows are numbered from 1, beginning below the header.
+
+Real files are untidy. A line with more or fewer cells than the header is left out of the table, and reported in one of
+two ways. If it is plainly no data, such as a comment or a footnote, it is listed in `Cells.others`. Otherwise it is a
+damaged row, and is called *ragged*. Some programs also end the header or the rows with a *spare* separator: "a,b,".
 """
 
 import codecs
@@ -36,7 +40,7 @@ BLOCK_BYTES = 1 << 20
 _ROW_COUNT = re.compile(r"\(\d+ (?:rows?|row\(s\)|Zeilen?)(?: affected| betroffen)?\)|\d+ rows? selected\.")
 """What the programs of databases write below a result."""
 _AROUND = '"` \r\n\t\x1a'
-"""What is no content of a line: a chat puts ``` below a table, and DOS a Ctrl-Z."""
+"""Characters that do not count as the content of a line. A chat puts ``` below a table, and DOS a Ctrl-Z."""
 _COMMENTS = re.compile(r"\A(?:#.*\n\s*)+")
 
 
@@ -47,7 +51,7 @@ class Layout:
     Attributes:
         encoding: as Python names it.
         text: the delimiter, and the lines of the header.
-        names: of the columns.
+        names: the names of the columns.
         decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
         notes: what a reader of the file should know.
     """
@@ -69,10 +73,11 @@ class Cells:
     """The cells of a file.
 
     Attributes:
-        layout: where they were.
+        layout: where the table is in the file.
         table: an Arrow table of strings; its columns are named by their position, as names may not be unique.
         ragged: the numbers of rows with more or fewer cells than the header, which are missing in the table.
-        others: what such rows are that belong to no table, by their numbers: empty ones, comments and remarks.
+        others: the lines that were left out because they are no data, by number, each with a description such as
+            "a comment".
     """
 
     layout: Layout
@@ -88,6 +93,14 @@ class _Row(NamedTuple):
     last_line: int
 
 
+class _Columns(NamedTuple):
+    """The names of a table's columns, and why its header has another length than its rows; see `TextAnswers`."""
+
+    names: tuple[str, ...]
+    spare: int = NO_SPARE
+    has_row_names: bool = False
+
+
 class _Fit(NamedTuple):
     """How well a separator fits a text: the share of rows that have the most usual number of cells, and that number."""
 
@@ -96,7 +109,10 @@ class _Fit(NamedTuple):
 
 
 def row_numbers(rows: int, absent: Collection[int]) -> NDArray[np.int64]:
-    """Return the number in the file of each row of a table, int64 [rows], from the numbers of those that it lacks."""
+    """Return the number in the file of each of a table's `rows` rows, int64 [rows].
+
+    `absent` has the numbers of the lines that were left out. With 3 rows and line 2 absent, the result is [1, 3, 4].
+    """
     numbers = np.arange(rows + len(absent)) + 1
     return numbers[~np.isin(numbers, list(absent))]
 
@@ -106,7 +122,7 @@ def read_layout(path: Path, options: ReadOptions, whole_file: tuple[str, list[No
 
     Args:
         path: the file.
-        options: the member's answers.
+        options: what the member has set about reading its files.
         whole_file: what `encoding_of` returned, if the whole file was looked at already.
 
     Raises:
@@ -130,7 +146,7 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
     Raises:
         InvalidConfig: the file is empty.
     """
-    text, skipped_lines, named_delimiter = _from_header(head.removeprefix("\ufeff"), options)
+    text, skipped_lines, named_delimiter = _cut_above_header(head.removeprefix("\ufeff"), options)
     quotes = options.quotes is not False
     without_comments = _COMMENTS.sub("", text, 1) or text
     delimiter = options.delimiter or named_delimiter or _delimiter(without_comments)
@@ -147,19 +163,9 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
         notes.append(Note("layout", f"the header is in line {header_line}; the lines above it are skipped"))
         lines_above += rows[titles - 1].last_line
 
-    names = tuple(map(name_of, header.cells))
     below = [row.cells for row in rows[titles + 1 :]]
-    width = Counter(map(len, below)).most_common(1)[0][0] if below else len(names)
-    spare = NO_SPARE
-    row_names = False
-    if width == len(names) - 1 and not names[-1]:
-        names = names[:-1]
-        spare = ONLY_HEADER
-    elif width == len(names) + 1 and not any(row[-1].strip() for row in below if len(row) == width):
-        spare = ONLY_ROWS
-    elif width == len(names) + 1 and _has_row_names(text, header.last_line, delimiter, below):
-        names = ("", *names)
-        row_names = True
+    names, spare, row_names = _match_header_to_rows(header, below, text, delimiter)
+    if row_names:
         notes.append(Note("layout", "the first cell of each row has no column, and is its name, as R writes"))
     answers = TextAnswers(
         delimiter=delimiter, header=header_line, above=lines_above, quotes=quotes, row_names=row_names, spare=spare
@@ -168,7 +174,24 @@ def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Lay
     return Layout(encoding, answers, names, decimal, tuple(notes))
 
 
-def _from_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]:
+def _match_header_to_rows(header: _Row, below: list[list[str]], text: str, delimiter: str) -> _Columns:
+    """Return the columns of a table, and explain it if the rows `below` the header have one cell more or less."""
+    names = tuple(map(name_of, header.cells))
+    if not below:
+        return _Columns(names)
+    ((usual_width, _),) = Counter(map(len, below)).most_common(1)
+    if usual_width == len(names) - 1 and not names[-1]:
+        return _Columns(names[:-1], spare=ONLY_HEADER)
+    if usual_width == len(names) + 1:
+        is_last_cell_empty = not any(row[-1].strip() for row in below if len(row) == usual_width)
+        if is_last_cell_empty:
+            return _Columns(names, spare=ONLY_ROWS)
+        if _has_row_names(text, header.last_line, delimiter, below):
+            return _Columns(("", *names), has_row_names=True)
+    return _Columns(names)
+
+
+def _cut_above_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]:
     """Cut off a first line such as `sep=;`, and the lines above the header that the member has named.
 
     Returns:
@@ -183,20 +206,24 @@ def _from_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]
         skipped = 1
         delimiter = first[-1]
     if options.header is not None and (more := options.header - 1 - skipped) > 0:
-        text = re.sub(rf"\A(?:[^\r\n]*(?:\r\n|\r|\n)){{0,{more}}}", "", text)
+        one_line = r"[^\r\n]*(?:\r\n|\r|\n)"
+        text = re.sub(rf"\A(?:{one_line}){{0,{more}}}", "", text)  # Remove up to `more` lines.
         skipped += more
     return text, skipped, delimiter
 
 
 def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]]) -> bool:
-    """Return whether rows begin with a name. Decimal commas without quotes also make them longer than the header."""
-    header_and_first_row = text.splitlines()[: header_lines + 1][-2:]
+    """Return whether rows that are one cell longer than the header begin with a unique name, as R writes them."""
+    lines_through_first_row = text.splitlines()[: header_lines + 1]
+    header_and_first_row = lines_through_first_row[-2:]
+    # In a file with commas, an unquoted decimal comma would add a cell as well. But R puts quotes around names.
     rules_out_decimal_commas = delimiter != "," or all(line.startswith('"') for line in header_and_first_row)
-    return rules_out_decimal_commas and len({row[0] for row in rows}) == len(rows)
+    first_cells = {row[0] for row in rows}
+    return rules_out_decimal_commas and len(first_cells) == len(rows)
 
 
 def other_line(line: str, delimiter: str, cells: int) -> str:
-    """Return what a line with too few or too many cells has, if it belongs to no table; else nothing."""
+    """Describe a line with a wrong number of `cells` if it is plainly no data; return an empty text if it may be."""
     text = line.strip(delimiter + _AROUND)
     if not text:
         return "no content"
@@ -207,7 +234,7 @@ def other_line(line: str, delimiter: str, cells: int) -> str:
 
 
 def is_remark_line(line: str, delimiter: str, cells: int, width: int) -> bool:
-    """Return whether a line with too few cells looks like a footnote."""
+    """Return whether a line looks like a footnote: fewer than half of `width` cells, and a remark in the first."""
     return 2 * cells < width and is_remark(line.strip(delimiter + _AROUND).partition(delimiter)[0])
 
 
@@ -226,9 +253,10 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
     def check_quotes() -> None:
         verify_quotes(path, layout.encoding, text.delimiter, text.header, trusts_pairs=bool(options.quotes))
 
-    with_spare = [*places, *range(len(layout.names), layout.width)]
+    # Also read the cell after a spare separator, if there is one, to check below that it is empty.
+    places_and_spare = [*places, *range(len(layout.names), layout.width)]
     try:
-        cells = _rows_alike(path, layout, with_spare) or _rows_with_numbers(path, layout, with_spare)
+        cells = _read_if_regular(path, layout, places_and_spare) or _read_irregular(path, layout, places_and_spare)
     except pa.ArrowInvalid as error:
         if layout.encoding == "utf-8":  # The layout knows only the file's start, which may be all ASCII.
             encoding, notes = encoding_of(path, options.encoding)
@@ -243,6 +271,7 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
             raise InvalidConfig(f"{path}: has a row of more than {size_text(BLOCK_BYTES)}; shorten it") from error
         raise
     records = text.header + len(cells.table) + len(cells.ragged) + len(cells.others)
+    # If the file has more lines than records, a stray quote may have joined several rows into one.
     if text.quotes and may_span_lines(path, records):
         check_quotes()
     return _without_spare(cells) if text.spare == ONLY_ROWS else cells
@@ -252,16 +281,16 @@ def _without_spare(cells: Cells) -> Cells:
     """Remove the cell after the last separator. Rows that have something there are too long."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    name = str(len(cells.layout.names))
-    fits = pc.equal(pc.utf8_trim_whitespace(cells.table[name]), "")
-    longer = row_numbers(len(cells.table), [*cells.ragged, *cells.others])[~fits.to_numpy()].tolist()
-    return replace(
-        cells, table=cells.table.drop_columns(name).filter(fits), ragged=tuple(sorted([*cells.ragged, *longer]))
-    )
+    spare_column = str(len(cells.layout.names))  # Columns are named by their position.
+    is_empty = pc.equal(pc.utf8_trim_whitespace(cells.table[spare_column]), "")
+    numbers = row_numbers(len(cells.table), [*cells.ragged, *cells.others])
+    too_long = numbers[~is_empty.to_numpy()].tolist()
+    table = cells.table.drop_columns(spare_column).filter(is_empty)
+    return replace(cells, table=table, ragged=tuple(sorted([*cells.ragged, *too_long])))
 
 
-def _rows_alike(path: Path, layout: Layout, places: Collection[int]) -> Cells | None:
-    """Read a file in which all rows have as many cells as the header, or return None."""
+def _read_if_regular(path: Path, layout: Layout, places: Collection[int]) -> Cells | None:
+    """Read a file quickly, with threads; return None if a line has more or fewer cells than the header."""
     import pyarrow as pa  # noqa: PLC0415
 
     ragged = []
@@ -278,7 +307,7 @@ def _rows_alike(path: Path, layout: Layout, places: Collection[int]) -> Cells | 
     return None
 
 
-def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> Cells:
+def _read_irregular(path: Path, layout: Layout, places: Collection[int]) -> Cells:
     """Read a file, and note the rows with more or fewer cells. Arrow numbers them only without threads."""
     ragged: list[int] = []
     others: dict[int, str] = {}
@@ -295,24 +324,28 @@ def _rows_with_numbers(path: Path, layout: Layout, places: Collection[int]) -> C
         return "skip"
 
     table = _parse(path, layout, places, skip, use_threads=False)
-    last = len(table) + len(ragged) + len(others)
-    # What looks like a remark is one only below the table. Further up, it stays a ragged row.
-    while last in others or last in remarks:
-        if last in remarks:
-            others[ragged.pop()] = "a remark"
-        last -= 1
+    # What looks like a footnote is one only below the last row of data. Further up, it stays a ragged row. So walk up
+    # from the file's end to the last row of data, and move the footnotes from `ragged` to `others`.
+    number = len(table) + len(ragged) + len(others)
+    while number in others or number in remarks:
+        if number in remarks:
+            others[ragged.pop()] = "a remark"  # `ragged` is ascending, so its last entry is `number`.
+        number -= 1
     return Cells(layout, table, tuple(ragged), others)
 
 
 def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, list[Note]]:
+    """Return UTF-8 if the file's start is valid UTF-8; otherwise examine the whole file."""
     try:
         codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
         return encoding_of(path, options.encoding)
-    return ("utf-8", []) if head.count(0) == 0 else encoding_of(path, options.encoding)
+    has_zero_bytes = b"\0" in head  # UTF-16 text has them, and may pass as UTF-8.
+    return encoding_of(path, options.encoding) if has_zero_bytes else ("utf-8", [])
 
 
-def _parse(path: Path, layout: Layout, places: Collection[int], skip: Any, *, use_threads: bool) -> Any:
+def _parse(path: Path, layout: Layout, places: Collection[int], on_irregular: Any, *, use_threads: bool) -> Any:
+    """Return an Arrow table. `on_irregular` gets each line of a wrong length, and answers "skip" or "error"."""
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.csv as arrow_csv  # noqa: PLC0415
 
@@ -327,7 +360,7 @@ def _parse(path: Path, layout: Layout, places: Collection[int], skip: Any, *, us
                 encoding="utf8" if layout.encoding in {"utf-8", "utf-8-sig"} else layout.encoding,
             ),
             parse_options=arrow_csv.ParseOptions(
-                delimiter=layout.text.delimiter, newlines_in_values=True, invalid_row_handler=skip,
+                delimiter=layout.text.delimiter, newlines_in_values=True, invalid_row_handler=on_irregular,
                 quote_char='"' if layout.text.quotes else False,
                 ignore_empty_lines=len(names) > 1,  # in a single column, an empty line is an empty cell
             ),
@@ -354,10 +387,11 @@ def _rows(text: str, delimiter: str, quotes: bool = True) -> list[_Row]:
 
 
 def _delimiter(text: str) -> str:
-    """Return the separator that makes rows as long as the first line, or else of equal length below titles."""
+    """Guess the separator of a text, by three rules from the most to the least reliable."""
     first_line = next((line for line in text.splitlines() if line.strip()), "")
 
-    # The comma comes last, and so loses a tie: commas are also in names and numbers.
+    # 1. A separator that gives most rows as many cells as the first line. The comma comes last here, and so loses a
+    # tie: commas are also in names and numbers.
     fits = {each: _fit(text, each) for each in reversed(DELIMITERS) if each in first_line}
     like_first_line = [
         each for each, fit in fits.items() if fit.share > 0.5 and fit.width == first_line.count(each) + 1
@@ -365,11 +399,13 @@ def _delimiter(text: str) -> str:
     if like_first_line and '"' not in first_line:
         return max(like_first_line, key=lambda each: fits[each])
 
+    # 2. The most frequent separator of the first line, if it gives most rows one length.
     most_frequent = max(DELIMITERS, key=first_line.count)
     if most_frequent in fits and fits[most_frequent].share > 0.5:
         return most_frequent
 
-    best = max(DELIMITERS, key=lambda each: _fit(text, each))  # The first line may be a title.
+    # 3. The first line may be a title, so take any separator that gives most rows one length.
+    best = max(DELIMITERS, key=lambda each: _fit(text, each))
     return best if _fit(text, best).share > 0.5 else most_frequent
 
 

@@ -1,8 +1,12 @@
-"""A member's answers about its own files, where a file alone leaves two readings open.
+"""The options with which a member says how to read its data files, where a file alone is ambiguous.
 
-They are in `peer.toml`, as `reading` under `[data]`, and are passed to each function that reads. Only a task's `data`
-gets them through a context variable: users' own tasks call `check_table` with nothing but a path. In the same
-way, `files_read` brings the notes on each file back out of a task.
+Each option answers a question such as "is 1,234 one thousand?", so they are also called *answers*. A member gives them
+in `peer.toml` under `[data.reading]`, or on the command line with `--read`. They stay with the member. In contrast, the
+*charter* holds what all members have agreed on about a table's columns, and a *draft* is a proposed charter.
+
+The file has three parts: the options, their text form, and their way into a task. Functions that read a table get the
+options as an argument. But a user's task calls `check_table` with nothing but a path. So `reading_of` passes the
+options in through a context variable, and `files_read` brings the notes on each file back out through another.
 """
 
 import json
@@ -23,7 +27,12 @@ from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.notes import Note
 
-KEY, KEPT = "reading", "kept"
+KEY = "reading"
+"""The key of the options in a member's `[data]`."""
+KEPT = "kept"
+"""The name of the field `ReadOptions.kept`."""
+_DECLARATION = re.compile(r"\s*(?P<name>`[^`]+`|[\w.]+)\s*(?:=(?!=)|<-)(?P<expression>.*)", re.DOTALL)
+"""NAME = EXPRESSION or NAME <- EXPRESSION, as in R. A name with other characters than a word's stands in backticks."""
 
 
 class ColumnOptions(Settings):
@@ -32,11 +41,12 @@ class ColumnOptions(Settings):
     Attributes:
         kind: what a draft makes of the column; `ignore` leaves it out. A charter has its own `kind`.
         notation: what its numbers mean, in place of the charter's.
-        decimal: as for the whole file, but it holds whatever other cells of the column have.
-        dates: as for the whole file.
+        decimal: the column's decimal mark. Unlike that of the whole file, it holds whatever the cells suggest.
+        dates: whether the day or the month comes first in the column's dates.
         limits: what a cell such as <0.2 counts as: half the limit, or the limit. One such as >90 counts as the limit.
         missing: cells that stand for a missing value, beside the usual marks and the charter's `missing_codes`.
-        values: texts that a draft lists as values as they are written, also if they are rare or look like a mark.
+        values: texts that a draft lists as values as they are written, also if they are rare or look like a mark
+            for a missing value.
     """
 
     kind: Literal["number", "category", "ignore"] | None = None
@@ -67,7 +77,7 @@ class ReadOptions(Settings):
     """
 
     encoding: str | None = None
-    delimiter: Annotated[str, Field(pattern=r"^[\t -!#-~]$")] | None = None
+    delimiter: Annotated[str, Field(pattern=r"^[\t -!#-~]$")] | None = None  # a tab, or printable ASCII but no quote
     decimal: Decimal | None = None
     dates: DateOrder | None = None
     sheet: str | None = None
@@ -83,7 +93,7 @@ class ReadOptions(Settings):
     @classmethod
     def _check_derive(cls, derive: dict[str, str]) -> dict[str, str]:
         try:
-            declarations_for(derive, derive)
+            declarations_for(derive, derive)  # parses the expressions of all derived columns
         except InvalidConfig as error:
             raise ValueError(str(error)) from error
         return derive
@@ -97,8 +107,6 @@ class ReadOptions(Settings):
 
 _NO_ANSWERS = ColumnOptions()
 NO_OPTIONS = ReadOptions()
-_current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
-_files: ContextVar[dict[str, list[Note]] | None] = ContextVar("files", default=None)
 
 
 def options_of(data: Mapping[str, object]) -> ReadOptions:
@@ -110,8 +118,14 @@ def options_of(data: Mapping[str, object]) -> ReadOptions:
     return validate(ReadOptions, data.get(KEY, {}), f"[data] {KEY}")
 
 
+# The options as text: on the command line, and in messages
+
+
 def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
-    """Return options with more answers, each as `columns.score.missing=-9999`. A text needs no quotes.
+    """Return the options with the values of `--read` added. A text needs no quotes.
+
+    Each has one of three forms: `decimal=,` for the whole file, `columns.score.missing=-9999` for one column, or
+    `derive.bmi=weight/height^2` for a derived column.
 
     Raises:
         InvalidConfig: an answer has an unknown key or value.
@@ -129,6 +143,7 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
             values.setdefault("derive", {})[name] = _expression_of(text)
         else:
             values[key] = _value_of(key, text)
+        # Check after each answer, so that an error names the one that is wrong.
         options = validate(ReadOptions, values, f"--read {answer}")
     return options
 
@@ -141,7 +156,7 @@ def with_derived(options: ReadOptions, declarations: Iterable[str]) -> ReadOptio
     """
     derive = {}
     for declaration in declarations:
-        parts = re.fullmatch(r"\s*(?P<name>`[^`]+`|[\w.]+)\s*(?:=(?!=)|<-)(?P<expression>.*)", declaration, re.DOTALL)
+        parts = _DECLARATION.fullmatch(declaration)
         if parts is None or parts["name"].strip("`") in derive:
             raise InvalidConfig('--derive: needs NAME = EXPRESSION, once for each name: "bmi = weight / height^2"')
         derive[parts["name"].strip("`")] = parts["expression"].strip()
@@ -156,12 +171,15 @@ def _expression_of(text: str) -> str:
 
 
 def _value_of(key: str, text: str) -> Any:
+    """Return the value of an option's text, read as TOML if it is valid TOML. Otherwise quotes were left out."""
     if key in {"sheet", "encoding"}:  # names, also if they look like numbers
         return text.strip("\"'")
     try:
         return tomllib.loads(f"x = {text}")["x"]
     except tomllib.TOMLDecodeError:
-        return [part.strip() for part in text.strip("[]").split(",")] if text.startswith("[") else text
+        if text.startswith("["):  # a list of words, such as [n/a, unknown]
+            return [part.strip() for part in text.strip("[]").split(",")]
+        return text
 
 
 def key_of(column: str) -> str:
@@ -174,13 +192,24 @@ def setting(column: str, key: str, value: str) -> str:
     return f"{KEY}.columns.{key_of(column)}.{key} = {value}"
 
 
+# Into a task and out of it
+
+_current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
+"""The options of the enclosing `reading_of`."""
+_files: ContextVar[dict[str, list[Note]] | None] = ContextVar("files", default=None)
+"""Where the enclosing `files_read` collects notes, by file name; None outside of one."""
+
+
 def current_options() -> ReadOptions:
-    """Return the answers that hold here."""
+    """Return the options of the enclosing `reading_of`; outside of one, the defaults."""
     return _current.get()
 
 
 def remember_file(name: str, notes: Sequence[Note], warnings: Sequence[Note] = ()) -> None:
-    """Remember how a file was read, for the caller of a task that read it: one line, and one for each warning."""
+    """Hand the notes on how the file `name` was read to the enclosing `files_read`, if there is one.
+
+    The plain `notes` are joined into one line. Each warning stays a line of its own. All begin with the file's name.
+    """
     if (files := _files.get()) is not None:
         plain = [Note("layout", "; ".join(notes))] if notes else []
         files[name] = [note.after(name) for note in (*plain, *warnings)]
@@ -195,7 +224,7 @@ def files_read() -> Iterator[dict[str, list[Note]]]:
         yield files
     finally:
         _files.reset(token)
-        if (outer := _files.get()) is not None:
+        if (outer := _files.get()) is not None:  # An enclosing `files_read` gets these notes, too.
             outer |= files
 
 
