@@ -1,11 +1,15 @@
-"""`Setup` prepares a scenario for any engine: its task and data, its algorithm, and what each seed draws.
+"""`Setup` prepares a scenario, the settings of a simulated experiment, for any engine of the simulator.
 
-`is_own` and `load_own` are about a user's class, which a scenario names as FILE.py:CLASS. Local steps are made either
-by plain SGD, whose learning rate algorithms and schedules can use, or by the task's own optimizer.
+A scenario runs once for each of its seeds. The constructor builds what all seeds have in common, such as the task, the
+data and the algorithm. The methods with a `seed` draw what differs: the topology, and which peer has which examples.
+
+In place of a built-in algorithm, partition, compressor or schedule, a scenario may name a user's class as
+FILE.py:CLASS. `is_own` tests a setting for that form, and `load_own` makes an object of that class.
 """
 
 import dataclasses
 import math
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -38,6 +42,9 @@ from p2pfl.learning.task import Data, LoopTask, Task, blame, make_model
 from p2pfl.learning.trainers.make_trainer import learning_rate
 from p2pfl.learning.vector import layout
 
+_SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
+"""What sums to 1 in each kind of stochastic matrix."""
+
 
 class Setup:
     """What all seeds of a scenario have in common.
@@ -52,7 +59,7 @@ class Setup:
         steps: the number of local steps that every peer makes in a round.
         metric: the metric by which runs are compared: the task's first one.
         algorithm: the training algorithm.
-        shared: the positions in a vector that are shared, int64 [m]; None: all of them.
+        shared: the positions of the model's parameters that peers exchange, int64 [m]; None: all of them.
         compress: the compressor of what is shared.
         attackers: the number of attackers. These are the last peers.
         attack: the attack; None if nobody attacks.
@@ -69,18 +76,11 @@ class Setup:
         algorithm = _algorithm_of(scenario)
         shared_shapes, self.shared = _shared_part(self.task, algorithm)
         self.compress = _compressor_of(scenario, shared_shapes)
-        if isinstance(algorithm, ChocoSgd):  # It compresses by itself; for the others, the exchange does.
+        if isinstance(algorithm, ChocoSgd):  # This algorithm applies the compressor itself; otherwise the engine does.
             algorithm = dataclasses.replace(algorithm, compress=EachSeed(self.compress, scenario.seeds))
 
         self._rate_schedule = _rate_schedule(scenario)
-        sgd_rate = training.learning_rate or _plain_rate(self.task, algorithm, self._rate_schedule)
-        if sgd_rate:  # Plain SGD replaces the task's optimizer.
-            self.lr = sgd_rate
-            self.has_own_optimizer = False
-        else:
-            self.lr, self.has_own_optimizer = _optimizer_rate(algorithm, self.task)
-        if self.has_own_optimizer and not isinstance(self._rate_schedule, Constant):
-            raise InvalidConfig("training.schedule changes the rate of plain SGD; set training.learning_rate")
+        self.lr, self.has_own_optimizer = _local_optimizer(scenario, self.task, algorithm, self._rate_schedule)
         self.algorithm = with_noise(algorithm, scenario)
 
         self.attackers = scenario.attackers.among(scenario.peers)
@@ -98,7 +98,7 @@ class Setup:
         self.metric = next((name for name in metric_names(self.task, self.data) if name != "loss"), "loss")
 
     def verify_stackable(self) -> None:
-        """Check that stacked peers train the task as real ones do; see `verify_suits`."""
+        """Check that the engine "dense", which stacks all peers' models in one tensor, trains the task correctly."""
         verify_suits(self.task_with_optimizer(), self.data, own_optimizer=self.has_own_optimizer)
 
     def task_with_optimizer(self) -> Task:
@@ -115,7 +115,7 @@ class Setup:
 
     def rate(self, round: int) -> float:
         """Return the learning rate of a round; nan if the task's optimizer has more than one."""
-        with called(self._rate_schedule, "factor"):
+        with called(self._rate_schedule, "factor"):  # turns an exception in a user's schedule into a one-line error
             factor = self._rate_schedule.factor(round, self._scenario.training.rounds)
         if not isinstance(factor, int | float) or not 0 <= factor < math.inf:
             name = type(self._rate_schedule).__name__
@@ -123,7 +123,7 @@ class Setup:
         return self.lr * factor
 
     def schedule(self, seed: int) -> Schedule:
-        """Draw the topology.
+        """Draw the topology: a mixing matrix for each round, which says with which weights peers average.
 
         Raises:
             InvalidConfig: the topology does not work with this number of peers, or with the algorithm.
@@ -154,21 +154,22 @@ class Setup:
         Raises:
             InvalidConfig: there are too few examples, or they cannot be poisoned.
         """
-        dealt = self._divide(seed)
+        clean = self._divide(seed)
         if self.attack is None or not self.attack.poisons:
-            return dealt
-        order = dealt.order.copy()
-        starts = dealt.starts
-        first = len(self.pool)
+            return clean
+        order = clean.order.copy()
+        starts = clean.starts
+        pool_size = len(self.pool)
         added = []
-        for peer in range(len(dealt) - self.attackers, len(dealt)):
-            part = slice(starts[peer], starts[peer] + dealt.counts[peer])
+        peers = len(clean)
+        for peer in range(peers - self.attackers, peers):
+            part = slice(starts[peer], starts[peer] + clean.counts[peer])
             added.append(poisoned(self.attack, self.data.train, order[part], derived(seed, "poison", peer)))
             # The attacker's share now points to its poisoned examples, at the end of the pool.
-            order[part] = first + np.arange(dealt.counts[peer])
-            first += int(dealt.counts[peer])
+            order[part] = pool_size + np.arange(clean.counts[peer])
+            pool_size += int(clean.counts[peer])
         self.pool = joined([self.pool, *added])
-        return Shares(order, starts, dealt.counts)
+        return Shares(order, starts, clean.counts)
 
     def _divide(self, seed: int) -> Shares:
         data = self._scenario.data
@@ -199,13 +200,10 @@ class Setup:
                         "partition, or return Data(..., owners=...) from the task"
                     )
                 return Shares.of(by_owner(self.data.owners, peers, seed))
-            case _:  # replacement
+            case _:  # "replacement": each peer draws `data.examples` examples with replacement.
                 chosen = np.random.RandomState(seed).randint(len(train), size=(peers, data.examples))
                 starts = np.arange(peers) * data.examples
                 return Shares(chosen.ravel().astype(np.int64), starts, np.full(peers, data.examples))
-
-
-_SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
 
 
 def _shared_part(task: Task, algorithm: Algorithm) -> tuple[list[tuple[int, ...]], NDArray[np.int64] | None]:
@@ -246,30 +244,52 @@ def _rate_schedule(scenario: Scenario) -> RateSchedule:
     return kind(**options_for(kind, training.schedule_options, "training.schedule_options", training.schedule))
 
 
-def _plain_rate(task: Task, algorithm: Algorithm, schedule: object) -> float:
-    """Return a built-in task's rate of plain SGD, if the algorithm or the schedule needs that; else 0."""
-    needs_plain_sgd = algorithm.plain or not isinstance(schedule, Constant)
-    return getattr(task, "plain_rate", 0.0) if needs_plain_sgd else 0.0
+class _LocalOptimizer(NamedTuple):
+    """What makes the local steps: plain SGD with this learning rate, or the optimizer that the task provides."""
+
+    rate: float
+    is_from_task: bool
 
 
-def _optimizer_rate(algorithm: Algorithm, task: Task) -> tuple[float, bool]:
-    """Return the learning rate of the task's optimizer, and whether that optimizer is another than plain SGD.
+def _local_optimizer(scenario: Scenario, task: Task, algorithm: Algorithm, schedule: RateSchedule) -> _LocalOptimizer:
+    """Choose between plain SGD and the task's optimizer.
 
     Raises:
-        InvalidConfig: it is another, and the algorithm needs the learning rate of plain SGD.
+        InvalidConfig: the algorithm or the schedule needs plain SGD, and no learning rate is known for that.
     """
-    if isinstance(task, LoopTask):
-        return math.nan, True
+    if scenario.training.learning_rate:
+        return _LocalOptimizer(scenario.training.learning_rate, is_from_task=False)
+    has_schedule = not isinstance(schedule, Constant)
+    needs_plain_sgd = algorithm.plain or has_schedule
+    # A built-in task may state a rate that suits it if plain SGD replaces its optimizer.
+    if needs_plain_sgd and (suggested_rate := getattr(task, "plain_rate", None)):
+        return _LocalOptimizer(suggested_rate, is_from_task=False)
+    optimizer = _optimizer_of_task(task, algorithm)
+    if optimizer.is_from_task and has_schedule:
+        raise InvalidConfig("training.schedule changes the rate of plain SGD; set training.learning_rate")
+    return optimizer
+
+
+def _optimizer_of_task(task: Task, algorithm: Algorithm) -> _LocalOptimizer:
+    """Inspect the task's optimizer. If it is nothing but plain SGD, the simulator makes the steps at its rate.
+
+    Raises:
+        InvalidConfig: it is not plain SGD, and the algorithm needs that.
+    """
+    if isinstance(task, LoopTask):  # The task's training loop does not show its optimizer.
+        return _LocalOptimizer(math.nan, is_from_task=True)
     model = make_model(task)
     with blame(task, "optimizer"):
         optimizer = copy_of(task).optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
     try:
-        return learning_rate(task), is_steered(optimizer, model)
+        sgd_rate = learning_rate(task)
     except InvalidConfig:  # The optimizer is not plain SGD.
         if algorithm.plain:
             raise
-    rates = {float(group["lr"]) for group in optimizer.param_groups}
-    return (rates.pop() if len(rates) == 1 else math.nan), True
+        rates = {float(group["lr"]) for group in optimizer.param_groups}
+        return _LocalOptimizer(rates.pop() if len(rates) == 1 else math.nan, is_from_task=True)
+    # Even plain SGD must run as the task made it if it has hooks or a scheduler, or leaves out some parameters.
+    return _LocalOptimizer(sgd_rate, is_from_task=is_steered(optimizer, model))
 
 
 def _steps(scenario: Scenario, examples: int) -> int:
@@ -280,6 +300,6 @@ def _steps(scenario: Scenario, examples: int) -> int:
     if terms.epochs:
         share = data.examples if data.partition == "replacement" else examples / scenario.peers
         steps = max(1, math.ceil(terms.epochs * share / terms.batch_size))
-    if terms.window:
+    if terms.window:  # A round has only this many seconds for training.
         steps = min(steps, math.ceil(terms.window / scenario.cost.step_seconds))
     return steps

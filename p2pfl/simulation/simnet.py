@@ -1,8 +1,10 @@
 """Runs the machines of real peers on a network with virtual time, without sockets, threads, a clock or entropy.
 
-This module runs the machines: it hands them inputs and carries out their effects, and lets processes crash, freeze or
-lie. `p2pfl.simulation.links` carries their messages, and `p2pfl.simulation.events` keeps the time. The network knows no
-protocol; its caller provides the machines.
+A *machine* is the protocol logic of one peer, without any I/O. It takes an *input*, such as a message or a timer that
+has fired, and returns *effects*, such as "send this" or "write this to disk". `Network` hands the machines their inputs
+and carries out their effects. It also injects *faults*: processes crash, freeze or lie, and links fail.
+`p2pfl.simulation.links` carries the messages, and `p2pfl.simulation.events` keeps the time. The network knows no
+protocol; its caller provides the machines. A peer's *place* is its index in `Network.peers`.
 
 A peer's *incarnation* counts its crashes. Each event carries the one that it was made for, and is ignored if the peer
 has crashed since. An event for a frozen peer goes to its `backlog`, and runs when the peer goes on.
@@ -97,9 +99,9 @@ class Network:
         peers: the peers. Their order must be that of the roster if there are liars, or checks that look at signers.
         faults: what goes wrong.
         seed: of everything that is random.
-        charter: the charter's hash, for the Hellos.
+        charter: the hash of the members' terms, with which peers greet each other on a new link.
         conditions: what network, disks and processors are like.
-        checks: invariants, checked at every step.
+        checks: invariants, checked at every *step*: one input to one machine, with its effects.
         strict: whether each message is encoded and decoded on its way.
         log: whether to keep everything that happens, for a trace.
         quorum: the number of peers that can still do something together. If fewer are left when all others have ended,
@@ -214,6 +216,7 @@ class Network:
     # Machines
 
     def _start(self, peer: Host) -> None:
+        """Start a peer's process from its disk. Each `Lie` of the peer wraps its machine, to falsify the effects."""
         machine = peer.spec.build(peer.disk)
         for number, fault in enumerate(self.faults.faults):
             if isinstance(fault, Lie) and fault.peer == peer.place:
@@ -231,7 +234,8 @@ class Network:
         Args:
             peer: the peer. One that is down or has finished does nothing.
             input: the input.
-            earliest: the earliest time that the peer's clock may show.
+            earliest: a lower limit for the time that the machine is told. A timer passes its due time, so that rounding
+                in the peer's skewed clock cannot make it seem to fire early.
 
         Raises:
             InvariantViolated: the machine raised an error, or a check failed.
@@ -248,37 +252,47 @@ class Network:
         if self.log is not None:
             self.log.append(StepEntry(self.now, peer.place, input, effects))
         faults = () if self._director is None else self._director.step(self, peer, input, effects)
-        if effects or type(input) is BulkOffered:  # No check has a rule for a step without effects, except on an offer.
+        # To save time, a step without effects is not checked, unless it leaves the offer of a payload unanswered.
+        if effects or type(input) is BulkOffered:
             self._check(peer, input, effects)
-        self._carry_out(peer, peer.incarnation, effects, faults)
+        if faults:
+            self._carry_out_with_faults(peer, effects, faults)
+        else:
+            self._carry_out(peer, peer.incarnation, effects)
         return effects
 
-    def _carry_out(
-        self, peer: Host, incarnation: int, effects: Sequence[Effect], faults: Sequence[tuple[int, Fault]] = ()
-    ) -> None:
-        """Carry out the effects of a step. Ordinarily there are no `faults`, and only the last loop runs.
-
-        Each fault comes with the number of effects that are carried out before it begins; see `Director.step`.
-        """
+    def _carry_out(self, peer: Host, incarnation: int, effects: Sequence[Effect]) -> None:
+        """Carry out a peer's effects, unless it has crashed since `incarnation`; later if it is frozen."""
         if peer.incarnation != incarnation:
             return
+        if peer.frozen and effects:
+            peer.backlog.append((self._carry_out, (peer, incarnation, effects)))
+        else:
+            for effect in effects:
+                self._handlers[type(effect)](peer, effect)
+
+    def _carry_out_with_faults(
+        self, peer: Host, effects: Sequence[Effect], faults: Sequence[tuple[int, Fault]]
+    ) -> None:
+        """Carry out a step's effects, and begin the director's faults between them; see `Director.step`."""
+        incarnation = peer.incarnation
         done = 0
-        for number, fault in faults:
-            self._carry_out(peer, incarnation, effects[done:number])
-            done = number
+        for effects_before, fault in faults:
+            self._carry_out(peer, incarnation, effects[done:effects_before])
+            done = effects_before
             if fault.at > self.now:
                 self._events.add(fault.at, self._begin, fault)
             else:
                 self._begin(fault)
-        # A fault above may have frozen the peer, which delays its other effects, or crashed it, which drops them.
+        # A fault may have frozen the peer, which delays its other effects, or crashed it, which drops them.
         if peer.frozen and done < len(effects):
             peer.backlog.append((self._carry_out, (peer, incarnation, effects[done:])))
-        elif peer.incarnation == incarnation:
-            for effect in effects[done:]:
-                self._handlers[type(effect)](peer, effect)
+        else:
+            self._carry_out(peer, incarnation, effects[done:])
 
     def _check(self, peer: Host, input: Input, effects: Sequence[Effect]) -> None:
-        if isinstance(peer.machine, LyingMachine):
+        """Show a step to the checks of the invariants."""
+        if isinstance(peer.machine, LyingMachine):  # Checks also need what the liar would have done if it were honest.
             effects = [*peer.machine.truth, *effects]
         step = Step(peer, input, effects)
         for check in self._checks:
@@ -307,6 +321,11 @@ class Network:
     # Timers
 
     def _set_timer(self, peer: Host, key: str, due: float) -> None:
+        """Set a timer for the time `due` on the peer's own clock.
+
+        Events cannot be taken out of the queue. So a timer remembers the number of its latest event, and `_fire`
+        ignores the others.
+        """
         number = self._events.next_number
         peer.timers[key] = Timer(due, number)
         self._events.add(peer.virtual(due), self._fire, peer, key, number)
@@ -327,6 +346,7 @@ class Network:
     # Work and disk
 
     def _train(self, peer: Host, effect: Train) -> None:
+        """Train at once, and deliver the result when the peer's one worker would have finished."""
         begins = max(self.now, peer.worker_free_at)
         answer: Input
         steps = 1
@@ -353,6 +373,7 @@ class Network:
         self._events.add(self.now + seconds, self._deliver, peer, peer.incarnation, answer)
 
     def _persist(self, peer: Host, effect: Persist) -> None:
+        """Begin to write a record. It is on the disk after the earlier writes and a random time for the fsync."""
         begins = max(self.now, peer.disk_free_at)
         seconds = peer.draw.lognormvariate(math.log(self._conditions.fsync), self._conditions.spread)
         peer.disk_free_at = begins + seconds
@@ -363,7 +384,9 @@ class Network:
         if peer.incarnation == incarnation:
             record = peer.writing.popleft()
             self._write(peer, record)
-            base = peer.disk.checkpoint.base if isinstance(record, Checkpoint) and peer.disk.checkpoint else None
+            # Like a real peer, the machine gets the stored model of a checkpoint back, and can drop its own copy.
+            checkpoint = peer.disk.checkpoint if isinstance(record, Checkpoint) else None
+            base = checkpoint.base if checkpoint else None
             self._deliver(peer, incarnation, Persisted(effect.key, base))
 
     def _write(self, peer: Host, record: Record) -> None:
@@ -380,7 +403,7 @@ class Network:
             case Crash():
                 self._crash(fault)
             case Freeze(peer=place):
-                self.peers[place].frozen = self.peers[place].running
+                self.peers[place].frozen = self.peers[place].running  # A peer that is down cannot freeze.
                 self._events.add(fault.until, self._thaw, self.peers[place], self.peers[place].incarnation)
             case ClockSkew(peer=place, rate=rate, jump=jump):
                 self.peers[place].skew(self.now, rate, jump)
@@ -447,6 +470,7 @@ class Network:
             self._start(peer)
 
     def _thaw(self, peer: Host, incarnation: int) -> None:
+        """End a freeze: schedule the peer's timers and its backlog again."""
         if peer.incarnation != incarnation or not peer.frozen:
             return
         peer.frozen = False

@@ -1,7 +1,14 @@
-"""The exchange with a defense: each peer combines vectors by a robust rule (`p2pfl.lab.theory.robust`).
+"""Simulates the averaging of a round with a defense: peers combine vectors by a robust rule, such as a median.
 
-Here the mixing matrix only says whose vectors a peer gets, and with which weights. A rule that is a `Pool` treats the
-peer's own vector like all others. The n peers of each seed are computed by themselves; P is the length of a vector.
+The round's mixing matrix says whose vectors a peer gets: peer i combines those peers j, itself among them, whose weight
+[i, j] is not 0. The rules are in `p2pfl.lab.theory.robust`, and are of three kinds:
+
+- A `Pool` treats the peer's own vector like all others.
+- `MedianOfGroups` takes the median of the averages of all groups.
+- Any other `Rule` gives the peer's own vector a special role, for example as the center for clipping.
+
+The simulator runs an experiment for several seeds at once, with n peers for each seed. So the whole matrix is
+block-diagonal, with one block [n, n] for each seed. P is the length of a vector.
 """
 
 import numpy as np
@@ -21,7 +28,13 @@ MAX_VALUES = 1 << 22
 
 
 class Robust:
-    """An exchange in which each peer combines vectors by a robust rule. Scalars are mixed by the weighted mean."""
+    """An `Exchange` in which each peer combines vectors by a robust rule.
+
+    Args:
+        schedule: gives the mixing matrix of each round.
+        rule: the robust rule.
+        n: the number of peers of one seed.
+    """
 
     def __init__(self, schedule: Schedule, rule: Rule, n: int) -> None:
         self._schedule = schedule
@@ -29,18 +42,28 @@ class Robust:
         self._n = n
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
-        """See `Exchange`."""
+        """Return what each peer has after the round's averaging.
+
+        Args:
+            round: the round's number.
+            request: what the training algorithm wants averaged. The rule applies to its vectors, each a flat tensor
+                with the values of all peers. Its scalars get the plain weighted mean.
+            space: the layout, device and type of the flat tensors.
+            spare: buffers that an exchange may reuse. This one needs none.
+        """
         del spare
         matrix = self._schedule.at(round)
-        blocks = list(diagonal(matrix, self._n))
+        blocks = list(diagonal(matrix, self._n))  # for each seed, the slice of its peers and their matrix [n, n]
         vectors = []
         for vector in request.vectors:
-            rows = rows_of(space, vector)
-            with np.errstate(over="ignore", invalid="ignore"):
+            rows = rows_of(space, vector)  # [seeds * n, P]
+            with np.errstate(over="ignore", invalid="ignore"):  # An attacker's vector need not be finite.
                 results = [self._of_seed(rows[peers], weights) for peers, weights in blocks]
             vectors.append(flat_of(space, np.concatenate(results)))
-        mixer = Mixer(matrix, space.device, space.dtype) if request.scalars else None
-        scalars = tuple(mixer.mix_scalars(scalar) for scalar in request.scalars) if mixer else ()
+        if not request.scalars:
+            return Request(tuple(vectors), ())
+        mixer = Mixer(matrix, space.device, space.dtype)
+        scalars = tuple(mixer.mix_scalars(scalar) for scalar in request.scalars)
         return Request(tuple(vectors), scalars)
 
     def _of_seed(self, rows: Floats, weights: NDArray[np.float64]) -> Floats:
@@ -49,38 +72,44 @@ class Robust:
             return _median_of_groups(self._rule, rows, weights)
         if not isinstance(self._rule, Pool):
             return self._of_peers(rows, weights, np.arange(len(rows)))
-        # Peers with equal weights get equal results, so only the first of each kind is computed.
-        _, first_of_kind, kind_of_peer = np.unique(weights, axis=0, return_index=True, return_inverse=True)
-        return self._of_peers(rows, weights, first_of_kind)[kind_of_peer.reshape(-1)]
+        # Under a `Pool`, peers with equal rows of the matrix get equal results. So compute one peer for each such row.
+        _, representatives, representative_of = np.unique(weights, axis=0, return_index=True, return_inverse=True)
+        results = self._of_peers(rows, weights, representatives)
+        return results[representative_of.reshape(-1)]
 
     def _of_peers(self, rows: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64]) -> Floats:
-        """Return the results of some peers, [m, P]. Those that combine equally many vectors are computed together."""
+        """Return the results of the m given `peers`, [m, P].
+
+        A peer's *degree* is the number of vectors that it combines. Peers of equal degree are computed in batches.
+        """
         results = rows[peers]  # A peer that hears nobody keeps its vector.
         degrees = (weights[peers] != 0).sum(1)
         for degree in np.unique(degrees[degrees > 1]).tolist():
             of_degree = np.flatnonzero(degrees == degree)
-            at_a_time = max(1, MAX_VALUES // (degree * rows.shape[1]))
-            for start in range(0, len(of_degree), at_a_time):
-                part = of_degree[start : start + at_a_time]
-                results[part] = self._neighborhoods(rows, weights, peers[part], degree)
+            batch_size = max(1, MAX_VALUES // (degree * rows.shape[1]))
+            for start in range(0, len(of_degree), batch_size):
+                batch = of_degree[start : start + batch_size]
+                results[batch] = self._neighborhoods(rows, weights, peers[batch], degree)
         return results
 
     def _neighborhoods(
         self, rows: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64], degree: int
     ) -> Floats:
-        """Return the results of peers that combine `degree` vectors each."""
+        """Return the results of m peers that combine `degree` vectors each, [m, P]."""
         _, columns = np.nonzero(weights[peers])
-        members = columns.reshape(len(peers), degree)  # whose vectors each peer combines, its own among them
-        member_weights = np.take_along_axis(weights[peers], members, 1)
+        # Whose vectors each peer combines, its own among them.
+        members = columns.reshape(len(peers), degree)
+        member_weights = np.take_along_axis(weights[peers], members, axis=1)  # [m, degree]
         if isinstance(self._rule, Pool):
             return self._rule.pool(rows[members], member_weights)
+        # This rule gets the peer's own vector separately, so its copy among the members must have no weight.
         weights_of_others = np.where(members == peers[:, None], 0.0, member_weights)
         return self._rule.aggregate(rows[peers], rows[members], weights_of_others)
 
 
 def _median_of_groups(rule: MedianOfGroups, rows: Floats, weights: NDArray[np.float64]) -> Floats:
     """Return the median of the groups' averages for all members of groups. Peers in no group keep their vectors."""
-    labels = groups_of(weights)
+    labels = groups_of(weights)  # [n]: a number for each peer's group; -1 for a peer in no group
     is_in_group = labels >= 0
     averages = [rows[labels == label].mean(0) for label in np.unique(labels[is_in_group])]
     results = rows.copy()

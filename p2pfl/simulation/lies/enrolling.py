@@ -1,9 +1,15 @@
-"""Lies about who takes part, and about the keys and shares for the masks. `liars.py` gives them their names.
+"""Ways in which a simulated peer lies while a masked sum is set up, to test that honest peers withstand them.
 
-A *session*, one sum, begins in four steps. Each member signs an *advert* with its public keys. A leader proposes an
-*enrollment*, the list of members. Each of them *deals* shares of its secrets to the others, and then says that it is
-*ready*. The functions here change the messages of an honest machine. The subclasses of `Session` replace its `Enroll`,
-the stage that makes these steps.
+A *session*, one sum, begins in four steps, which the class `Enroll` makes. If they fail, another *attempt* follows.
+
+1. Each member signs an *advert* with its public keys.
+2. A leader proposes an *enrollment*: the list of the members, with the digests of their adverts.
+3. Each member sends a *deal*: shares of its secrets, encrypted (*sealed*) for each other member, with commitments.
+4. Each member checks the deals, and says that it is *ready*, with a digest of them.
+
+There are two kinds of lies here. The functions take the effects of an honest peer, and return them with falsified
+messages. The subclasses of `Session` behave differently themselves, most by a subclass of `Enroll`. `liars.py` gives
+each lie its name.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,7 +28,7 @@ from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
 
 
 def advertise_no_keys(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Advert zeros in place of public keys."""
+    """Advertise zeros in place of public keys."""
 
     def change(content: Content) -> Content:
         return replace(content, keys=bytes(len(content.keys))) if isinstance(content, Advert) else content
@@ -31,7 +37,7 @@ def advertise_no_keys(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def advertise_differently(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign another advert for each member."""
+    """Send each member a different advert."""
     return _in_place_of_advert(liar, effects, lambda advert: [replace(advert, seconds=liar.draw.random())])
 
 
@@ -44,12 +50,16 @@ def flood(liar: Liar, effects: list[Effect]) -> list[Effect]:
     """Send some members deals of invented sessions, so that they have no room for the real one."""
 
     def invented(advert: Advert) -> list[Content]:
-        return [*(Deal(advert.round, bytes([number]) * 32, (), (), (), ()) for number in range(MAX_SESSIONS)), advert]
+        sessions = [bytes([number]) * 32 for number in range(MAX_SESSIONS)]
+        empty_deals = [Deal(advert.round, session, of_seed=(), of_key=(), pairs=(), sealed=()) for session in sessions]
+        return [*empty_deals, advert]
 
     return _in_place_of_advert(liar, effects, invented)
 
 
 def _in_place_of_advert(liar: Liar, effects: list[Effect], say: Callable[[Advert], Iterable[Content]]) -> list[Effect]:
+    """Replace the liar's advert to each of its victims by the statements that `say` makes of it, newly signed."""
+
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
         if isinstance(effect, Send) and isinstance(message, StatementMessage) and liar.is_against(effect.peer):
@@ -62,30 +72,32 @@ def _in_place_of_advert(liar: Liar, effects: list[Effect], say: Callable[[Advert
 
 
 def reveal_nothing(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Keep the own secrets back after the survivors are certified, so that the others need their shares of them."""
+    """Withhold the secrets that remove the masks at the end of a sum, so that the others must use their shares."""
     return each_own(liar, effects, lambda said: None if isinstance(said, Reveal | ReturnedShares) else said)
 
 
 class _ProposesFew(Enroll):
-    """Proposes a session of itself and the first others that advert, as few as a sum may have, and joins it."""
+    """Proposes the smallest session that is allowed: itself and the members whose adverts came first."""
 
     def _chosen(self, adverted: list[int]) -> list[int]:
         """Return which of the others to propose, given in the order of their adverts."""
         return adverted[: self.context.terms.min_survivors - 1]
 
     def _may_be_refused(self, enrollment: Enrollment) -> bool:
+        """Join the own proposal at once. An honest leader that leaves members out first waits for others to agree."""
         del enrollment
         return False
 
     def propose(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
-        """See `Enroll.propose`."""
+        """Propose as soon as enough adverts are here, even if it is another's turn to lead; then go on honestly."""
         context = self.context
         terms = self.context.terms
         adverts = context.statements.signed(Advert, self.attempt)
-        members = tuple(sorted([terms.me, *self._chosen([who for who in adverts if who != terms.me])]))
+        others = [who for who in adverts if who != terms.me]
+        members = tuple(sorted([terms.me, *self._chosen(others)]))
         has_proposed = terms.me in context.statements.of(Enrollment, self.attempt)
-        is_early = self.enrolled is None and terms.me in adverts and not has_proposed
-        if not is_early or not terms.may_begin(members):
+        can_propose = self.enrolled is None and terms.me in adverts and not has_proposed
+        if not can_propose or not terms.may_begin(members):
             return super().propose(expected, lagging)
         digests = tuple(adverts[member].digest() for member in members)
         proposed = Enrollment(terms.round, self.attempt, members, digests, self.attendance.common_base(members))
@@ -93,19 +105,23 @@ class _ProposesFew(Enroll):
 
 
 class _Omits(_ProposesFew):
-    """Adverts last, so that it can claim to lack any advert, and proposes all but the first quarter of the others."""
+    """Proposes a session without the first quarter of the other members.
+
+    It sends its advert last. So it can claim to lack any member's advert.
+    """
 
     def advertise(self) -> list[Effect]:
-        """See `Enroll.advertise`."""
+        """Advertise only when the adverts of all expected members are here."""
         adverts = self.context.statements.signed(Advert, self.attempt)
         return super().advertise() if adverts and self.attendance.expected <= adverts.keys() else []
 
     def _chosen(self, adverted: list[int]) -> list[int]:
-        return sorted(adverted)[(len(adverted) + 1) // 4 :]
+        group_size = len(adverted) + 1  # with the liar
+        return sorted(adverted)[group_size // 4 :]
 
 
 class _NeverReady(Enroll):
-    """Adverts and deals, and never gets ready."""
+    """Sends its advert and its deal, but acts as if the others' deals never came, and so never gets ready."""
 
     def _take_deals(self, enrolled: Enrolled) -> bytes | None:
         del enrolled
@@ -113,11 +129,11 @@ class _NeverReady(Enroll):
 
 
 class _ReadyWithOthers(Enroll):
-    """Says to be ready with other deals than the rest."""
+    """Says that it is ready, but with a false digest of the deals: all zeros."""
 
     def _take_deals(self, enrolled: Enrolled) -> bytes | None:
-        deals = super()._take_deals(enrolled)
-        return None if deals is None else bytes(len(deals))
+        digest = super()._take_deals(enrolled)
+        return None if digest is None else bytes(len(digest))
 
 
 class NeverReady(Session):
@@ -156,6 +172,7 @@ class _OnNoPolynomial(Secrets):
     """Deals shares that match their commitments, but lie on no common polynomial: they give no secret."""
 
     def _deal(self) -> Deal:
+        # Each honest deal draws new polynomials. Give each member its shares from a different one of these deals.
         deals = [super(_OnNoPolynomial, self)._deal() for _ in self._members]
         return replace(
             deals[0],
@@ -169,20 +186,21 @@ class _WrongForOne(Secrets):
     """Deals the next member shares that do not match their commitments."""
 
     def _deal(self) -> Deal:
-        deal, other = super()._deal(), super()._deal()
+        deal = super()._deal()
+        other = super()._deal()  # with new polynomials, so that its shares do not fit the commitments of `deal`
         victim = (self._members.index(self._me) + 1) % len(self._members)
         sealed = [other.sealed[place] if place == victim else each for place, each in enumerate(deal.sealed)]
         return replace(deal, sealed=tuple(sealed))
 
 
 class _DealsWrong(Enroll):
-    """Joins with secrets that deal wrong shares."""
+    """Joins a session after turning its honest `Secrets` into the lying subclass `kind`."""
 
     kind: type[Secrets] = Secrets
 
     def _join(self, enrolled: Enrolled) -> list[Effect]:
         if self.secrets is not None:
-            self.secrets.__class__ = self.kind  # They differ in what they deal, and in nothing that they hold.
+            self.secrets.__class__ = self.kind  # The subclass only overrides `_deal`, and has the same attributes.
         return super()._join(enrolled)
 
 
@@ -208,7 +226,7 @@ class _Slanders(Enroll):
     """Complains about the right deal of another member, and then takes part as if nothing had happened."""
 
     def get_ready(self) -> list[Effect]:
-        """See `Enroll.get_ready`."""
+        """Get ready honestly, and also send all members a false proof that another member's deal is wrong."""
         effects = super().get_ready()
         context = self.context
         enrolled = self.enrolled
@@ -217,6 +235,7 @@ class _Slanders(Enroll):
         if enrolled is None or victim is None or self.secrets is None or not context.terms.guards.proves_lies:
             return effects
         complaint = self.secrets.complain(deals[victim].digest())
+        # A complaint publishes the private keys, after which an honest peer refuses to use them. The liar goes on.
         self.secrets._are_keys_published = False
         adverts = context.statements.signed(Advert, self.attempt)
         signed = adverts[victim], adverts[context.terms.me], deals[victim], context.sign(complaint)
@@ -234,28 +253,33 @@ class WithSlander(Session):
 
 
 class OutOfTurn(Session):
-    """Adverts last, and only to one member, with an enrollment that the first leader would not propose."""
+    """Proposes out of turn, and to one member only, an enrollment that the rightful leader would not propose.
+
+    It holds its advert back until it has all others, and then sends it to that member only. So the members disagree on
+    which session to join.
+    """
 
     _proposed_in = -1
     """The last attempt in which it has proposed; -1 before the first."""
 
     def answer_have(self, sender: int, have: Have, now: float) -> list[Effect]:
-        """See `Session`."""
+        """Answer no request for missing statements before proposing, because that would give the advert away."""
         return super().answer_have(sender, have, now) if self._proposed_in >= self.attempt else []
 
     def advance(self, now: float, expected: frozenset[int], lagging: frozenset[int] = frozenset()) -> list[Effect]:
-        """See `Session`."""
+        """Make the false proposal once in each attempt, and nothing else. Rounds after training are honest."""
         context = self._context
         enroll = self._enroll
         terms = self.terms
         if terms.after_training:
             return super().advance(now, expected, lagging)
+        # Keep the time and the attempt up to date as `Session.advance` does, and sign the advert without sending it.
         context.deadlines.now = now
         enroll._follow_attempts()
         effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]
         adverts = context.statements.signed(Advert, self.attempt)
         has_all_adverts = adverts.keys() >= {terms.me, *expected}
-        can_spare_one = len(adverts) >= 4
+        can_spare_one = len(adverts) >= 4  # A masked sum needs at least three members.
         if self._proposed_in == self.attempt or not has_all_adverts or not can_spare_one:
             return effects
         self._proposed_in = self.attempt

@@ -1,13 +1,18 @@
-"""A compressor that sends matrices as products of two thin ones. `codec.py` describes its methods.
+"""A compressor that sends each matrix of a model as the product of two thin ones.
 
-Its parts are, tensor after tensor: the two factors [n, height, rank] and [n, width, rank], or the values unchanged.
+It works on `rows` [n, P]: the vectors of n peers, each with the model's tensors one after another. The argument
+`values` is always that length P. `Codec` calls the four steps:
+
+    rows --`_parts`--> parts --`_pack`--> bytes --`_unpack`--> parts --`_expand`--> rows
+
+The *parts* are the arrays that are sent. A tensor that is factored has two, [n, height, rank] and [n, width, rank]. Any
+other tensor has one, its values [n, size].
 """
 
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,9 +21,25 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.theory.compressors.codec import FLOAT, Codec, Floats, Parts
 
 
+class _Tensor(NamedTuple):
+    """A tensor of the model.
+
+    Attributes:
+        place: where it lies in a vector.
+        size: the number of its values.
+        sides: its height and width as a matrix, if it is factored; None if it is sent unchanged.
+    """
+
+    place: slice
+    size: int
+    sides: tuple[int, int] | None
+
+
 @dataclass(frozen=True)
 class LowRank(Codec):
-    """Sends each matrix M as a product of two thin ones: an orthonormal basis of M Q, for a random Q, and M' times it.
+    """Sends each matrix M as two thin factors L and R, from which the receiver computes L R^T.
+
+    L is an orthonormal basis of M Q, for a random Q [width, rank], and R = M^T L.
 
     This is one step of power iteration. Q is drawn again each time; the paper instead continues from the last Q, which
     needs state. A tensor with more than two dimensions is treated as a matrix of its first dimension by all others.
@@ -40,23 +61,36 @@ class LowRank(Codec):
             raise InvalidConfig(f"rank is {self.rank}; it must be at least 1")
 
     def size(self, values: int) -> int:
-        """Return 4 bytes per number that is sent."""
+        """Return the bytes of a compressed vector: 4 for each number that is sent."""
         self._verify(values)
-        numbers = 0
-        for place, sides in self._tensors():
-            numbers += self.rank * sum(sides) if sides else place.stop - place.start
+        numbers = sum(math.prod(shape) for shape in self._shapes_of_parts())
         return FLOAT.itemsize * numbers
 
     def keeps(self, values: int) -> float:
-        """Return delta, the smallest quotient of the rank and a matrix's shorter side: the worst case."""
-        self._verify(values)
-        return min([1.0, *(self.rank / min(sides) for _, sides in self._tensors() if sides)])
+        """Return the share of a vector's squared norm that is kept in expectation, for the worst vector.
 
-    def _tensors(self) -> Iterator[tuple[slice, tuple[int, int] | None]]:
-        """Yield the position of each tensor in a vector with the sides of its matrix, or None if it is unchanged."""
-        ends = np.cumsum([0, *(math.prod(shape) for shape in self.shapes)]).tolist()
-        for shape, (start, end) in zip(self.shapes, pairwise(ends), strict=True):
-            yield slice(start, end), self._sides(shape)
+        A matrix keeps at least the share rank / its shorter side, and an unchanged tensor keeps all.
+        """
+        self._verify(values)
+        shares = [self.rank / min(tensor.sides) for tensor in self._tensors() if tensor.sides is not None]
+        return min([1.0, *shares])
+
+    def _tensors(self) -> Iterator[_Tensor]:
+        start = 0
+        for shape in self.shapes:
+            size = math.prod(shape)
+            yield _Tensor(slice(start, start + size), size, self._sides(shape))
+            start += size
+
+    def _shapes_of_parts(self) -> Iterator[tuple[int, ...]]:
+        """Yield the shape of each part of one vector, in the order in which they are sent."""
+        for tensor in self._tensors():
+            if tensor.sides is None:
+                yield (tensor.size,)
+            else:
+                height, width = tensor.sides
+                yield (height, self.rank)
+                yield (width, self.rank)
 
     def _sides(self, shape: tuple[int, ...]) -> tuple[int, int] | None:
         """Return the height and width of a tensor as a matrix; None unless its factors are smaller than itself."""
@@ -72,27 +106,30 @@ class LowRank(Codec):
     def _parts(self, rows: Floats, random: np.random.Generator) -> Parts:
         self._verify(rows.shape[1])
         parts: list[NDArray[Any]] = []
-        for place, sides in self._tensors():
+        for place, _, sides in self._tensors():
             if sides is None:
                 parts.append(rows[:, place])
                 continue
-            matrices = rows[:, place].reshape(-1, *sides)
-            sketch = matrices @ random.standard_normal((sides[1], self.rank), np.float32)
-            left = np.linalg.qr(sketch)[0]
-            parts += [left, matrices.transpose(0, 2, 1) @ left]
+            height, width = sides
+            matrices = rows[:, place].reshape(-1, height, width)
+            sketch = matrices @ random.standard_normal((width, self.rank), np.float32)
+            left, _ = np.linalg.qr(sketch)
+            right = matrices.transpose(0, 2, 1) @ left
+            parts += [left, right]
         return tuple(parts)
 
     def _expand(self, parts: Parts, values: int) -> Floats:
-        made = np.empty((len(parts[0]), values), np.float32)
+        peers = len(parts[0])
+        rows = np.empty((peers, values), np.float32)
         remaining = iter(parts)  # one part for a tensor that was sent unchanged, and two factors for a matrix
-        for place, sides in self._tensors():
+        for place, _, sides in self._tensors():
             if sides is None:
-                made[:, place] = next(remaining)
+                rows[:, place] = next(remaining)
             else:
                 left = next(remaining)
                 right = next(remaining)
-                made[:, place] = (left @ right.transpose(0, 2, 1)).reshape(len(made), -1)
-        return made
+                rows[:, place] = (left @ right.transpose(0, 2, 1)).reshape(peers, -1)
+        return rows
 
     def _pack(self, parts: Parts, values: int) -> bytes:
         del values
@@ -103,10 +140,8 @@ class LowRank(Codec):
         numbers = np.frombuffer(payload, FLOAT)
         start = 0
         parts = []
-        for place, sides in self._tensors():
-            shapes = [(side, self.rank) for side in sides] if sides else [(place.stop - place.start,)]
-            for shape in shapes:
-                end = start + math.prod(shape)
-                parts.append(numbers[start:end].reshape(1, *shape))
-                start = end
+        for shape in self._shapes_of_parts():
+            end = start + math.prod(shape)
+            parts.append(numbers[start:end].reshape(1, *shape))  # A payload is one peer's vector, so n is 1.
+            start = end
         return tuple(parts)
