@@ -1,4 +1,9 @@
-"""The terms under which a training ends with each member's share, and the payments that follow from them."""
+"""Computes who pays whom after a training, if the members have agreed to be paid for their contributions.
+
+Each member pays a *fee* into a pot. From the pot, each gets its *cost* back: a fixed price for each round in which its
+update was part of the average. The rest of the pot is divided by *shares*, which grow with the value of a member's data
+and with its rounds. `node/jobs/training/contributions` measures these values, and calls `settle`.
+"""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -33,7 +38,14 @@ class ContributionTerms(Settings):
 
 
 class Account(NamedTuple):
-    """A member's part. Amounts are in hundredths of the members' currency; a positive payment is received."""
+    """What one member pays and gets. Amounts are in hundredths of the members' currency.
+
+    Attributes:
+        share: its fraction of what is left of the fees after all costs, 0 to 1.
+        cost: what it gets for its rounds.
+        fee: what it pays in.
+        payment: its balance; positive if it receives money.
+    """
 
     share: float
     cost: int
@@ -51,34 +63,44 @@ def settle(
 ) -> dict[str, Account]:
     """Return each member's account. The payments add up to exactly 0.
 
-    payment = cost + share x (all fees - all costs) - fee, where a share is value x rounds over the total of that. If no
-    member has a value, the rest is returned in proportion to the fees.
+        payment = cost + share x (all fees - all costs) - fee
+
+    A member's share is proportional to its value times its rounds. If that product is 0 for all members, what is left
+    of the fees is divided in proportion to the fees instead, or equally if there are none.
+
+    Args:
+        values: by member, how useful its data is, as a score of prediction quality. Below 0 counts as 0.
+        rounds: by member, in how many rounds its update was part of the average.
+        fees: by member, what it pays in.
+        price: what a member gets for one round.
     """
     paid = {name: hundredths(fee) for name, fee in fees.items()}
     costs = {name: math.floor(Fraction(str(price)) * 100 * rounds[name]) for name in fees}
-    worth = {name: Fraction(max(values[name], 0.0)) * rounds[name] for name in fees}
-    if any(worth.values()):
-        weights = worth
+    contributions = {name: Fraction(max(values[name], 0.0)) * rounds[name] for name in fees}
+    if any(contributions.values()):
+        weights = contributions
     elif any(paid.values()):
         weights = {name: Fraction(fee) for name, fee in paid.items()}
     else:
         weights = dict.fromkeys(fees, Fraction(1))
-    parts = _apportioned(sum(paid.values()) - sum(costs.values()), weights)
-    total_worth = sum(worth.values())
+    surplus = sum(paid.values()) - sum(costs.values())
+    dividends = _apportioned(surplus, weights)
+    total = sum(contributions.values())
     accounts = {}
     for name in fees:
-        share = float(worth[name] / total_worth) if total_worth else 0.0
-        accounts[name] = Account(share, costs[name], paid[name], payment=costs[name] + parts[name] - paid[name])
+        share = float(contributions[name] / total) if total else 0.0
+        accounts[name] = Account(share, costs[name], paid[name], payment=costs[name] + dividends[name] - paid[name])
     return accounts
 
 
 def _apportioned(amount: int, weights: Mapping[str, Fraction]) -> dict[str, int]:
-    """Divide a whole amount by weights into whole parts. The largest remainders get what rounding down leaves."""
+    """Divide `amount` into integers in proportion to `weights`, by the method of the largest remainders."""
     total = sum(weights.values())
     exact = {name: amount * weight / total for name, weight in weights.items()}
     parts = {name: math.floor(part) for name, part in exact.items()}
     left = amount - sum(parts.values())
-    by_remainder = sorted(weights, key=lambda name: (parts[name] - exact[name], name))
-    for name in by_remainder[:left]:
+    remainders = {name: exact[name] - parts[name] for name in weights}
+    largest_first = sorted(weights, key=lambda name: (-remainders[name], name))
+    for name in largest_first[:left]:
         parts[name] += 1
     return parts

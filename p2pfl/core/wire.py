@@ -7,8 +7,16 @@ version, the message's kind, the charter's hash, the round, and the fields of th
 allocated for a payload. The channel below authenticates all bytes; the hash detects mistakes in putting a payload
 together.
 
-A link between two peers has one-way streams, its *lanes*: messages with a payload have their own. Members are named by
-their *place* in the roster. `p2pfl.gossip.round.session` explains sessions, chunks and results.
+A link between two peers has one-way streams, its *lanes*. Messages with a payload have a lane of their own.
+
+Every message has the fields `charter`, the hash of the terms that all members have signed, and `round`. Members are
+named by their *place*, their index in the sorted list of members (the *roster*). Peers that average with their
+neighbors send each other an `Update`. Most other messages serve the sum of a group, a *session*:
+
+1. The members agree on each step by signed *statements*: `StatementMessage`, and `Have` to get the missing ones.
+2. Each member cuts its vector into *chunks*, and *uploads* each to the member that sums that chunk. That member
+   sends back the sum, the chunk's *result*. Both travel as a `Chunk`, and `Want` asks for a missing one.
+3. When all results are there, the average is *released*. A `Proof` shows that to members who were not in the session.
 
 Peers with different versions work together. A `Hello` has the same encoding in all versions and says which versions its
 sender speaks. The link then uses the highest version that both speak. A release with a new version also speaks the one
@@ -122,9 +130,10 @@ class Update:
 
     Attributes:
         length: the payload's bytes.
-        spread: after training, the largest squared distance between two neighbors' vectors that the sender knows of
-            (see `p2pfl.gossip.overlay.settle`); 0 in training rounds.
-        complete: after training, whether `spread` covers every link that the sender could have heard of.
+        spread: 0 in training rounds. After training, peers go on averaging until their vectors are close. Then this is
+            the largest squared distance between two neighbors' vectors that the sender knows of.
+        complete: after training, whether `spread` covers every link that the sender could have heard of; see
+            `p2pfl.gossip.overlay.settle`.
         weight: the sender's weight, in units of 1 / MAX_WEIGHT.
     """
 
@@ -141,7 +150,8 @@ class Update:
 class Bye:
     """The sender leaves after this round, and has sent all its updates up to it.
 
-    In groups, the round is one after training only if the sender has an average that was released after training.
+    Groups end with further rounds without training, which give all members the same final average. A sender that lacks
+    this average names at most the last training round, so that nobody takes it to have the final model.
     """
 
     kind: ClassVar[int] = 3
@@ -164,7 +174,7 @@ class Have:
     """Which statements of a round the sender has. The receiver answers with the missing ones.
 
     Attributes:
-        attempt: the sender's current attempt.
+        attempt: which of the round's attempts to begin a session the sender is in.
         session: the session that the sender takes part in or follows; 32 zeros for none.
         held: one bit mask for each kind of statement that members sign, in the order of `ALL_KINDS`. Bit i says whether
             the sender has the statement of the group's i-th member; for results, the one about chunk i.
@@ -179,17 +189,20 @@ class Have:
 
 
 class Part(IntEnum):
-    """What a peer asks for or sends. From `ANNOUNCED` on, older peers cannot read the charters that use them.
+    """What a `Want` asks for, or a `Chunk` carries.
+
+    `ANNOUNCED` and the later parts occur only under charters that older releases refuse, so these never get them.
 
     Attributes:
         UPLOAD: a chunk of a member's vector.
         RESULT: the sum of a chunk.
-        AVERAGE: a whole average, for a member that catches up.
-        ANNOUNCED: the average that a group announces to the others, with `averaging.defense`.
-        SUMMANDS: with `averaging.protection = 4`, all uploads of a chunk in the clear, which show what its result has
-            to be. The center of a star shows one masked upload at a time; `chunk` is then its sender's number in the
-            session.
-        FORWARDED: with that protection, an upload that a third member fetches; see `p2pfl.gossip.round.stages.forward`.
+        AVERAGE: a whole average, for a member that has missed rounds and catches up.
+        ANNOUNCED: the average that a group announces to the other groups, with `averaging.defense`.
+        SUMMANDS: all uploads of a chunk in the clear, with which the receiver can recompute the chunk's result
+            (`averaging.protection = 4`). In a *star*, where one member sums the whole vectors of all others, that
+            member shows one masked upload at a time; `chunk` is then the uploader's number in the session.
+        FORWARDED: an upload that is passed on by a third member, not by its uploader (`averaging.protection = 4`); see
+            `p2pfl.gossip.round.stages.forward`.
     """
 
     UPLOAD = 0
@@ -202,11 +215,16 @@ class Part(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """A request for a chunk; or with `AVERAGE`, for the latest released average of any round, with its proof.
+    """A request for a chunk, an average, or the proof of an average.
 
-    `round` is the session's round. With `AVERAGE`, it is the earliest round whose average the sender can use. With
-    `ANNOUNCED` and 32 zeros as the session, the request is for the proof of the average of exactly this round.
-    `uploader` is a place in the roster with `FORWARDED`; with other parts it is None, and not encoded.
+    Attributes:
+        round: the session's round. With `Part.AVERAGE` the request is for the latest released average, and this is the
+            earliest round whose average the sender can use.
+        session: the session's id. With `Part.AVERAGE` or `Part.ANNOUNCED`, 32 zeros ask for the average's proof only.
+        part: what is asked for.
+        chunk: the chunk's number.
+        uploader: with `Part.FORWARDED`, the place of the member whose upload is asked for. With other parts it is None,
+            and not encoded.
     """
 
     kind: ClassVar[int] = 6
@@ -237,10 +255,10 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """The proof that an average was released, or that a member has lied; see `p2pfl.gossip.round`.
+    """Statements that prove that an average was released, or that a member has lied; see `p2pfl.gossip.round`.
 
-    It is sent before a requested average, and before the `Bye` of a peer that took over the last average. Without any
-    statement it says that the sender has no average of this round to announce.
+    A peer sends the proof of an average before the average itself, and before its `Bye` to show that it has the final
+    one. An empty proof says that the sender has no average of this round to announce.
     """
 
     kind: ClassVar[int] = 8
@@ -271,7 +289,10 @@ class Whereabouts:
 
 @dataclass(frozen=True, slots=True)
 class Withheld:
-    """The answer to a `Want` with `FORWARDED` if the sender does not get the uploads of this place in the roster."""
+    """Declines a `Want` with `Part.FORWARDED`: the sender will forward no upload of the member at the place `uploader`.
+
+    Either that member withholds its uploads from the sender as well, or the sender is not active in the session.
+    """
 
     kind: ClassVar[int] = 10
     charter: bytes
@@ -282,7 +303,7 @@ class Withheld:
 
 @dataclass(frozen=True, slots=True)
 class JobMessage:
-    """A message of a job that is no training, such as a study. The job's machine gives the fields their meaning.
+    """A message of a job that is no training, such as a study. The job's protocol defines what the fields mean.
 
     It goes only to members that have signed the job's charter. Older releases cannot read such a charter, so they never
     get this message, and it needs no new protocol version.
@@ -291,7 +312,7 @@ class JobMessage:
         round: the number of a step.
         topic: what the message is about; 0 to `MAX_TOPIC`.
         body: at most `MAX_BODY_BYTES`.
-        length: the payload's bytes; 0 if there is none. The machine bounds it before memory is allocated.
+        length: the payload's bytes; 0 if there is none. The job bounds it before memory is allocated.
     """
 
     kind: ClassVar[int] = 11
@@ -418,18 +439,19 @@ def decode_header(header: bytes | bytearray | memoryview, versions: Versions = S
         raise Malformed("the header is not valid msgpack") from error
     if not isinstance(fields, list) or len(fields) < 4:
         raise Malformed("the header is not a list of at least four fields")
-    statement_message = _statement_at_once(fields, header, versions)
+    statement_message = _decode_statement_quickly(fields, header, versions)
     if statement_message is not None:
         return statement_message
     version, kind, charter, round, *rest = fields
     is_hello = kind == Hello.kind
-    accepted = Versions(0, MAX_VERSION) if is_hello else versions
+    accepted = Versions(0, MAX_VERSION) if is_hello else versions  # A Hello may come in any version.
     if version not in accepted or isinstance(version, bool):
         raise Malformed(f"wire version {ascii(version)[:20]}; this peer speaks {versions}")
     charter = _charter(charter)
     round = Round(integer("round", round, MAX_ROUND))
     message = Hello(charter, round, _versions(version, rest)) if is_hello else _message(kind, charter, round, rest)
-    # To Python, True and 1.0 equal 1, and msgpack can encode a number in several lengths.
+    # Refuse other encodings of this message: to Python, True and 1.0 equal 1, and msgpack can encode a number in
+    # several lengths.
     if encode_header(message, version)[LENGTH_BYTES:] != header:
         raise Malformed("the header is not in the one valid encoding")
     if payload_length(message) and len(header) > MAX_HEADER_BYTES:
@@ -437,13 +459,16 @@ def decode_header(header: bytes | bytearray | memoryview, versions: Versions = S
     return message
 
 
-def _statement_at_once(
+def _decode_statement_quickly(
     fields: list[Any], header: bytes | bytearray | memoryview, versions: Versions
 ) -> StatementMessage | None:
-    """Decode the most frequent message by a shortcut: with exactly the right types, it encodes as its fields do.
+    """Decode a valid `StatementMessage`, the most frequent message, faster than the rest of `decode_header` does.
+
+    The general code encodes the decoded message again, to check that the header was its one valid encoding. If all
+    fields have exactly the expected types, it is enough to pack the fields again.
 
     Returns:
-        None for any other header, also a faulty one. That takes the ordinary way, which says what is wrong.
+        None for any other header, also a faulty one. The general code then decodes it, or says what is wrong.
     """
     if tuple(map(type, fields)) != _OF_STATEMENT:
         return None
@@ -514,6 +539,7 @@ def _statement(value: object) -> Statement:
 
 def _have_masks(values: list[object]) -> tuple[int, ...]:
     masks = tuple(integer("mask", mask, 2**MAX_GROUP - 1) for mask in values)
+    # Which kinds of statements members sign depends on the charter's protection. There are three such lists.
     if len(masks) not in (len(FIRST_KINDS), len(KINDS), len(ALL_KINDS)):
         needed = f"{len(FIRST_KINDS)}, {len(KINDS)} or {len(ALL_KINDS)} masks, one for each kind of statement"
         raise Malformed(f"a Have needs {needed}, got {len(masks)}")

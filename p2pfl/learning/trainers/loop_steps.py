@@ -107,17 +107,17 @@ class LoopSteps:
                 "set": dict(self._changed_values()),
             }
 
-    def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
+    def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
         """Continue from a state; return notes on what could not be restored.
 
-        `and_the_rest` is a callback that restores the trainer's own part of the checkpoint. It runs after the keys of
+        `restore_trainer` is a callback that restores the trainer's part of the checkpoint. It runs after the keys of
         `values` were found, and before the task changes.
         """
         loop = self._loop
         task_state = values["loop"]
         saved_states = values["kept"]
         changed = values["set"]
-        and_the_rest()
+        restore_trainer()
         with blame(loop, "load_state_dict"):
             for name, value in changed.items():
                 old = getattr(loop, name, None)

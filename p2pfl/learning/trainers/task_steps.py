@@ -1,4 +1,9 @@
-"""The local steps of an ordinary task: minibatches, the task's loss, and one optimizer."""
+"""Makes the local training steps of a peer: take a minibatch, compute the task's loss, and step the optimizer.
+
+A *task* is the user's class that provides the model, the data, the loss and the optimizer. `Trainer` uses `TaskSteps`
+for every task that has no training loop of its own. Each call into the task's code stands inside `with blame(task,
+method)`, which turns an exception there into a one-line error that names the method.
+"""
 
 import math
 from collections.abc import Callable
@@ -36,7 +41,7 @@ class TaskSteps:
         self._device = device
         self.optimizer = self._make_optimizer()
         self._batches = Batches(data.train, batch_size, seed)
-        self._last: tuple[Nested, Nested] | None = None
+        self._last_batch: tuple[Nested, Nested] | None = None
 
     @property
     def rate(self) -> float:
@@ -44,40 +49,40 @@ class TaskSteps:
         rates = {float(group["lr"]) for group in self.optimizer.param_groups if "lr" in group}
         return rates.pop() if len(rates) == 1 else math.nan
 
-    def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
+    def run(self, round: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
         """Make the steps of a round; return their mean loss and their number.
 
         Args:
-            number: the round.
-            goes_on: says whether another step follows so many.
-            steer: is called before each step, and may change the gradients.
+            round: the number of the round, for error messages.
+            goes_on: gets the number of steps made so far, and returns whether to make another one.
+            steer: is called between the backward pass and the optimizer's step, and may change the gradients.
         """
         self._model.train()
         total = 0.0
         steps = 0
         while goes_on(steps):
-            total += self.backward(number)
+            total += self.backward(round)
             steer()
-            with blame(self._task, "optimizer", RoundFailed, f"round {number}: "):
+            with blame(self._task, "optimizer", RoundFailed, f"round {round}: "):
                 self.optimizer.step()
             steps += 1
         return total / steps, steps
 
-    def backward(self, number: int, *, again: bool = False) -> float:
-        """Compute the gradient of the next minibatch, or `again` of the last one; return its loss."""
+    def backward(self, round: int, *, again: bool = False) -> float:
+        """Compute the gradients on the next minibatch, and return its loss. With `again`, reuse the last minibatch."""
         task = self._task
-        context = f"round {number}: "
-        if self._last is None or not again:
+        context = f"round {round}: "
+        if self._last_batch is None or not again:
             with blame(task, "data", RoundFailed, context):
-                self._last = self._batches.take()
-        inputs, targets = on_tensors(lambda tensor: send(tensor, self._device), self._last)
+                self._last_batch = self._batches.take()
+        inputs, targets = on_tensors(lambda tensor: send(tensor, self._device), self._last_batch)
         self.optimizer.zero_grad(set_to_none=True)
         with blame(task, "model", RoundFailed, context):
             outputs = call(self._model, inputs)
         with blame(task, "loss", RoundFailed, context):
             loss = task.loss(outputs, targets)
             value = float(loss.detach())
-            verify_finite(number, "loss", value)
+            verify_finite(round, "loss", value)
             loss.backward()
         return value
 
@@ -90,7 +95,7 @@ class TaskSteps:
         self.optimizer = self._make_optimizer()
 
     def state(self) -> dict[str, object]:
-        """Return what `restore` takes."""
+        """Return the state of the optimizer, the task and the order of examples, for a checkpoint; see `restore`."""
         batches = self._batches
         with blame(self._task, "optimizer"):
             optimizer_state = self.optimizer.state_dict()
@@ -103,17 +108,20 @@ class TaskSteps:
             "generator": batches.generator.get_state(),
         }
 
-    def restore(self, values: dict[str, Any], and_the_rest: Callable[[], None]) -> list[str]:
-        """Continue from a state; return notes on what could not be restored.
+    def restore(self, values: dict[str, Any], restore_trainer: Callable[[], None]) -> list[str]:
+        """Continue from a checkpoint; return notes on what could not be restored.
 
-        `and_the_rest` is called when the state is known to fit, and before anything changes.
+        Args:
+            values: what `state` returned.
+            restore_trainer: restores the trainer's part of the checkpoint. It is called once `values` are known to fit
+                and before this object changes, so that a checkpoint that does not fit changes neither.
         """
         if values["optimizer"] != self._signature():
             raise InvalidConfig("the trainer's state belongs to another optimizer or model; was the task changed?")
         optimizer = self._make_optimizer()
         optimizer.load_state_dict(values["state"])
         batches, notes = self._batches.resumed(values["examples"], values["order"], values["generator"])
-        and_the_rest()
+        restore_trainer()
         notes += restore_task(self._task, optimizer, values.get("task"))
         self.optimizer = optimizer
         self._batches = batches
@@ -136,7 +144,7 @@ class TaskSteps:
         return optimizer
 
 
-def verify_finite(number: int, what: str, value: float) -> None:
+def verify_finite(round: int, what: str, value: float) -> None:
     """Check that a result of training is finite.
 
     Raises:
@@ -144,6 +152,6 @@ def verify_finite(number: int, what: str, value: float) -> None:
     """
     if not math.isfinite(value):
         raise RoundFailed(
-            f"training diverged in round {number}: the {what} is {value}; "
+            f"training diverged in round {round}: the {what} is {value}; "
             "lower the learning rate in the task's optimizer, or bring its inputs to a smaller scale"
         )

@@ -1,11 +1,18 @@
 """Our implementation of the stream multiplexer yamux (`/yamux/1.0.0`): one connection, from its start to its end.
 
 In contrast to libp2p's implementation it enforces flow control, never polls, uses large frames, and detects dead peers.
-The format is in `frames`, and the state of a stream in `streams`. This file opens and removes the streams, and divides
-the connection's memory among their *windows*: how many bytes the other end may send before they are read (`limits`).
+The format is in `frames`, and the state of a stream in `streams`. This file opens and removes the streams.
 
-A running connection has three tasks: the `reader`, the `writer`, and the keep-alive. It ends in three steps. First all
-streams break (`_end_streams`), with a goodbye or without. Then the reading ends. Then the socket is closed.
+It also sizes their *windows*: how many bytes the other end may send before they are read. Every stream has the small
+initial window of yamux. To bound the memory, anything beyond that is taken from one of two budgets, and returned when
+the stream ends. One budget is for *circuits*, the streams that carry a whole connection through a relay (`widen`). The
+other is for all other streams (`_add_stream` and `share`).
+
+A running connection has three tasks: the `reader`, the `writer`, and the keep-alive. It ends in three steps:
+
+1. `_end_streams` breaks all streams, after a GO_AWAY frame (`_say_goodbye`) or without one (`_fail`).
+2. The reading ends, because the peer closes its end or because `_reading` is cancelled.
+3. `start` closes the socket and returns.
 """
 
 import logging
@@ -46,19 +53,19 @@ class YamuxConnection(IMuxedConn):
         self._limits = limits
         self._streams: dict[int, YamuxStream] = {}
         self._numbers = StreamNumbers(secured_conn.is_initiator)
-        # Bytes by which windows may still be enlarged: of ordinary streams, and of those through a relay.
+        # The bytes that are left in the two budgets for windows.
         self._spare = limits.spare
         self._spare_for_circuits = limits.circuits
-        # The queue of streams that the peer has opened: its two ends.
-        self._accept, self._accepted = trio.open_memory_channel[YamuxStream](limits.incoming)
+        # Streams that the peer has opened wait in this queue until `accept_stream` takes them.
+        self._to_backlog, self._from_backlog = trio.open_memory_channel[YamuxStream](limits.incoming)
         self._reading = trio.CancelScope()
         """Cancelling it ends the connection."""
         self._pulse = Pulse(limits.idle, limits.answer, heard=0.0)
+        """Decides when to ping a silent peer, and when to give it up."""
         self._writer = FrameWriter(secured_conn, limits, self._fail)
         self._reader = FrameReader(
             secured_conn, limits, self._streams, self._numbers, self._pulse, self.post, self._on_open
         )
-        # Ending
         self._is_ending = False
         """Whether the connection has begun to end; `_end_reason` says why."""
         self._end_reason = "the connection was closed"
@@ -113,7 +120,7 @@ class YamuxConnection(IMuxedConn):
             MuxedConnUnavailable: the connection has ended.
         """
         try:
-            return await self._accepted.receive()
+            return await self._from_backlog.receive()
         except trio.EndOfChannel:
             raise MuxedConnUnavailable(self._end_reason) from None
 
@@ -159,63 +166,71 @@ class YamuxConnection(IMuxedConn):
             with trio.CancelScope(shield=True):  # takes limited time, like `_close_socket`
                 await self.event_closed.wait()
 
-    # The interface for lanes
+    # The interface for lanes, the one-way streams that carry p2pfl's messages
 
     def send(self, stream: YamuxStream, data: memoryview) -> Coroutine[Any, Any, None]:
-        """See `lanes.Muxer`."""
+        """Send bytes on a stream."""
         return stream.send(data)
 
     def receive_into(self, stream: YamuxStream, view: memoryview) -> Coroutine[Any, Any, int]:
-        """See `lanes.Muxer`."""
+        """Read from a stream into `view`; return the number of bytes."""
         return stream.receive_into(view)
 
     def abandon(self, stream: YamuxStream) -> Coroutine[Any, Any, None]:
-        """See `lanes.Muxer`."""
+        """Reset a stream."""
         return stream.reset()
 
-    # The interface for streams
+    # The interface that each `YamuxStream` calls
 
     def post(self, frame: bytes) -> None:
-        """See `streams.Carrier`."""
+        """Queue a frame without data for writing."""
         self._writer.post(frame)
 
     def write_data(self, stream: YamuxStream, data: memoryview) -> Coroutine[Any, Any, int]:
-        """See `streams.Carrier`."""
+        """Write a data frame of a stream; return how many bytes of `data` it took."""
         return self._writer.write_data(stream, data)
 
     def write_now(self, number: int, data: bytes) -> bool:
-        """See `streams.Carrier`."""
+        """Write data of the stream `number` at once if that needs no waiting; return whether it was written."""
         return self._writer.write_now(number, data)
 
     def remove_if_over(self, stream: YamuxStream) -> None:
-        """Remove a stream that has ended."""
+        """Remove a stream if it has ended, and return what its window took from the budgets."""
         if stream.is_over and self._streams.pop(stream.stream_id, None) is not None:
-            # What its window had beyond the initial one goes back to where it came from.
-            self._spare += stream.window.size - frames.INITIAL_WINDOW - stream.widened
-            self._spare_for_circuits += stream.widened
+            extra = stream.window.size - frames.INITIAL_WINDOW
+            extra_as_circuit = stream.widened
+            self._spare += extra - extra_as_circuit
+            self._spare_for_circuits += extra_as_circuit
 
     def widen(self, stream: YamuxStream) -> None:
-        """Enlarge the window of a stream that carries a connection through a relay, to `Limits.circuit`."""
+        """Enlarge the window of a circuit to `Limits.circuit` bytes, as far as the budget for circuits allows."""
         extra = min(self._limits.circuit - stream.window.size, self._spare_for_circuits)
         if extra > 0 and stream.stream_id in self._streams:
             self._spare_for_circuits -= extra
             stream.widened += extra
-            stream.window.enlarge(extra)
-            self.post(encode(frames.WINDOW, 0, stream.stream_id, extra))
+            self._enlarge_window(stream, extra)
 
     def share(self, stream: YamuxStream) -> None:
-        """Enlarge the window of a stream that carries a job's bulk data; see `Limits.is_shared`."""
+        """Enlarge the window of a stream that carries a job's bulk data to `Limits.share` bytes, if the budget allows.
+
+        This is for connections that several jobs use. There, each stream begins with the initial window.
+        """
         extra = min(self._limits.share - stream.window.size, self._spare // 2)  # half stays for later jobs
         if extra > 0 and stream.stream_id in self._streams:
             self._spare -= extra
-            stream.window.enlarge(extra)
-            self.post(encode(frames.WINDOW, 0, stream.stream_id, extra))
+            self._enlarge_window(stream, extra)
+
+    def _enlarge_window(self, stream: YamuxStream, extra: int) -> None:
+        """Add `extra` bytes to a stream's window, and tell the peer that it may send them."""
+        stream.window.enlarge(extra)
+        self.post(encode(frames.WINDOW, flags=0, stream=stream.stream_id, length=extra))
 
     # Keep-alive
 
     async def _keep_alive(self) -> None:
+        """Ping the peer when it is silent, and end the connection if it does not answer or does not read."""
         while True:
-            # An answer brings the next ping forward, so this must not sleep until the answer's deadline.
+            # Sleep for `idle` at most: if a ping is answered early, the next one is due before the present deadline.
             await trio.sleep_until(min(self._pulse.deadline, trio.current_time() + self._limits.idle))
             now = trio.current_time()
             if self._writer.is_stuck(now):
@@ -224,7 +239,7 @@ class YamuxConnection(IMuxedConn):
                 self._fail("the peer is silent")
             elif self._pulse.is_due(now):
                 self._pulse.asked = now
-                self.post(encode(frames.PING, frames.SYN, 0, 0))
+                self.post(encode(frames.PING, frames.SYN, stream=0, length=0))
 
     # Reading
 
@@ -247,11 +262,11 @@ class YamuxConnection(IMuxedConn):
         """Accept a stream that the peer opens; return None if it is refused."""
         self._numbers.admit(number)
         if self._is_ending or self._count_streams(ours=False) >= self._limits.incoming:
-            self.post(encode(frames.WINDOW, frames.RST, number, 0))
+            self.post(encode(frames.WINDOW, frames.RST, stream=number, length=0))
             return None
         stream = self._add_stream(number, frames.ACK)
         try:
-            self._accept.send_nowait(stream)
+            self._to_backlog.send_nowait(stream)
         except trio.WouldBlock:  # the queue is full of streams that ended before they were accepted
             stream.abort()
             return None
@@ -279,7 +294,7 @@ class YamuxConnection(IMuxedConn):
     def _say_goodbye(self, code: int, reason: str) -> None:
         """Announce the end of the connection, and end all streams."""
         if not self._is_ending:
-            self.post(encode(frames.GO_AWAY, 0, 0, code))
+            self.post(encode(frames.GO_AWAY, flags=0, stream=0, length=code))  # Here the length field holds the code.
             self._end_streams(reason)
 
     def _fail(self, reason: str) -> None:
@@ -294,7 +309,7 @@ class YamuxConnection(IMuxedConn):
         self._is_ending = True
         self._end_reason = reason
         self._writer.close()
-        self._accept.close()
+        self._to_backlog.close()
         for stream in list(self._streams.values()):
             stream.break_off(reason)
         self._streams.clear()

@@ -1,6 +1,11 @@
-"""The six lines that a member sees of a proposed training, from its terms alone.
+"""Writes the six lines that a member reads before it approves a proposed training.
 
-They say what it reads, what it sends, what others learn, which noise it has, whose code runs, and who takes part.
+They say what the training reads, what it sends, what others learn, which noise it has, whose code runs, and who takes
+part. They follow from the job's terms, its *charter*, and never from anybody's data.
+
+In each round a member sends its *update*, the change that its local training has made to the model. *Masks* hide the
+update, so that others see only the average of a group. `judge_training` says what can still be learned of one person:
+its verdict is `BOUNDED` if enough noise limits that, and `weaker` lists the settings that turn off a protection.
 """
 
 from p2pfl.core.charter import Charter
@@ -12,6 +17,7 @@ from p2pfl.node.jobs.kind import Job, Summary
 from p2pfl.node.jobs.training.verdict import has_several_groups, judge_training
 
 SCRIPT = "script"
+"""The built-in task under which each member trains with a script of its own."""
 MAX_NAMED = 40
 """The most columns that are named. `p2pfl jobs JOB --json` has all terms."""
 
@@ -27,7 +33,7 @@ def summarize(job: Job[Charter]) -> Summary:
 
 def _reads(charter: Charter) -> str:
     task = charter.task
-    if task.source not in BUILT_IN:
+    if task.source not in BUILT_IN:  # The source is FILE.py:CLASS, the proposer's code.
         return "whatever its code reads: your data set, and any other file that your peer may read"
     if task.source == SCRIPT:
         return "what a script of your own reads"
@@ -41,7 +47,7 @@ def _reads(charter: Charter) -> str:
 def _sends(charter: Charter, judgment: Judgment) -> str:
     if charter.averaging.masks == "on":
         how = "under masks"
-    elif charter.example_budget is None:
+    elif charter.example_budget is None:  # A member reports its loss only if no noise protects single rows.
         how = "WITHOUT MASKS, and your mean loss"
     else:
         how = "WITHOUT MASKS"
@@ -57,11 +63,11 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
     if judgment.verdict is not Verdict.BOUNDED:
         parts.append("some rows, which they can rebuild from that, above all if they cheat")
     whom = "each group" if has_several_groups(charter) else "all members"
-    if charter.task.all_member_rounds:
+    if charter.task.all_member_rounds:  # Before training, one sum finds the means and deviations that scale columns.
         parts.append(f"each number column's mean and deviation over {whom}")
-    if charter.training.patience is not None:
+    if charter.training.patience is not None:  # Early stopping needs the loss.
         parts.append(f"the held-out loss over {whom}")
-    if averaging.weights == "samples":
+    if averaging.weights == "samples":  # Members are weighted by their rows, exactly or in a few classes of size.
         parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
     if averaging.defense == "norm-check":
         parts.append("random projections of your update")
@@ -73,36 +79,42 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
 def _of_updates(charter: Charter) -> list[str]:
     """Return what the others learn of the members' updates."""
     averaging = charter.averaging
-    fewest = min_survivors(charter)
+    fewest = min_survivors(charter)  # the fewest members that an average may have
     if averaging.masks == "off":
         return ["the model, and your own update of each round"]
     averages = f"the model, and each round's average over {fewest} or more members"
     own_update = f"your own update only if {averaging.colluders + 1} or more of them cooperate"
-    if averaging.regroup == "never" and has_several_groups(charter):
+    is_divided = has_several_groups(charter)
+    if is_divided and averaging.regroup == "never":  # A group that stays the same in all rounds is a cohort.
         cohort = f"the model, and each round's average over your cohort of {fewest} or more"
         return [cohort, f"{own_update}, or if members of your cohort are absent"]
-    if averaging.topology != "groups" or has_several_groups(charter):
+    # Averages over different sets of members can be compared, which isolates one member's part over time.
+    has_overlapping_sums = is_divided or averaging.topology != "groups"
+    if has_overlapping_sums:
         return [averages, "over many rounds, an estimate of your own update"]
     return [averages, own_update]
 
 
 def _noise(charter: Charter) -> str:
-    budgets = (("your data as a whole", charter.budget), ("each row", charter.example_budget))
-    bounds = [
-        f"epsilon {each.epsilon:g} at delta {each.delta:g} for {what}" for what, each in budgets if each is not None
-    ]
+    """Return the budgets of differential privacy that the training keeps."""
+    budgets = {"your data as a whole": charter.budget, "each row": charter.example_budget}
+    bounds = []
+    for protected, budget in budgets.items():
+        if budget is not None:
+            bounds.append(f"epsilon {budget.epsilon:g} at delta {budget.delta:g} for {protected}")
     return "; ".join(bounds) or "none: nothing bounds what the averages show of one row"
 
 
 def _code(job: Job[Charter]) -> str:
     task = job.charter.task
-    start = "" if job.continues is None else f"; it begins with the model of job {job.continues[:8]}"
+    about_model = "" if job.continues is None else f"; it begins with the model of job {job.continues[:8]}"
     if task.source == SCRIPT:
-        return f"a script of your own, which calls p2pfl.join; no code of {job.proposer}{start}"
+        return f"a script of your own, which calls p2pfl.join; no code of {job.proposer}{about_model}"
     if task.source in BUILT_IN:
-        return f"only p2pfl's own, with the built-in task {task.source}{start}"
+        return f"only p2pfl's own, with the built-in task {task.source}{about_model}"
     path = job.files / task.source.rpartition(":")[0]
     warning = f"{job.proposer}'s file runs with your rights and your key"
+    # The file of a pretrained model can contain further files, such as its configuration.
     if configuration := carried_digest(job.files / job.charter.model.file):
-        start += f"; the initial model brings files that configure it (SHA-256 {configuration})"
-    return f"{warning}; read it first: {path} (SHA-256 {task.sha256}){start}"
+        about_model += f"; the initial model brings files that configure it (SHA-256 {configuration})"
+    return f"{warning}; read it first: {path} (SHA-256 {task.sha256}){about_model}"
