@@ -1,4 +1,9 @@
-"""A member's table by person: cleaned ids, columns, and the label holder's target."""
+"""Reads a member's table for a vertical job, in which members have different columns about the same people.
+
+The *label holder* is the member with the *target*, the column to predict; the others are its *partners*. Members find
+their common people by an *id*, which is in one column or several, and which all members clean in the same way.
+`read_people` decides how each column is read, reads the file, and returns its usable rows as `People`.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,7 +25,7 @@ from p2pfl.vertical.table_ids import table_ids
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
 MAX_COLUMNS = 1000
-"""Of a member in a model. A number makes at least one input, and `inputs.MAX_INPUTS` is twice this."""
+"""The most columns that one member may bring to a model. That is half of `inputs.MAX_INPUTS`."""
 
 
 @dataclass(frozen=True)
@@ -33,12 +38,13 @@ class People:
         x: float64 [columns, rows], NaN if missing. A category holds the positions of its levels.
         columns: how the columns of `x` are read.
         y: float64 [rows], the target: a number, or 0 and 1 for `classes`. None at a partner.
+        classes: the names of the target's two classes; empty if it is a number.
         written: the cells of the id columns as the file has them, by column and row.
-        shape: see `shape_of`.
+        shape: what other members are told about the form of the ids, such as "11 digits: 98 %".
         notes: lines for the owner.
         weights: float64 [rows], the label holder's sample weights; None without `--weights`.
         is_late: bool [rows], whether a row is from the date of `--held-out-from` on; None without that option.
-        forms: `form_shares` of each column of the id.
+        forms: for each column of the id, the share of its cells that have each form, such as "11 digits".
         placeholders: ids of the table that stand for "not known". Their rows are left out.
         choices: what the member has chosen for the job.
     """
@@ -59,7 +65,10 @@ class People:
     choices: Choices = field(default_factory=Choices)
 
     def rows_of(self, places: Array) -> tuple[Array, Array]:
-        """Return the rows of the ids at these `places` in `ids`, in that order; and each row's position in `places`."""
+        """Return the rows of some ids, ordered as these are; and for each of those rows, its id's index in `places`.
+
+        `places` are indices into `ids`. With `id_of_row` [0, 1, 0], the places [1, 0] give [1, 0, 2] and [0, 1, 1].
+        """
         position_of_id = np.full(len(self.ids), -1)  # -1 for ids that are not among `places`.
         position_of_id[places] = np.arange(len(places))
         position_of_row = position_of_id[self.id_of_row]
@@ -69,7 +78,7 @@ class People:
 
 
 def levels_of(columns: Mapping[str, ColumnTerms]) -> list[int]:
-    """Return each column's number of levels; 0 for a number."""
+    """Return each column's number of levels, including the one for all other values if it has that; 0 for a number."""
     return [len(each.values) + bool(each.other) if each.values else 0 for each in columns.values()]
 
 
@@ -91,17 +100,13 @@ def read_people(
     Raises:
         InvalidConfig: the file does not suit the job.
     """
-    if len(set(choices.id)) != terms.id_parts:
-        what = "the column of ids" if terms.id_parts == 1 else f"the {terms.id_parts} columns of an id, each"
-        raise InvalidConfig(f"name {what} with --id")
-    if choices.columns and not terms.has_target:
-        raise InvalidConfig(f"columns: a {terms.action} reads only ids; leave it out")
-    if choices.person and not (is_holder and terms.has_target):
-        raise InvalidConfig("person: only the label holder of a model chooses it; leave it out")
+    _verify_choices(terms, choices, is_holder=is_holder)
     target = terms.target if is_holder else None
-    further = further_columns(path, terms, options) if is_holder else {}
-    columns, notes = _drafted_columns(path, choices, target, further, options) if terms.has_target else ({}, [])
-    table = read_table(path, columns | further, options, texts=choices.id, compact=True)
+    weights_and_dates = further_columns(path, terms, options) if is_holder else {}
+    columns, notes = (
+        _drafted_columns(path, choices, target, weights_and_dates, options) if terms.has_target else ({}, [])
+    )
+    table = read_table(path, columns | weights_and_dates, options, texts=choices.id, compact=True)
 
     labels = None
     if target is not None:
@@ -112,7 +117,7 @@ def read_people(
             raise InvalidConfig(
                 f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
             )
-    _verify_card_choices(path, terms, choices, columns)
+    _verify_scorecard_choices(path, terms, choices, columns)
     # A partner gives one score for each person, and could not choose among several rows.
     refuses_duplicates = terms.has_target and not is_holder
     people = by_person(
@@ -121,8 +126,19 @@ def read_people(
     return replace(people, choices=choices)
 
 
-def _verify_card_choices(path: Path, terms: VerticalTerms, choices: Choices, columns: Collection[str]) -> None:
-    """Refuse choices about monotone bins and reasons that would have no effect."""
+def _verify_choices(terms: VerticalTerms, choices: Choices, *, is_holder: bool) -> None:
+    """Refuse a wrong number of id columns, and choices that do not apply to this job or this member."""
+    if len(set(choices.id)) != terms.id_parts:
+        what = "the column of ids" if terms.id_parts == 1 else f"the {terms.id_parts} columns of an id, each"
+        raise InvalidConfig(f"name {what} with --id")
+    if choices.columns and not terms.has_target:
+        raise InvalidConfig(f"columns: a {terms.action} reads only ids; leave it out")
+    if choices.person and not (is_holder and terms.has_target):
+        raise InvalidConfig("person: only the label holder of a model chooses it; leave it out")
+
+
+def _verify_scorecard_choices(path: Path, terms: VerticalTerms, choices: Choices, columns: Collection[str]) -> None:
+    """Refuse choices for a scorecard, a model that is a table of points, if they would have no effect in this job."""
     if "reasons" in choices.consent and not terms.partner_reasons:
         raise InvalidConfig("consent: the job has no --partner-reasons, so it names no column; leave reasons out")
     if choices.not_monotone and not terms.monotone:
@@ -143,7 +159,7 @@ def by_person(
     refuses_duplicates: bool,
     options: ReadOptions = NO_OPTIONS,
 ) -> People:
-    """Return the rows of a table that have an id, a target if there is one, and no problem.
+    """Return the rows of a table that have an id, a target if the member has one, and could be read.
 
     Args:
         path: the table's file, for messages.
@@ -162,7 +178,7 @@ def by_person(
         all_ids = table_ids(table.texts, terms, options)
     except InvalidConfig as error:
         raise InvalidConfig(f"{path}: {error}") from None
-    row_ids = all_ids.by_row
+    row_ids = all_ids.by_row  # Each row's cleaned id, which is empty if the row has none.
     notes = [*notes, *map(without_charter, table.notes), *all_ids.notes]
     is_usable = row_ids.sizes() > 0
     if not is_usable.all():
@@ -170,7 +186,7 @@ def by_person(
     if labels is not None:
         notes += labels.notes
         is_usable &= ~np.isnan(labels.y)
-    is_usable[list(table.problems)] = False
+    is_usable[list(table.problems)] = False  # rows that could not be read
     rows = np.flatnonzero(is_usable)
     if not is_usable.all():
         table = table.take(rows)
@@ -211,14 +227,15 @@ def by_person(
 
 
 def without_charter(note: str) -> str:
-    """Return a note of the reader in the words of a vertical job, whose columns no charter describes."""
+    """Reword a note from `read_table`. In other jobs "the charter" describes the columns, but here the model does."""
     return note.replace("the charter", "the model")
 
 
 def _duplicates_text(table: Table, id_of_row: Array, rows_in_file: Array) -> str:
     """Return how many ids occur more than once, with one example. It quotes ids, so it is for the owner only."""
     is_repeated = np.bincount(id_of_row) > 1
-    first, second = np.flatnonzero(id_of_row == is_repeated.argmax())[:2]
+    example_id = is_repeated.argmax()
+    first, second = np.flatnonzero(id_of_row == example_id)[:2]
 
     def as_written(row: int) -> str:
         return ", ".join(repr(cells[row]) for cells in table.texts.values())
@@ -233,13 +250,13 @@ def _duplicates_text(table: Table, id_of_row: Array, rows_in_file: Array) -> str
 
 
 def _drafted_columns(
-    path: Path, choices: Choices, target: str | None, further: Collection[str], options: ReadOptions
+    path: Path, choices: Choices, target: str | None, weights_and_dates: Collection[str], options: ReadOptions
 ) -> tuple[dict[str, ColumnTerms], list[str]]:
-    """Return the terms of the inputs and of the target, and notes on them. Ids and `further` columns are no inputs."""
-    ids = {folded(name) for name in choices.id}
+    """Guess from the file how to read the model's inputs and the target. Return that by column, and notes on it."""
+    ids = {folded(name) for name in choices.id}  # Names are compared in a normal form.
     if target is not None and folded(target) in ids:
         raise InvalidConfig(f"{target!r} cannot be both the id and the target")
-    no_inputs = ids | {folded(name) for name in further}
+    no_inputs = ids | {folded(name) for name in weights_and_dates}
     drafted, review = draft_terms([path], choices.columns or None, options, target)
     columns = {
         name: _widened(terms, is_target=name == target)

@@ -1,4 +1,14 @@
-"""A member's part of a model as a table for people."""
+"""Describes a member's part of a vertical model as a table that people can read.
+
+In a vertical model, each member has other columns. The *label holder* has the target and stores a `Model`; each of its
+*partners* stores a `Part`. A linear model becomes a table of *points*, which add up to the prediction or its log odds:
+
+    column   rule              points
+             always            -1.2
+    age      is at least 40     0.3
+
+Of a model of trees, a partner has only the *questions*, the splits on its own columns. Its table lists these.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -15,18 +25,26 @@ IS_MISSING = "is missing"
 
 
 def points_of(part: Model | Part) -> Table:
-    """Return what each rule adds to the margin, which is a number or log odds; or a partner's questions."""
+    """Return the table of points of a linear model, or the table of a partner's questions in trees."""
     if isinstance(part, Model):
-        model = part.together or part.alone
-        # The label holder's trees have no points, and it answers no questions: the table is empty.
-        return _points(model, part.columns) if isinstance(model, Linear) else _questions((), part.columns)
-    if part.score is None:
-        return _questions(list(dict.fromkeys(part.own_questions)) if part.turn else part.questions, part.columns)
-    return _points(part.score, part.columns)
+        model = part.together or part.alone  # the joint model if there is one
+        if isinstance(model, Linear):
+            return _points(model, part.columns)
+        return _questions((), part.columns)  # For the label holder's trees, the table is empty.
+    if part.score is not None:  # a partner's part of a linear model
+        return _points(part.score, part.columns)
+    # Some trees store a question once for each place where they ask it. The table lists it once.
+    has_repeats = part.turn is not None
+    questions = list(dict.fromkeys(part.own_questions)) if has_repeats else part.questions
+    return _questions(questions, part.columns)
 
 
 def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:
-    """Return a line for each column and rule. An input adds weight * scale * (f - center), as `Input` says."""
+    """Return a line for each column and rule.
+
+    Each input of the model adds weight * scale * (f - center), where f is the column's number, or 1 if a rule holds and
+    else 0. So the rule gets weight * scale points, and the constant rest goes into the line "always".
+    """
     names = list(columns)
     always = ("", "always")
     points: dict[tuple[str, str], float] = defaultdict(float)
@@ -54,7 +72,7 @@ def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:
 
 
 def _questions(questions: Sequence[Question], columns: Mapping[str, ColumnTerms]) -> Table:
-    """Return a line for each question, under the number by which the label holder's trees know it, if they do."""
+    """Return a line for each question. Where the label holder's trees refer to questions, they use these numbers."""
     names = list(columns)
     rules = []
     for question in questions:
@@ -68,7 +86,7 @@ def _questions(questions: Sequence[Question], columns: Mapping[str, ColumnTerms]
 
 
 def _rule(kind: str, at: float, terms: ColumnTerms) -> str:
-    """Return the words for an `Input.kind`."""
+    """Return a rule in words. `at` is the index of a level for the kind "level", and the threshold for "from"."""
     if kind == "level":
         levels = (*(terms.values or ()), "(other)")
         return f"is {levels[int(at)]}"

@@ -1,4 +1,16 @@
-"""A member's whole script: greet and match (`matching.py`), learn (`training.py` or `value.py`), and keep."""
+"""The whole protocol of a vertical job, as one member runs it.
+
+In a *vertical* job, members have different columns about the same people. The *label holder* has the column to predict,
+and the others are its *partners*. The protocol has three steps:
+
+1. The members greet each other, and privately find the *common* people, whom all of them have (`matching.py`).
+2. If the job has a target, they train a model (`training.py`) or rate the columns (`value.py`). Other jobs stop after
+   matching; the action `count` keeps only the number of common people.
+3. Each member stores its `Outcome`.
+
+A `Script` is a generator without I/O. It yields what to read, to write or to compute, and its caller does that. If a
+job is interrupted, it starts again from the first step, as a new *attempt*.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -28,9 +40,9 @@ class Outcome:
     """What a member keeps.
 
     Attributes:
-        run: the attempt's salt, the same at all members.
-        report: what the member is told.
-        common: the places of the common people in `People.ids`; None after a count.
+        run: a random value that identifies the attempt, the same at all members.
+        report: the figures and notes for the member's operator.
+        common: the places of the common people in `People.ids`; None for the action `count`.
         model: its model, or its part of the joint one; None if it gets neither.
         held_out: the rows on which the label holder has measured a joint model; else None.
     """
@@ -45,17 +57,20 @@ class Outcome:
 def script(side: Side, people: People, keep: Callable[[Outcome | None], None] = lambda _: None) -> Script[Outcome]:
     """Take part in one attempt.
 
-    `keep` stores the outcome durably; with None, it removes that of an earlier attempt.
+    Args:
+        side: this member's name and role, and the job's terms.
+        people: its table.
+        keep: stores an outcome durably. Called with None, it removes the outcome of an earlier attempt.
 
     Raises:
         RoundFailed: the members' tables do not suit the job.
         Malformed: another member breaks the protocol.
     """
     terms = side.terms
-    side, sizes = yield from matching.greet(side, people)
-    yield from computed(keep, None)
+    side, sizes = yield from matching.greet(side, people)  # the sizes of the others' tables, by name
+    yield from computed(keep, None)  # Remove an earlier outcome. `computed` has the caller run a slow function.
 
-    common: Array | None
+    common: Array | None  # None at a partner, if the action is `count`
     if side.is_holder:
         common = yield from matching.lead(side, people.ids, sizes)
     else:
@@ -63,33 +78,37 @@ def script(side: Side, people: People, keep: Callable[[Outcome | None], None] = 
     count = None if common is None else len(common)
     notes = [*people.notes, *_judge_overlap(side, people, sizes, count)]
 
-    learned = Learned()
+    learned = Learned()  # It stays empty if the job has no target.
     if common is not None and terms.has_target:
         next_script = value_columns if terms.action == "value" else learn
         learned = yield from next_script(side, people, common)
     report = Report(
         action=terms.action, member=side.name, common=count, notes=(*notes, *learned.notes), **learned.entries
     )
-    outcome = Outcome(side.salt, report, None if terms.action == "count" else common, learned.model, learned.held_out)
+    kept_common = None if terms.action == "count" else common
+    outcome = Outcome(side.salt, report, kept_common, learned.model, learned.held_out)
+    yield from _keep_in_order(side, keep, outcome)
+    return outcome
 
-    # The label holder keeps its outcome last. So if it has one, all partners have theirs, and it can score.
+
+def _keep_in_order(side: Side, keep: Callable[[Outcome], None], outcome: Outcome) -> Script[None]:
+    """Store the outcome, the label holder last. So if it has a model, all partners have their parts of that model."""
     if side.is_holder:
         for partner in side.partners:
             yield Read(partner, len(KEPT))
         yield from computed(keep, outcome)
     else:
         yield from computed(keep, outcome)
-        yield Write(terms.holder, KEPT)
-    return outcome
+        yield Write(side.terms.holder, KEPT)
 
 
 def unknown_count_note(holder: str) -> str:
-    """Return what a partner is told after a count."""
+    """Return what a partner is told in place of the result of the action `count`."""
     return f"only {holder} learns the count"
 
 
 def _judge_overlap(side: Side, people: People, sizes: dict[str, matching.Size], common: int | None) -> list[str]:
-    """Return notes on the number of common people, which a partner does not know after a count.
+    """Return notes on the number of `common` people. It is None at a partner, if the action is `count`.
 
     Raises:
         RoundFailed: they are too few for a model.

@@ -1,12 +1,16 @@
-"""A member's script for the action `value`: the label holder learns what each column tells about its target.
+"""The vertical job `value`: the label holder learns how much each column of its partners tells about its target.
 
-A partner cuts its columns into bins, as for a scorecard. The label holder gives each id its *portion* of the two
-classes. From both, `shares/information.py` computes one rounded information value for each column. Partners take turns,
-each in a session of its own with the label holder, and get no result.
+The *label holder* has a target with two classes, and its *partners* have other columns about the same people. Each
+column is cut into bins. If a bin holds the *portion* p of one class and q of the other, the column's *information
+value* is the sum of (p - q) ln(p / q) over its bins.
 
-With one person in a class, the values would be that person's answers. So each class needs `MIN_CLASS_PEOPLE` persons,
-and none of them has more than an equal portion among so many, whatever its weights and rows. No setting lifts that.
-But only the label holder can check it, and such a portion still shows in a bin that has few other people.
+Only a partner knows each person's bin, and only the label holder knows each person's portion of the classes. From both,
+`shares/information.py` computes the rounded values on secret shares. Partners take turns, and get no result. A `Script`
+is a generator that yields what to send, to receive or to compute.
+
+With one person in a class, the values would show that person's cells. So each class needs `MIN_CLASS_PEOPLE` persons,
+and a person's portion is capped at 1 / `MIN_CLASS_PEOPLE`, whatever its weights and rows. No setting lifts that. But
+only the label holder can check it, and such a portion still shows in a bin that has few other people.
 """
 
 from collections.abc import Sequence
@@ -35,9 +39,10 @@ from p2pfl.vertical.terms import MAX_TEXT, MIN_CLASS_PEOPLE, Text
 from p2pfl.vertical.training import Learned
 
 PIECE_COLUMNS = 32
-"""A partner's columns are valued in *pieces* of so many. That bounds the memory: their hint has at most 9 MB."""
+"""A partner's columns are valued in *pieces* of so many. That bounds the memory: the data with which
+`shares/sums.py` prepares a piece has at most 9 MB."""
 CHANCE = 0.05
-"""How often a column that tells nothing exceeds `ColumnValue.chance`."""
+"""Each value is reported with a threshold, which a column that tells nothing exceeds with this probability."""
 
 
 class BinnedColumn(Settings):
@@ -61,7 +66,7 @@ class Classes(NamedTuple):
         of_rows: each row's portion of each class, [rows, class]. Those of a class add up to 1.
         least: the portion of half an average person, [class]. A bin counts as having at least that.
         noise: what each further bin adds on average to the value of a column that tells nothing.
-        capped: how many persons count less than their weights and rows say.
+        capped: how many persons had their portion capped.
     """
 
     of_rows: Array
@@ -78,6 +83,7 @@ def value_columns(side: Side, people: People, places: Array) -> Script[Learned]:
         Malformed: another member breaks the protocol.
     """
     common = yield from agree_on_sample(side, people, places)
+    # The entries of the report. It names the number of people only if some of them have several ids.
     entries: dict[str, object] = {"people": common.people if common.people < len(places) else None}
     if side.is_holder:
         entries["values"], notes = yield from _lead(side, people, common.sample)
@@ -91,13 +97,15 @@ def value_columns(side: Side, people: People, places: Array) -> Script[Learned]:
 
 def _lead(side: Side, people: People, sample: Sample) -> Script[tuple[tuple[ColumnValue, ...], list[str]]]:
     """Return the values of all members' columns, each member's highest first; and notes."""
-    # If this fails, no partner has named a column yet: each waits for its session.
+    # This comes first, so that a class that is too small ends the job before any partner has named a column.
     classes = yield from computed(classes_of, sample, people.classes)
     by_member = []
     for partner in side.partners:
         by_member.append((yield from _values_of_partner(side, partner, sample, classes)))
     by_member.append((yield from computed(_own_values, side.name, list(people.columns), sample, classes)))
-    ranked = [each for values in by_member for each in sorted(values, key=lambda each: -(each.value or 0))]
+    ranked: list[ColumnValue] = []
+    for values in by_member:
+        ranked += sorted(values, key=lambda column: -(column.value or 0))
     notes = []
     if classes.capped:
         notes.append(
@@ -125,25 +133,26 @@ def classes_of(sample: Sample, names: Sequence[str]) -> Classes:
                 f"only {len(persons)} of the common people have the class {name!r}, and information values need "
                 f"{MIN_CLASS_PEOPLE}, or they could show single people; find more common people with that class"
             )
-        sizes = np.bincount(place_of_row, sample.weights[rows])
-        allowed = np.minimum(sizes, _largest_size(sizes))
-        of_rows[rows, label] = sample.weights[rows] * (allowed / sizes)[place_of_row] / allowed.sum()
+        person_weights = np.bincount(place_of_row, sample.weights[rows])
+        capped_weights = np.minimum(person_weights, _weight_cap(person_weights))
+        shrinkage = capped_weights / person_weights  # of each person; 1 below the cap
+        of_rows[rows, label] = sample.weights[rows] * shrinkage[place_of_row] / capped_weights.sum()
         least[label] = 0.5 / len(persons)
-        capped += int((~np.isclose(allowed / sizes, 1)).sum())
+        capped += int((~np.isclose(shrinkage, 1)).sum())
     # If a column tells nothing, p - q of a bin is a sum of independent terms, one for each person. The value is then
     # about their squares' sum times a chi-squared variable with one degree of freedom less than there are bins.
     terms = np.bincount(person_of_row, of_rows[:, 0] - of_rows[:, 1])
     return Classes(of_rows, least, float(terms @ terms), capped)
 
 
-def _largest_size(sizes: Array) -> float:
-    """Return the cap on the sizes of a class's persons under which none has more than 1/`MIN_CLASS_PEOPLE` of the sum.
+def _weight_cap(person_weights: Array) -> float:
+    """Return the cap on persons' weights under which none has more than 1 / `MIN_CLASS_PEOPLE` of the capped sum.
 
-    With the j largest at the cap c, and the others summing to S, that means `MIN_CLASS_PEOPLE` c = j c + S. The least j
-    counts for which the others are below c.
+    Say the j heaviest persons are capped at c, and the others sum to S. Then c = (j c + S) / `MIN_CLASS_PEOPLE`, and so
+    c = S / (`MIN_CLASS_PEOPLE` - j). The loop tries j = 0, 1, 2, ... until none of the others exceeds that cap.
     """
-    falling = np.sort(sizes)[::-1]
-    sums_of_rest = np.cumsum(falling[::-1])[::-1]
+    falling = np.sort(person_weights)[::-1]
+    sums_of_rest = np.cumsum(falling[::-1])[::-1]  # S for each j
     for capped in range(MIN_CLASS_PEOPLE - 1):
         cap = float(sums_of_rest[capped] / (MIN_CLASS_PEOPLE - capped))
         if falling[capped] <= cap:
@@ -152,15 +161,17 @@ def _largest_size(sizes: Array) -> float:
 
 
 def _values_of_partner(side: Side, partner: str, sample: Sample, classes: Classes) -> Script[list[ColumnValue]]:
+    """Value a partner's columns with it, piece by piece, until all are done. `_follow` is the partner's side."""
     session = yield from start_session(side, partner)
+    # Each id's portion of each class, [ids, class].
     of_ids = np.stack([np.bincount(sample.id_of_row, of_rows) for of_rows in classes.of_rows.T], axis=1)
     values: list[ColumnValue] = []
     while True:
         piece = yield from receive_message(partner, Piece)
         if len(values) + len(piece.columns) > piece.total:
             raise Malformed("it names more columns than it has")
-        sizes = np.array([column.bins for column in piece.columns])
-        circuit = information_values(session.party, None, sizes, of_ids, classes.least)
+        bin_counts = np.array([column.bins for column in piece.columns])
+        circuit = information_values(session.party, None, bin_counts, of_ids, classes.least)
         opened = yield from session.run(circuit, f"valuing the columns of {partner}", len(values), piece.total)
         for column, value in zip(piece.columns, np.asarray(opened).tolist(), strict=True):
             values.append(_column_value(partner, column.name, column.bins, value, classes))
@@ -169,7 +180,7 @@ def _values_of_partner(side: Side, partner: str, sample: Sample, classes: Classe
 
 
 def _own_values(member: str, names: list[str], sample: Sample, classes: Classes) -> list[ColumnValue]:
-    """Return the values of the label holder's columns, for comparison. It computes them in the clear, and alike."""
+    """Return the values of the label holder's own columns, for comparison. They need no secret shares."""
     values = []
     person_of_row = sample.persons_in(sample.training)
     for name, cells, levels in zip(names, sample.x, sample.levels, strict=True):
@@ -181,7 +192,8 @@ def _own_values(member: str, names: list[str], sample: Sample, classes: Classes)
 
 
 def _column_value(member: str, column: str, bins: int, value: float, classes: Classes) -> ColumnValue:
-    if bins == 1:  # Its value of 0 would say that the column tells nothing, which nobody knows.
+    """Return a column's line of the report, with the threshold that its value may reach by chance."""
+    if bins == 1:  # One bin always has the value 0, even if the column does tell something.
         return ColumnValue(member=member, column=column, bins=bins, value=None, chance=None)
     chance = round(classes.noise * float(chdtri(bins - 1, CHANCE)), 3)
     return ColumnValue(member=member, column=column, bins=bins, value=value, chance=chance)
@@ -195,7 +207,7 @@ def _follow(side: Side, names: list[str], sample: Sample) -> Script[list[str]]:
     holder = side.terms.holder
     session = yield from start_session(side, holder)
     person_of_row = yield from computed(sample.persons_in, sample.training)
-    no_portions = np.zeros((sample.ids, 2))
+    no_portions = np.zeros((sample.ids, 2))  # A partner passes zeros for the label holder's inputs.
 
     def bins_of_piece(piece: slice) -> Array:
         columns = zip(sample.x[piece], sample.levels[piece], strict=True)
@@ -205,13 +217,13 @@ def _follow(side: Side, names: list[str], sample: Sample) -> Script[list[str]]:
     for start in range(0, len(names), PIECE_COLUMNS):
         piece = slice(start, start + PIECE_COLUMNS)
         bins = yield from computed(bins_of_piece, piece)
-        sizes = bins.max(axis=1).astype(np.int64) + 1
+        bin_counts = bins.max(axis=1).astype(np.int64) + 1
         columns = tuple(
             BinnedColumn(name=printable(name)[:MAX_TEXT], bins=size)
-            for name, size in zip(names[piece], sizes.tolist(), strict=True)
+            for name, size in zip(names[piece], bin_counts.tolist(), strict=True)
         )
         yield send_message(holder, Piece(columns=columns, total=len(names)))
-        circuit = information_values(session.party, bins, sizes, no_portions, np.zeros(2))
+        circuit = information_values(session.party, bins, bin_counts, no_portions, np.zeros(2))
         yield from session.run(circuit, "valuing the columns", start, len(names))
         without_value += [column.name for column in columns if column.bins == 1]
 
@@ -237,6 +249,7 @@ def bins_of(cells: Array, levels: int, person_of_row: Array) -> Array:
         levels: its number of levels; 0 for a number.
         person_of_row: numbered from 0.
     """
+    # Each input is a rule that defines one bin: from a cut on, one level, or missing. Bin 0 has all other rows.
     inputs = inputs_of(cells[None], [levels], BIN_PEOPLE, MAX_CUTS, person_of_row)
     is_missing = np.isnan(cells)
     bins = np.zeros(len(cells), np.int8)

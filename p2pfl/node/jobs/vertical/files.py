@@ -1,4 +1,9 @@
-"""What a member keeps of a vertical job, in the job's folder. Only its owner can read the files."""
+"""Stores and loads a member's results of a vertical job, in the job's folder. Only its owner can read the files.
+
+In a vertical job, members have different columns about the same people. The *label holder* has the column to predict,
+the others are its *partners*, and the *common* people are those whom all have. An interrupted job starts again as a new
+*attempt*, whose results replace those of earlier ones.
+"""
 
 import hashlib
 import io
@@ -28,11 +33,11 @@ MODEL = "model.json"
 COMMON = "common.csv"
 """The ids of the common people."""
 REFERENCE = "reference.json"
-"""The bins of the member's columns, with its rows of the training in them; see `p2pfl.vertical.monitoring`."""
+"""How the member's columns were distributed in training, to notice drift; see `p2pfl.vertical.monitoring`."""
 HELD_OUT = "held-out.npz"
-"""The label holder's held-out rows without their ids, and what partners gave for them."""
+"""The label holder's held-out rows without their ids, and the partners' scores or answers for them."""
 RUN = "run.json"
-"""The salt of the attempt from which the files above are."""
+"""The random value that identifies the attempt which wrote the files above."""
 ROWS = "rows.json"
 """A hash of the rows of the first attempt."""
 ROWS_AT_ONCE = 1 << 16
@@ -43,33 +48,43 @@ T = TypeVar("T")
 def pin_rows(folder: Path, people: People) -> None:
     """Note a hash of the rows that a job begins with, or check that they are still those. Their order does not count.
 
-    Members have approved one count, or so many scores and sums. Each attempt with other rows would give them anew.
+    The members have approved that the job reveals its results once. An attempt with other rows would reveal a second
+    set of results, and the difference could show single people.
 
     Raises:
         InvalidConfig: an earlier attempt had other rows.
     """
-    digest = hashlib.sha256(people.ids[0])
-    for start in range(1, len(people.ids), ROWS_AT_ONCE):
-        digest.update(b"\n" + b"\n".join(people.ids[start : start + ROWS_AT_ONCE]))
-    columns = list(people.x)
-    if people.y is not None:
-        columns += [people.id_of_row, people.y]
-    columns += [values for values in (people.weights, people.is_late) if values is not None]
-    if columns:
-        by_person = np.argsort(people.id_of_row, kind="stable")
-        for values in columns:
-            digest.update(values[by_person].tobytes())
+    digest = _digest_of(people)
     if not (folder / ROWS).exists():
-        replace_durably(folder / ROWS, [json.dumps(digest.hexdigest()).encode()])
-    elif load_json(folder / ROWS, TypeAdapter(str)) != digest.hexdigest():
+        replace_durably(folder / ROWS, [json.dumps(digest).encode()])
+    elif load_json(folder / ROWS, TypeAdapter(str)) != digest:
         raise InvalidConfig(
             "the table has changed since the job began, and a second attempt would reveal more than was approved; "
             "propose the job again"
         )
 
 
+def _digest_of(people: People) -> str:
+    """Return a hash of the sorted ids, joined by newlines, and of all columns with their rows in that order."""
+    digest = hashlib.sha256(people.ids[0])
+    for start in range(1, len(people.ids), ROWS_AT_ONCE):
+        digest.update(b"\n" + b"\n".join(people.ids[start : start + ROWS_AT_ONCE]))
+    columns = list(people.x)
+    if people.y is not None:  # Only the label holder has a target, and may have several rows for an id.
+        columns += [people.id_of_row, people.y]
+    columns += [values for values in (people.weights, people.is_late) if values is not None]
+    if columns:
+        by_person = np.argsort(people.id_of_row, kind="stable")
+        for values in columns:
+            digest.update(values[by_person].tobytes())
+    return digest.hexdigest()
+
+
 def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
-    """Store an outcome durably, or remove one. `RUN` comes last and goes first, so it proves that all is there."""
+    """Store the outcome of an attempt durably. With None, remove the stored one.
+
+    The file `RUN` is written last and removed first. So if it exists, the outcome is complete, even after a crash.
+    """
     if outcome is None:
         for name in (RUN, REPORT, MODEL, REFERENCE, HELD_OUT, COMMON):
             (folder / name).unlink(missing_ok=True)
@@ -86,14 +101,14 @@ def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
 
 
 def _as_npz(rows: KnownRows) -> bytes:
-    """Return rows as a file of numpy. Partners' arrays are `arr_0`, `arr_1` and so on, in the order of the model's."""
+    """Return rows as an .npz file. The partners' arrays are `arr_0`, `arr_1` and so on, in the model's order."""
     buffer = io.BytesIO()
     np.savez(buffer, *rows.given.values(), x=rows.x, y=rows.y, weights=rows.weights)
     return buffer.getvalue()
 
 
 def load_held_out(folder: Path, model: Model) -> KnownRows | None:
-    """Return the held-out rows of a joint model; None if the job has kept none, as in 0.2.0.
+    """Return the held-out rows of a joint model; None if the job has kept none, as in release 0.2.0.
 
     Raises:
         InvalidConfig: the file is damaged.
@@ -103,16 +118,20 @@ def load_held_out(folder: Path, model: Model) -> KnownRows | None:
         return None
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
-            given = {partner: arrays[f"arr_{place}"] for place, partner in enumerate(model.widths)}
+            partners = list(model.widths)
+            given = {partner: arrays[f"arr_{place}"] for place, partner in enumerate(partners)}
             return KnownRows(arrays["x"], given, arrays["y"], arrays["weights"])
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
         raise InvalidConfig(f"{path}: is damaged; restore it, or name a table with the target") from None
 
 
 def _ids_as_written(people: People, places: Array) -> Iterator[bytes]:
-    """Yield a CSV file with the ids of the people at the ascending `places`, as the first row of each has them."""
+    """Yield, in pieces, a CSV file of the ids at these ascending `places` in `people.ids`.
+
+    Each id is spelled as in the first row of the member's table that has it, not in its cleaned form.
+    """
     rows = len(people.id_of_row)
-    first_rows = np.full(len(people.ids), rows)
+    first_rows = np.full(len(people.ids), rows)  # for each id, the lowest of its rows
     np.minimum.at(first_rows, people.id_of_row, np.arange(rows))
     header = as_csv(dict.fromkeys(people.written, ()))
     yield header.encode()
@@ -123,7 +142,7 @@ def _ids_as_written(people: People, places: Array) -> Iterator[bytes]:
 
 
 def kept_run(folder: Path) -> bytes | None:
-    """Return `Outcome.run` of what is stored; None if nothing is."""
+    """Return the value that identifies the attempt whose outcome is stored; None if none is."""
     return bytes.fromhex(load_json(folder / RUN, TypeAdapter(str))) if (folder / RUN).exists() else None
 
 
