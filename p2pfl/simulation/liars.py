@@ -1,6 +1,14 @@
-"""Lying peers: an honest machine whose inputs, effects or stages are falsified.
+"""Lying peers for simulations, which check that honest peers withstand them.
 
-`LIES` names all lies; `p2pfl.simulation.lies` has what they do.
+A peer's protocol is a *machine* without I/O: it gets inputs, and returns *effects*, such as messages to send. A liar
+wraps an honest machine. Each `Way` to lie has a description, and any of three hooks:
+
+    tell        rewrites the effects that the machine returns; the second argument of most entries below
+    session     a subclass of `Session`, the secure sum of one round, that deviates in one of its steps
+    learn       rewrites the result of local training before the machine gets it
+
+`LIES` names all lies, and `p2pfl.simulation.lies` has their hooks. The descriptions use the words of the secure sum,
+which `p2pfl.gossip.round.session` explains.
 """
 
 import random
@@ -56,15 +64,15 @@ class LyingMachine(Liar):
 
     @property
     def last_average(self) -> LastAverage | None:
-        """That of the honest machine, which a real peer stores at its end."""
+        """The honest machine's final average, which a real peer stores at its end."""
         last: LastAverage | None = getattr(self._machine, "last_average", None)
         return last
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
-        """See `p2pfl.core.machine.Machine`."""
+        """Pass an input to the honest machine, and return its effects, falsified once the lie has begun."""
         is_lying = self._clock() >= self._lie.at
-        if is_lying and self._way.session is not Session and self._rounds is not None:
-            self._rounds.session_type = self._way.session
+        if is_lying:
+            self._install_session()
         if is_lying and self._way.learn is not None and isinstance(input, Trained):
             input = replace(input, vector=self._way.learn(self, input.vector))
         effects = self._machine.handle(input, now)
@@ -73,25 +81,36 @@ class LyingMachine(Liar):
         self.truth = [self._put_right(effect) for effect in inner] if self.true_payloads else inner
         return self._way.tell(self, effects) if is_lying else effects
 
+    def _install_session(self) -> None:
+        """Have the machine use the lie's subclass of `Session` for its next sums, if the lie has one."""
+        has_own_session = self._way.session is not Session
+        if has_own_session and self._group_machine is not None:
+            self._group_machine.session_type = self._way.session
+
     def _put_right(self, effect: Effect) -> Effect:
-        """Return an effect with the right payload in place of one that was falsified while it was computed."""
+        """Return an effect as an honest peer would have produced it.
+
+        Some lies falsify a payload inside the machine. They keep the original in `true_payloads`, under the digest of
+        the false one.
+        """
         if not isinstance(effect, SendBulk):
             return effect
         return replace(effect, payload=self.true_payloads.get(digest(effect.payload), effect.payload))
 
     @property
-    def _rounds(self) -> GroupMachine | None:
-        """The machine that averages in groups or stars; None on an overlay without masks."""
+    def _group_machine(self) -> GroupMachine | None:
+        """The machine inside all wrappers that runs the secure sums; None if the peer's protocol has none."""
         machine = self._machine
         if isinstance(machine, LyingMachine):
-            return machine._rounds
-        machine = machine._rounds if isinstance(machine, StarMachine) else machine
+            return machine._group_machine
+        if isinstance(machine, StarMachine):  # It leaves its rounds to a `GroupMachine`.
+            machine = machine._rounds
         return machine if isinstance(machine, GroupMachine) else None
 
     @property
     def session(self) -> Session | None:
-        """See `Liar`."""
-        return None if self._rounds is None else self._rounds.session
+        """The secure sum that the peer takes part in now, if any."""
+        return None if self._group_machine is None else self._group_machine.session
 
     @property
     def contribution(self) -> Vector | None:

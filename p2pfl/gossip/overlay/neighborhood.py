@@ -1,8 +1,11 @@
 """The members around one peer: what it knows of them, and with whom it averages while neighbors are unreachable.
 
-If a neighbor stays unreachable, the members around the gap link to each other until it is back, so that the overlay
-stays connected; `p2pfl.gossip.overlay.mixing.bypasses` says who links to whom. A member's `claim` is the round that
-it says to be in.
+The *overlay* is a fixed graph of all members. In each round, a peer averages its model with those of its neighbors in
+that graph, each with a *mixing weight*. `machine.py` runs the rounds, and keeps one `Neighborhood`.
+
+A member that stays unreachable counts as *dead*, and adjacent dead members form a *gap*. The living members around a
+gap, its *rim*, link up as a ring until the gap closes, so that the overlay stays connected. These links are *bypasses*.
+In the chain A - B - C, for example, A and C average with each other while B is dead.
 """
 
 from collections.abc import Iterator, Mapping
@@ -20,9 +23,9 @@ from p2pfl.gossip.overlay.topology import around, gaps
 MAX_LIARS = 1
 """So many neighbors may claim a later round than they are in without moving this peer there."""
 PATIENCE = 3
-"""An unreachable neighbor is bypassed after this many silences (`deadlines.silence`). A guess: restarts are shorter."""
+"""An unreachable neighbor is bypassed after this many times `deadlines.silence`. A guess: restarts are shorter."""
 MAX_SOUGHT = 32
-"""To so many members beside the neighbors links are kept up. A guess: fewer fail around one peer."""
+"""The most extra links that a peer keeps up for bypasses. A guess: fewer members fail around one peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +47,12 @@ class NeighborUpdate:
 class Neighbor(MemberView):
     """What this peer knows of a member that is a neighbor, or that may stand in for one.
 
+    From `MemberView` it has `claim`, the round that the member says it is in, and `in_step`, which is false while
+    rounds do not wait for the member because it has missed a deadline.
+
     Attributes:
         lost_at: when the link was lost, or when this peer first wanted one.
-        reported: the standing that the trace last reported.
+        reported: the member's status, such as late or unreachable, as it was last written to the trace.
         misses: how many deadlines the member missed since its last update in time.
         late: how many late updates came since the last of these deadlines.
         offered_round: the latest round for which an update was offered.
@@ -121,9 +127,12 @@ class Neighborhood:
         If no more than `MAX_LIARS` are linked, the lowest claim counts. Without links the result is `NO_ROUND`.
         """
         claims = [neighbor.claim for _, neighbor in self if neighbor.linked]
-        highest = sorted(claims, reverse=True)[: MAX_LIARS + 1]
-        last = self._plan.rounds + max(0, self._plan.settle_rounds - 1)
-        return Round(min(*highest, last)) if highest else NO_ROUND
+        if not claims:
+            return NO_ROUND
+        highest_claims = sorted(claims, reverse=True)[: MAX_LIARS + 1]
+        credible = min(highest_claims)
+        last_possible = self._plan.rounds + max(0, self._plan.settle_rounds - 1)  # with the rounds after training
+        return Round(min(credible, last_possible))
 
     def drop_updates_before(self, round: Round) -> None:
         """Forget updates of earlier rounds."""
@@ -150,22 +159,23 @@ class Neighborhood:
         with_equal_weights = self.weights[peer]
         if ratio == 1.0:
             return with_equal_weights
+        # The weight has a part from the graph's own edge and a part from bypasses. Each follows the ratio in its way.
+        by_edge = self._plan.weights.get(peer, 0.0)
+        by_bypass = with_equal_weights - by_edge
         roster = self._plan.roster
-        direct = self._plan.weights.get(peer, 0.0)
-        own = roster.index(self._plan.me)
-        other = roster.index(peer)
-        weight = mixing_weight(self._plan.graph, own, other, ratio) if direct else 0.0
-        by_bypass = with_equal_weights - direct
-        return weight + by_bypass * min(1.0, ratio)
+        if by_edge:
+            by_edge = mixing_weight(self._plan.graph, roster.index(self._plan.me), roster.index(peer), ratio)
+        return by_edge + by_bypass * min(1.0, ratio)
 
     def repair(self, now: Seconds) -> list[Effect] | None:
         """Bypass neighbors that stay unreachable, and end bypasses of those that are back.
 
         Returns:
-            None if nothing has changed.
+            Effects that end the extra links no longer needed (`Forsake`) and dial the new ones (`Seek`). None if the
+            same members are dead as before.
         """
         limit = now - PATIENCE * self._plan.deadlines.silence
-        watched = self._sought.union(self._plan.weights)
+        watched = self._sought.union(self._plan.weights)  # `Plan.weights` has the neighbors in the graph.
         dead = frozenset(
             peer for peer in watched if not self.members[peer].linked and self.members[peer].lost_at < limit
         )
@@ -199,10 +209,10 @@ class Neighborhood:
         me = roster.index(self._plan.me)
         nodes: list[int] = []
         for gap, rim in gaps(self._plan.graph, me, frozenset(map(roster.index, dead))):
-            nodes += around(rim, me)
-            nodes += gap  # Who of the dead is back decides who is next to this peer.
-        no_neighbors = [roster[node] for node in nodes if roster[node] not in self._plan.weights]
-        return frozenset(no_neighbors[:MAX_SOUGHT])
+            nodes += around(rim, me)  # the others of the rim, the closest first
+            nodes += gap  # Keep dialing the dead too: if one of them is back, the rim changes.
+        extra_members = [roster[node] for node in nodes if roster[node] not in self._plan.weights]
+        return frozenset(extra_members[:MAX_SOUGHT])
 
     def _describe(self, weights: Mapping[PeerId, float]) -> str:
         gone = ", ".join(self._name(peer) for peer in sorted(self._dead))

@@ -1,11 +1,19 @@
-"""Lets the faults of a case begin when a member of the group reaches their stage.
+"""Begins the faults of a simulated run at the moment when a member reaches a given stage of a round.
 
-A *strike* is such a fault. It names its victim by a role in the round; `cases.py` explains the stages and the roles.
+The simulated network shows the director all *effects* of a peer, such as messages and writes to disk, before it carries
+them out. Most effects belong to a *stage* of the round, such as "Vote". A `Plan` has one of two kinds of faults:
+
+- *Strikes.* Each names a stage and its victim's role, as in "the proposer crashes after its vote".
+- A *kill*. One member crashes after a given number of its effects in the round, and restarts.
+
+Members are named by their *place* in the roster. A round begins with an *enrollment*, which lists who takes part in its
+*session*, the secure sum. `cases.py` lists all stages and roles.
 """
 
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from p2pfl.core.canonical import canonical
 from p2pfl.core.ids import Round
@@ -29,6 +37,13 @@ class Victim:
     at: float
 
 
+class DueFault(NamedTuple):
+    """A fault that begins after so many of a step's effects have been carried out."""
+
+    effects_before: int
+    fault: Fault
+
+
 class MatrixDirector:
     """Begins a plan's faults, and lets a witness record the run; a `p2pfl.simulation.simnet.Director`.
 
@@ -47,8 +62,8 @@ class MatrixDirector:
         self._waiting = list(plan.strikes)
         """The strikes that have not begun."""
 
-    def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
-        """Return the faults that begin at this step, as `Director.step` says."""
+    def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[DueFault]:
+        """Look at the effects with which a peer answers one input, and return the faults that begin now, in order."""
         self.witness.see(network.now, peer, input, effects)
         faults = self._kill(network.now, peer.place, effects)
         for strike in list(self._waiting):
@@ -56,17 +71,21 @@ class MatrixDirector:
             if not indices:
                 continue
             victim = self._victim(strike)
-            if victim is None or (strike.stage not in BY_LEADERS and victim != peer.place):
+            if victim is None:
+                continue
+            # A victim fails when it reaches the stage itself. If only leaders reach that, it fails when a leader does.
+            if victim != peer.place and strike.stage not in BY_LEADERS:
                 continue
             self._waiting.remove(strike)
             at = network.now + strike.delay
             self.victims.append(Victim(victim, strike, at))
-            index = {"before": indices[0], "amid": indices[0] + 1, "after": indices[-1] + 1}[strike.moment]
-            faults.append((index, strike.fault(at, victim)))
-        return sorted(faults, key=lambda each: each[0])
+            first, last = indices[0], indices[-1]
+            effects_before = {"before": first, "amid": first + 1, "after": last + 1}[strike.moment]
+            faults.append(DueFault(effects_before, strike.fault(at, victim)))
+        return sorted(faults, key=lambda due: due.effects_before)
 
-    def _kill(self, now: float, place: int, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
-        """Return the crash of `Plan.kill` if it is due among these effects, as `step` does; else nothing."""
+    def _kill(self, now: float, place: int, effects: Sequence[Effect]) -> list[DueFault]:
+        """Return the crash of `Plan.kill` if it is due among these effects of the peer at `place`; else nothing."""
         kill = self.plan.kill
         if kill is None or place != kill.place or self.victims:
             return []
@@ -79,45 +98,65 @@ class MatrixDirector:
                 continue
             self._effects_seen += 1
             if self._effects_seen == kill.effects:
-                strike = Strike(name, "after", "anybody", 0, "back", 0.0, RESTART, silent=False)
+                # A `Victim` needs a strike, so describe the kill as one.
+                strike = Strike(
+                    name,
+                    moment="after",
+                    role="anybody",
+                    member=0,
+                    fate="back",
+                    delay=0.0,
+                    seconds=RESTART,
+                    silent=False,
+                )
                 self.victims.append(Victim(place, strike, now))
-                return [(index + 1, Crash(now, place, RESTART, kept=int(kill.kept)))]
+                return [DueFault(index + 1, Crash(now, place, restart_after=RESTART, kept=int(kill.kept)))]
         return []
 
     def _victim(self, strike: Strike) -> int | None:
         """Return the place of the member that a strike hits; None while nobody has the strike's role."""
         # Nobody is hit twice, and a liar counts as hit before all others.
         hit = [*sorted(self.case.schedule().liars), *(victim.place for victim in self.victims)]
-        round = Round(self.plan.round)
-        sessions = [
-            (session, each)
-            for session, each in self.witness.enrollments.items()
-            if each.round == round and each.attempt == 0
-        ]
         unharmed = [place for place in range(self.plan.members) if place not in hit]
         if strike.role == "anybody":
             return unharmed[strike.member % len(unharmed)]
-        if strike.role == "enroller":
-            return min(unharmed, key=lambda place: leader_rank(self.case, round, 0, place))
-        if not sessions:
+        if strike.role == "enroller":  # the leader of the first attempt to enroll
+            return self._first_leader(unharmed, context=0)
+
+        # The other roles exist only once a session has begun.
+        first_session = self._first_session()
+        if first_session is None:
             return None
-        session, enrollment = sessions[0]
-        members = enrollment.members
-        present = [place for place in members if place not in hit] or unharmed
-        if strike.role == "proposer":
-            return min(present, key=lambda place: leader_rank(self.case, round, session, place))
-        is_first_hit_in_session = bool(hit) and hit[0] in members
-        if strike.role == "last" or not is_first_hit_in_session:  # Then it has neither a deputy nor a charge.
-            return present[-1]
-        # The roles deputy and charge: the member after, or before, the one that was hit first.
-        step = 1 if strike.role == "deputy" else -1
-        return members[(members.index(hit[0]) + step) % len(members)]
+        session, members = first_session
+        candidates = [place for place in members if place not in hit] or unharmed
+        if strike.role == "proposer":  # the leader of the session
+            return self._first_leader(candidates, context=session)
+        if strike.role in ("deputy", "charge") and hit and hit[0] in members:
+            # Each member's part of the sum is checked by the next member in the session, its deputy. These two roles
+            # are the deputy of the first victim, and the member whose deputy the first victim is.
+            step = 1 if strike.role == "deputy" else -1
+            return members[(members.index(hit[0]) + step) % len(members)]
+        return candidates[-1]  # the role "last"; also the two above, if the session has no first victim
+
+    def _first_session(self) -> tuple[bytes, Sequence[int]] | None:
+        """Return the id and the members of the session of the round's first attempt; None if it has not begun."""
+        for session, enrollment in self.witness.enrollments.items():
+            if enrollment.round == self.plan.round and enrollment.attempt == 0:
+                return session, enrollment.members
+        return None
+
+    def _first_leader(self, places: Sequence[int], context: bytes | int) -> int:
+        """Return the one of these members whose turn to lead comes first in the plan's round; see `leader_rank`."""
+        return min(places, key=lambda place: leader_rank(self.case, Round(self.plan.round), context, place))
 
 
 def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> bytes:
-    """Return what orders leaders, the lowest first. The context is the enrollment's attempt, or the session."""
+    """Return the hash by which the protocol orders members as leaders, the lowest first.
+
+    For the leaders of an enrollment, `context` is the number of the attempt. For those of a session, it is its id.
+    """
     plan = plans_of(case).rounds[0]
-    lot = plan.beacon if plan.guards.draws_lots else plan.charter
+    lot = plan.beacon if plan.guards.draws_lots else plan.charter  # a value that all members share
     return hashlib.sha256(canonical([lot, round, context, place])).digest()
 
 
@@ -128,7 +167,9 @@ def _indices_of_stage(stage: str, place: int, round: int, effects: Sequence[Effe
 
 def stage_of(effect: Effect, place: int) -> tuple[str, int] | None:
     """Return the stage and the round to which an effect of the peer at `place` belongs; None if it has no stage."""
-    if isinstance(effect, Persist) and not isinstance(record := effect.record, NewEntries):
+    # Most stages are named after the class of the record that is written, or of the statement that the peer signs.
+    if isinstance(effect, Persist) and not isinstance(effect.record, NewEntries):
+        record = effect.record
         name = type(record).__name__
         if name == "Checkpoint":  # It names the round that follows.
             return name, record.round - 1
