@@ -1,12 +1,15 @@
 """Fixed-point numbers: float32 values as words modulo 2^32, 2^16 or 2^8 whose sum cannot overflow.
 
-**Encoding.** A value x of a peer with weight alpha becomes the integer
+Peers hide their vectors with random masks that cancel in the sum, and that works only on integers. A `Ring` turns the
+values into such integers, the *words*, and `decode_into` turns their sum back into values.
 
-    q = clip(round(alpha * x * scale), -largest, largest)    with  largest = floor((2^(b - 1) - 1) / members)
+**Encoding.** The *step* is the resolution. A value x of a peer with a weight alpha of at most 1 becomes the integer
+
+    q = clip(round(alpha * x / step), -largest, largest)    with  largest = floor((2^(b - 1) - 1) / members)
 
 so the sum of up to `members` such integers fits a word of b bits (Bonawitz et al., CCS 2017, section 4). The arithmetic
 is float32. So `largest` is rounded down to a float32, because a fully clipped value could overflow otherwise. The
-factor alpha * scale is rounded down too, so that no value within the clip is clipped.
+factor alpha / step is rounded down too, so that no value within the clip is clipped.
 
 **Error.** Let S be the exact sum of alpha * x over m peers, where no value was clipped and every |alpha * x| <= a. The
 decoded sum differs from S by at most
@@ -67,7 +70,9 @@ class Ring:
     def __post_init__(self) -> None:
         if self.bits not in WORDS:
             raise InvalidConfig(f"a ring must have 8, 16 or 32 bits, got {self.bits}")
-        max_members = min((1 << (self.bits - 1)) - 1, (2**32 - 1) // WEIGHT_ONE)
+        largest_sum = (1 << (self.bits - 1)) - 1  # Each member needs room for at least 1 in it.
+        most_weights = (2**32 - 1) // WEIGHT_ONE  # The members' weights are summed too, in a word of 32 bits.
+        max_members = min(largest_sum, most_weights)
         if not 1 <= self.members <= max_members:
             raise InvalidConfig(f"a ring of {self.bits} bits can sum 1 to {max_members} members, got {self.members}")
         if not _MIN_CLIP <= self.clip <= _MAX_CLIP:
@@ -135,7 +140,8 @@ class Ring:
             return sum(self._clipped(block, factor) for block in blocks)
 
     def _fits(self, values: Floats, factor: np.float32) -> bool:
-        # Rounding keeps the order, so checking the largest is enough. The comparison is false for NaN.
+        """Return whether all values are finite, and none of them would be clipped."""
+        # Rounding keeps the order, so checking the largest absolute value is enough. The comparison is false for NaN.
         return bool(np.rint(magnitude(values) * factor) <= np.float32(self.largest))
 
     def _clipped(self, block: Floats, factor: np.float32) -> int:
@@ -181,7 +187,7 @@ class Ring:
             LocalError: the weight is out of range.
         """
         unit = self.step * WEIGHT_ONE / weight
-        if loops := compiled(values):
+        if loops := compiled(values):  # The optional C extension computes the same as the code below, but faster.
             loops.residual(values, float(self.factor(weight)), self.largest, unit)
             return
         words = np.empty(min(_BLOCK, values.size), np.float32)
@@ -216,7 +222,7 @@ def decode_into(
     *,
     cuts_off: bool = False,
 ) -> float:
-    """Decode the unmasked sum of a chunk.
+    """Decode the sum of a chunk, which is a slice of the vector, after its masks have been removed.
 
     Args:
         ring: the encoding of the sum.
@@ -226,9 +232,10 @@ def decode_into(
         out: float32 [count], overwritten with sum * step / divisor, plus `base` if given.
         own: float32 [count], this peer's values, to measure their distance from the result; may be the same as `out`.
         base: float32 [count], what is added if the members summed changes.
-        units: float32 [count], by which the members divided their values; None for 1. See
-            `p2pfl.crypto.masking.scales`.
-        cuts_off: whether words that are too large are cut off, instead of refused.
+        units: float32 [count], if the members divided each value by a unit before they encoded it. The result is
+            multiplied by them again. See `p2pfl.crypto.masking.scales`.
+        cuts_off: what happens to a word that is larger than an honest sum can be. If true, it is clipped to that
+            limit. If false, the sum is refused.
 
     Returns:
         The squared L2 distance between `own` and the decoded values without `base`, both multiplied by `units`; 0 if
@@ -246,6 +253,7 @@ def decode_into(
         raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
     step = ring.step / divisor
     loops = compiled(*(each for each in (out, own, base, units) if each is not None))
+    # The C loop always measures the distance to `own`, and clips the words to a limit of 32 bits itself.
     if loops is not None and own is not None and limit < 2**31:
         return loops.decode(words.itemsize, out, words, own, limit, step, base, units)
     if cuts_off and _exceeds(words, limit):

@@ -1,7 +1,9 @@
-"""The clipped gradients of a table's rows under version 3 of `tabular`, and their sum in integers.
+"""Sums the clipped gradients of a table's rows in integers, for training with differential privacy (DP-SGD).
 
-That model is a chain of linear layers with ReLU between them. A layer's *error* is the derivative of a row's loss by
-the layer's outputs. `_forward` finds each layer's inputs, and `_backward` its errors.
+Each row's gradient is shortened to at most the length `clip`, so that noise on the sum can hide any one row. This file
+does that for version 3 of the task `tabular`, whose model is a chain of linear layers with ReLU between them. A layer's
+*error* is the derivative of a row's loss by the layer's outputs. `_forward` finds each layer's inputs, and `_backward`
+its errors.
 
 In a linear layer, a row's gradient is the outer product of the layer's error and its input. So its length follows from
 the two lengths, and the sum over rows is one product of matrices: no gradient of a single row is ever written out.
@@ -11,7 +13,8 @@ the number of rows and a row's place among them. A member that steers the model 
 changes the gradients of all others. So every sum here is over integers below 2^53, which float64 adds exactly in any
 order, and all other arithmetic is of the kind that IEEE 754 rounds in one way: + - * / and the square root.
 
-Arrays have one column for each row of the table, because numpy is faster along their long side.
+A *row* is always one of the table. Arrays are [k, n], with k values for each of n rows, because numpy is faster along
+their long side. So a row of the table is a column of an array.
 """
 
 import math
@@ -32,13 +35,15 @@ from p2pfl.learning.trainers.noisy_sum import SAFE_LENGTH
 Floats = NDArray[np.float64]
 
 USUAL_ERROR = 2.0
-"""Up to how many deviations the error of a numeric target is not clipped. Clipping pulls predictions from the mean to
-the median: on four skewed real targets by 0.14 deviations, and with this by 0.03. More costs R^2."""
+"""Errors of a numeric target up to so many standard deviations keep their proportions; only larger ones are clipped.
+
+Clipping pulls predictions from the mean to the median: on four skewed real targets by 0.14 deviations, and with this
+rule by 0.03. A larger value lowers R^2."""
 _LARGEST = 2.0**18
-"""The largest integer in a factor. Under the limits of `p2pfl.core.table_terms`, fewer than 2^15 values of a row are
-not 0 in any layer, so sums of products stay below 2^51."""
+"""The largest integer in either matrix of a product. Under the limits of `p2pfl.core.table_terms`, fewer than 2^15
+values of a row are not 0 in any layer, so sums of products stay below 2^51."""
 _MAX_ROWS = 1 << 12
-"""The most rows at a time. Each adds at most `CLIP_UNITS` to a value of the sum, which so stays below 2^48."""
+"""The most rows at a time. Each adds at most 2^36 to a value of the sum, which so stays below 2^48."""
 _MAX_VALUES = 1 << 22
 """The most values of one layer at a time: 32 MiB. A guess at what fits into memory beside everything else."""
 _EXP_STEPS = 4096
@@ -77,7 +82,7 @@ class Input(NamedTuple):
     """What a layer gets.
 
     Attributes:
-        values: its inputs, and a last row of ones for the bias, [k + 1, n].
+        values: its inputs, followed by a 1 for the bias, [k + 1, n].
         squared_lengths: of the columns of `values`, [n].
         is_active: which units of the layer before are on, bool [k, n]; unused for the first layer.
     """
@@ -114,7 +119,7 @@ class TableGradients:
         self.fault = ""
 
     def sum(self, chosen: Tensor) -> Integers:
-        """Return the sum over the rows at these indices, int64 [size], where `CLIP_UNITS` stands for the clip.
+        """Return the sum over the rows at these indices, int64 [size], in units of which the clip has 2^36.
 
         The values are in the order of the model's parameters.
         """
@@ -136,11 +141,11 @@ class TableGradients:
     ) -> list[Floats]:
         """Return the sum for each of `weights`, in its shape, given scaled inputs [width, n] and targets [n]."""
         inputs, outputs = _forward(weights, rows)
-        if self._target is None:
+        if self._target is None:  # The target has classes.
             probabilities = _softmax(outputs)
             last_error = _class_errors(probabilities, targets)
             squared_longest = _longest_squares(weights, inputs, probabilities)
-        else:
+        else:  # The target is a number. Its loss is ERROR_WEIGHT times the squared error, in standard deviations.
             mean, deviation = map(float, self._target.standards())
             last_error = 2 * ERROR_WEIGHT * (outputs - (targets.astype(np.float64) - mean) / deviation)
             usual_error = np.full_like(outputs, 2 * ERROR_WEIGHT * USUAL_ERROR)
@@ -150,15 +155,20 @@ class TableGradients:
         return self._clipped_sums(errors, inputs, np.maximum(lengths, self._clip))
 
     def _clipped_sums(self, errors: Sequence[Rounded], inputs: Sequence[Input], divisors: Floats) -> list[Floats]:
-        """Return each layer's sum of outer products in integers, with each row's divided by its divisor, [n]."""
+        """Return each layer's sum of gradients in integers.
+
+        Each row's gradient is multiplied by almost `SAFE_LENGTH`, which is just below the clip in the units of the sum,
+        and divided by the row's entry in `divisors`, [n], which is at least the gradient's length.
+        """
         layers = range(len(inputs))
         whole_inputs = [each.values.whole for each in inputs]
         input_squares = [_sums_of_squares(whole) for whole in whole_inputs]
 
         # The inputs stay the integers that they are. All units, and the clipping, go into the errors, which are then
-        # rounded again. Rounding k errors makes them longer by at most sqrt(k) / 2, and that needs room.
-        room = sum(np.sqrt(len(errors[layer].whole) * input_squares[layer]) for layer in layers)
-        factors = (SAFE_LENGTH - room) / divisors
+        # rounded again. Rounding k errors makes them longer by at most sqrt(k) / 2, and the layer's gradient by that
+        # times the length of its input. The margin leaves room for this in all layers.
+        margin = sum(np.sqrt(len(errors[layer].whole) * input_squares[layer]) for layer in layers)
+        factors = (SAFE_LENGTH - margin) / divisors
         whole_errors = [
             np.rint(errors[layer].whole * (errors[layer].unit * inputs[layer].values.unit * factors))
             for layer in layers
@@ -181,7 +191,7 @@ def _forward(weights: Sequence[Floats], rows: NDArray[np.float32]) -> tuple[list
     for weight in weights:
         extended = np.ones((len(outputs) + 1, outputs.shape[1]))
         is_first_layer = not inputs
-        extended[:-1] = outputs if is_first_layer else np.maximum(outputs, 0)  # The last row of ones is for the bias.
+        extended[:-1] = outputs if is_first_layer else np.maximum(outputs, 0)  # The last 1 is for the bias.
         values = Rounded.by_column(extended)
         inputs.append(Input(values, values.squared_lengths(), outputs > 0))
         outputs = values.times(weight)
@@ -206,20 +216,30 @@ def _squared_gradients(errors: Sequence[Rounded], inputs: Sequence[Input]) -> Fl
 
 
 def _longest_squares(weights: Sequence[Floats], inputs: Sequence[Input], probabilities: Floats) -> Floats:
-    """Return the squared length of the longest gradient that any class would give each row, [n].
-
-    For the class c, the last layer's error is p - e_c, and that of the layer before it is W'p - W_c where a unit is on.
-    Expanding their squares gives all classes at once. Deeper layers would need a pass for each class. So with more than
-    two classes and several hidden layers, the class counts whose gradient is longest in the last two layers.
-    """
+    """Return the squared length of the longest gradient that any class would give each row, [n]."""
     if len(probabilities) == 2:  # Both gradients have one direction, and the less likely class has the longer one.
         likelier = probabilities.max(0)
         return _squared_gradients(_backward(weights, inputs, np.stack([likelier, -likelier])), inputs)
+    squares = _squares_in_last_two_layers(weights, inputs, probabilities)
+    if len(weights) <= 2:
+        return np.asarray(squares.max(0))
+    # Deeper layers would need a backward pass for each class. Take the class that is longest in the last two instead.
+    errors = _backward(weights, inputs, _class_errors(probabilities, squares.argmax(0)))
+    return _squared_gradients(errors, inputs)
+
+
+def _squares_in_last_two_layers(weights: Sequence[Floats], inputs: Sequence[Input], probabilities: Floats) -> Floats:
+    """Return the squared length of each row's gradient in the last two layers, if it had each class, [classes, n].
+
+    Let p be the row's probabilities, and e_c the unit vector of the class c. Let W be the last layer's weights, W'
+    their transpose, and W_c those for the class c. The last layer's error is p - e_c, and that of the layer before
+    it is W'p - W_c where a unit is on. Expanding their squares gives all classes at once.
+    """
     rounded = Rounded.by_column(probabilities)
     # For each class, [classes, n]: |p - e_c|^2 = |p|^2 - 2 p_c + 1.
-    squares = (rounded.squared_lengths() - 2 * probabilities + 1) * inputs[-1].squared_lengths
+    squares: Floats = (rounded.squared_lengths() - 2 * probabilities + 1) * inputs[-1].squared_lengths
     if len(weights) == 1:
-        return np.asarray(squares.max(0))
+        return squares
     last = weights[-1][:, :-1]  # W, without the bias
     is_active = inputs[-1].is_active
     common = Rounded.by_column(rounded.times(last.T) * is_active)  # W'p, the same for all classes
@@ -227,10 +247,7 @@ def _longest_squares(weights: Sequence[Floats], inputs: Sequence[Input], probabi
     # |W'p - W_c|^2 = |W'p|^2 - 2 W_c W'p + |W_c|^2, over the units that are on.
     of_hidden = common.squared_lengths() - 2 * common.times(last) + active.times(last * last)
     squares += of_hidden * inputs[-2].squared_lengths
-    if len(weights) == 2:
-        return np.asarray(squares.max(0))
-    errors = _backward(weights, inputs, _class_errors(probabilities, squares.argmax(0)))
-    return _squared_gradients(errors, inputs)
+    return squares
 
 
 def _class_errors(probabilities: Floats, classes: Integers) -> Floats:

@@ -1,6 +1,10 @@
-"""The splits that a node can try, and one member's sums on both sides of each.
+"""The splits that a node of a boosted tree can try, and one member's sums on both sides of each.
 
-Comparing on shares is dear. So a node tries only a quota of each column's splits, and the next node tries others.
+A node's *histogram* has the bins of all columns, one column after the other. Each column's last bin is for missing
+values. A bin has three sums over the node's rows: of their gradients, of their hessians, and their number.
+
+Members compare splits on secret shares, which is slow. So a node tries only some of each column's splits, the column's
+*quota*, and the next node tries others.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,6 +18,7 @@ from p2pfl.studies.boosting.bins import Binned
 MOST_TRIED = 511
 """The splits that a node tries, besides `NO_SPLIT`, unless its columns need more for `LEAST_QUOTA`."""
 LEAST_QUOTA = 4
+"""A node tries at least so many splits of each column, if the column has them."""
 NO_SPLIT = 0
 """The place of the candidate that sends all rows left. It is also the first that each node tries."""
 
@@ -32,17 +37,26 @@ class Candidate(NamedTuple):
     direction: int = 0
 
 
+class _LeftBins(NamedTuple):
+    """The bins of a histogram that a split sends left, as two ranges of indices, each without its end."""
+
+    first_start: int
+    first_end: int
+    second_start: int
+    second_end: int
+
+
 class Candidates:
     """All splits of all columns, after `NO_SPLIT`.
 
     Args:
-        binned: gives the bins.
+        binned: the member's rows in bins. `layout.starts` says where each column begins in a histogram.
         has_missing: for each column, whether missing values are tried on both sides. Otherwise they go right.
         monotone: for each column 1 if predictions may only rise with it, -1 if only fall, else 0.
 
     Attributes:
         listed: the candidates. Other methods name them by their place in this list.
-        directions: of each.
+        directions: each candidate's `direction`.
         tried_per_node: how many a node tries.
     """
 
@@ -51,60 +65,72 @@ class Candidates:
             list(_splits_of(column, cuts, monotone[column], has_missing=has_missing[column]))
             for column, cuts in enumerate(binned.cuts)
         ]
-        self.listed = [Candidate(0, 0, missing_left=True), *(each for splits in by_column for each in splits)]
+        splits = [split for of_column in by_column for split in of_column]
+        no_split = Candidate(column=0, bin=0, missing_left=True)
+        self.listed = [no_split, *splits]
         self.directions = np.array([each.direction for each in self.listed])
         self._bins_of_first_column = int(binned.layout.starts[1])
-        ranges = [(0, self._bins_of_first_column, 0, 0), *(_left_ranges(binned, each) for each in self.listed[1:])]
+        all_rows = _LeftBins(0, self._bins_of_first_column, 0, 0)  # Each row is in one bin of the first column.
+        ranges = [all_rows, *(_left_bins(binned, split) for split in splits)]
         self._left_ranges = np.array(ranges).T.copy()  # [4, candidates]
 
-        self._counts = np.array([len(splits) for splits in by_column], np.int64)
+        self._counts = np.array([len(of_column) for of_column in by_column], np.int64)
         self._quotas = _quotas(self._counts)
         self.tried_per_node = 1 + int(self._quotas.sum())
 
     def tried(self, shifts: Array) -> Array:
         """Return the candidates that nodes try, [tried, nodes]: each column's quota, evenly spaced.
 
+        Of a column with 12 splits and a quota of 4, a node tries 0, 3, 6, 9, or 1, 4, 7, 10, or 2, 5, 8, 11.
+
         Args:
             shifts: public random numbers, unsigned [columns, nodes]. They decide where in a column the quota starts.
         """
-        column = np.repeat(np.arange(len(self._counts)), self._quotas)  # of each tried candidate
-        turn = np.concatenate([np.arange(quota) for quota in self._quotas])  # its place in the column's quota
+        # For each candidate that a node tries: its column, and its index in the column's quota. Both are [tried - 1].
+        column = np.repeat(np.arange(len(self._counts)), self._quotas)
+        index_in_quota = np.concatenate([np.arange(quota) for quota in self._quotas])
         count = self._counts[column, None]
-        within_column = (turn[:, None] * count + shifts[column] % count) // self._quotas[column, None]
-        first_of_column = 1 + np.cumsum(self._counts) - self._counts
+        quota = self._quotas[column, None]
+        shift = shifts[column] % count  # [tried - 1, nodes]
+        within_column = (index_in_quota[:, None] * count + shift) // quota  # steps of count / quota, rounded down
+        first_of_column = 1 + np.cumsum(self._counts) - self._counts  # in `listed`, which begins with `NO_SPLIT`
         no_split = np.full((1, shifts.shape[1]), NO_SPLIT)
         return np.concatenate([no_split, first_of_column[column, None] + within_column])
 
     def sides(self, histogram: Array, tried: Array) -> tuple[Array, Array]:
         """Return the sums left and right of a node's tried splits, each [tried, 3], for its histogram [bins, 3]."""
+        # With running sums, the sum over a range of bins is the difference of those at its end and at its start.
         before_bin = np.zeros((len(histogram) + 1, 3), np.int64)
         np.cumsum(histogram, 0, out=before_bin[1:])
-        first_start, first_end, second_start, second_end = before_bin.take(self._left_ranges.take(tried, 1), 0)
+        bounds = self._left_ranges.take(tried, 1)  # the fields of `_LeftBins`, [4, tried]
+        first_start, first_end, second_start, second_end = before_bin.take(bounds, 0)
         left = (first_end - first_start) + (second_end - second_start)
         total = before_bin[self._bins_of_first_column]  # Each row is in one bin of the first column.
         return left, total - left
 
 
-def _left_ranges(binned: Binned, split: Candidate) -> tuple[int, int, int, int]:
-    """Return the bins of a histogram that go left, as the start and the end of two ranges."""
+def _left_bins(binned: Binned, split: Candidate) -> _LeftBins:
+    """Return the bins of a histogram that a split sends left."""
     start, end = binned.layout.starts[split.column : split.column + 2].tolist()
     at = start + split.bin
     missing_bin = end - 1
     left_end = end if split.missing_left else missing_bin
-    if isinstance(binned.cuts[split.column], int):  # All levels but one go left.
-        return start, at, at + 1, left_end
-    return start, at + 1, missing_bin, left_end
+    is_category = isinstance(binned.cuts[split.column], int)
+    if is_category:  # The levels before `at` go left, and those after it.
+        return _LeftBins(start, at, at + 1, left_end)
+    # The bins up to `at` go left. The second range is the bin of missing values, or empty.
+    return _LeftBins(start, at + 1, missing_bin, left_end)
 
 
 def _splits_of(column: int, cuts: Array | int, direction: int, *, has_missing: bool) -> Iterator[Candidate]:
-    """Yield the splits of a column, whose `cuts` are as in `Binned`."""
+    """Yield the splits of a column. `cuts` are the edges between a number's bins, or a category's number of levels."""
     is_category = isinstance(cuts, int)
     count = cuts if isinstance(cuts, int) else len(cuts)
     for at in range(count):
         yield Candidate(column, at, missing_left=False, direction=direction)
     if not has_missing:
         return
-    if not is_category:  # After the last bin only missing values go right, and they have no order.
+    if not is_category:  # One more split sends only missing values right. They have no order, so no direction.
         yield Candidate(column, count, missing_left=False)
     for at in range(count):
         yield Candidate(column, at, missing_left=True, direction=direction)

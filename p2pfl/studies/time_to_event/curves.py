@@ -1,7 +1,19 @@
 """The curves of a life table: survival (Kaplan and Meier 1958) and cumulative incidence (Aalen and Johansen 1978).
 
-Survival without weights has the standard errors of Greenwood (1926). All other curves have those of the infinitesimal
-jackknife, as in R's `survfit`: each member works out the influence of its own rows on the pooled curve.
+A *life table* is pooled over all members. For each of its times, or *points*, it has the number of rows at risk and the
+number of events. A curve follows from it directly, and most of this file computes the curve's standard errors.
+
+Survival without weights has those of Greenwood (1926). All other curves have those of the infinitesimal jackknife, as
+in R's `survfit`. A row's *influence* is the derivative of the curve by the row's weight, times that weight, and the
+variance is the sum of all rows' squared influences. Each member sums them over its own rows, and a secure sum adds the
+members' results. Functions that return `Sums[...]` are generators that pause for that sum.
+
+A row changes the table in two ways: by being at risk at some points, and by how it ends. Its influence on a curve at
+the point t is made of two running sums of such changes up to t:
+
+    influence(t) = direct(t) + curve(t) * on_log_survival(t)
+
+For survival, the direct part is 0.
 """
 
 import itertools
@@ -12,11 +24,13 @@ import numpy as np
 from p2pfl.core.study import Array, Sums
 from p2pfl.studies.distributions import critical_value
 from p2pfl.studies.sums import total_of
-from p2pfl.studies.time_to_event.follow_up import CENSORED, EVENT, FollowUp
+from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp
 from p2pfl.studies.time_to_event.life_tables import LifeTable
 
 NOBODY_LEFT = 1e-12
 """A smaller share of the weight at risk is a rounding error."""
+_STATUSES = len((CENSORED, EVENT, COMPETING))
+"""In how many ways a row can end."""
 
 
 class Curve(NamedTuple):
@@ -36,7 +50,7 @@ class _Influence(NamedTuple):
 
     Attributes:
         at_risk: what it adds by being at risk.
-        by_status: what it adds by ending there, [3, times].
+        by_status: what it adds by ending there with each status, [statuses, times].
     """
 
     at_risk: Array
@@ -56,8 +70,8 @@ def survival_curve(group: FollowUp, table: LifeTable) -> Sums[Curve]:
         with np.errstate(all="ignore"):
             variance = survival**2 * np.cumsum(events / table.at_risk / (table.at_risk - events))
     else:
-        nothing = _Influence(np.zeros(len(events)), np.zeros((3, len(events))))
-        variance = yield from _variance(group, table, survival, nothing)
+        no_direct_part = _Influence(np.zeros(len(events)), np.zeros((_STATUSES, len(events))))
+        variance = yield from _variance(group, table, survival, no_direct_part)
     # A curve that has reached 0 has no error.
     return _curve(table, events, survival, np.where(survival > 0, variance, np.nan))
 
@@ -69,8 +83,9 @@ def incidence_curve(group: FollowUp, table: LifeTable, status: int) -> Sums[Curv
     per_event = survival_before / table.at_risk
     incidence = np.cumsum(per_event * events)
 
-    # A row moves the hazard of this cause at a time, and through the survival all incidence that comes later. Later
-    # incidence is the curve less its value so far; `_variance` adds the part of the curve.
+    # A row acts at a point u in two ways. It changes the step of the incidence at u: those are the terms with
+    # `per_event`. And it changes the survival, which scales all later steps. Up to t these steps add up to
+    # incidence(t) - incidence(u). `_variance` adds the term with incidence(t), so the direct part has -incidence(u).
     on_survival = _influence_on_log_survival(table)
     by_status = -incidence * on_survival.by_status
     by_status[status] += per_event
@@ -80,6 +95,7 @@ def incidence_curve(group: FollowUp, table: LifeTable, status: int) -> Sums[Curv
 
 
 def _share_left(table: LifeTable) -> Array:
+    """Return for each point the share of those at risk who have no event there."""
     share = 1 - (table.events + table.competing) / table.at_risk
     return np.where(share > NOBODY_LEFT, share, 0.0)
 
@@ -93,9 +109,10 @@ def _curve(table: LifeTable, events: Array, share: Array, variance: Array) -> Cu
 
 
 def _influence_on_log_survival(table: LifeTable) -> _Influence:
+    """Return the derivatives of log(1 - events / at risk) at each point; 0 where nobody is left."""
     share_left = _share_left(table)
     per_event = -1 / np.where(share_left > 0, share_left * table.at_risk, np.inf)
-    by_status = np.array([np.zeros_like(per_event), per_event, per_event])
+    by_status = np.array([np.zeros_like(per_event), per_event, per_event])  # censored, event, competing
     return _Influence(-per_event * (1 - share_left), by_status)
 
 
@@ -103,9 +120,9 @@ class _Spans(NamedTuple):
     """The rows as a life table sees them. Rows that it cannot tell apart are one span. All arrays are [spans].
 
     Attributes:
-        missed: how many points of the table pass before the span begins.
-        seen: how many pass until it has ended.
-        status: how it ends; `CENSORED` if that is after the last point.
+        first: the index of the first point at which the span is at risk.
+        end: the index after the last such point.
+        status: how it ends; `CENSORED` if that is after the table's last point.
         weights: the root of the sum of its rows' squared weights, because influences are squared.
     """
 
@@ -116,56 +133,62 @@ class _Spans(NamedTuple):
 
 
 def _spans(group: FollowUp, times: Array) -> _Spans:
-    points_before_end = times.searchsorted(group.time)
-    status = np.where(points_before_end < len(times), group.status, CENSORED)
-    missed = times.searchsorted(group.start, "right")
-    seen = np.where(status == CENSORED, times.searchsorted(group.time, "right"), points_before_end + 1)
+    """Return a member's rows as spans over the points at these `times`."""
+    point_of_ending = times.searchsorted(group.time)  # the first point that is not before the row's time
+    status = np.where(point_of_ending < len(times), group.status, CENSORED)
+    first = times.searchsorted(group.start, "right")
+    # A row with an event is at risk at the point that counts its event. A censored row is at risk only up to its time.
+    end = np.where(status == CENSORED, times.searchsorted(group.time, "right"), point_of_ending + 1)
     # Each row's three numbers become one code, so that rows with the same can be found.
-    sizes = (len(times) + 1, len(times) + 1, 3)
-    codes = np.ravel_multi_index((missed, seen, status), sizes)
+    sizes = (len(times) + 1, len(times) + 1, _STATUSES)
+    codes = np.ravel_multi_index((first, end, status), sizes)
     distinct = np.unique(codes)
     squared_weights = np.bincount(distinct.searchsorted(codes), group.row_weights**2, len(distinct))
-    missed, seen, status = np.unravel_index(distinct, sizes)
-    return _Spans(missed, seen, status, np.sqrt(squared_weights))
+    first, end, status = np.unravel_index(distinct, sizes)
+    return _Spans(first, end, status, np.sqrt(squared_weights))
 
 
 def _variance(group: FollowUp, table: LifeTable, share: Array, direct: _Influence) -> Sums[Array]:
-    """Return the pooled sum of the rows' squared influences at each time, in time linear in rows and times.
+    """Return for each point the sum of all members' squared influences on the curve `share`.
 
-    A row's influence on the curve is its `direct` one, plus `share` times that on the log of the survival.
+    No array [spans, points] is built, so the time is linear in both. For that, an influence is written as a dot product
+    of factors that depend only on the point, and values that depend only on the span; `_squares` sums such products.
     """
     points = len(table.times)
-    missed, seen, status, weights = _spans(group, table.times)
-    last = np.maximum(seen - 1, missed)  # The point from which a span's influence stays as it is.
+    first, end, status, weights = _spans(group, table.times)
+    last = np.maximum(end - 1, first)  # the last point at which a span is at risk, or `first` if there is none
 
-    # The two influences are stacked. A curve's is their sum, each times its factor at that time.
-    influences = (direct, _influence_on_log_survival(table))
+    # The first axis of the next arrays has the two parts of an influence: 1 * direct + share * on_log_survival.
+    parts = (direct, _influence_on_log_survival(table))
     factors = np.array([np.ones(points), share])  # [2, points]
-    # What being at risk at the first k points adds, [2, points + 1]; and what each span's ending adds, [2, spans].
-    so_far = np.array([np.r_[0, each.at_risk.cumsum()] for each in influences])
-    endings = np.array([_of_ending(each, status, seen) for each in influences])
+    # `at_risk_before[:, k]` is what being at risk at all points before k adds.
+    at_risk_before = np.array([np.r_[0, part.at_risk.cumsum()] for part in parts])  # [2, points + 1]
+    before_entry = at_risk_before[:, first]  # [2, spans]
 
-    # While a row is at risk, its influence is that of a row at risk from the start, less what it has missed.
-    from_the_start = (factors * so_far[:, 1:]).sum(0)
-    while_at_risk = np.vstack([weights, -weights * so_far[:, missed]])
-    squares = _squares(np.vstack([from_the_start, factors]), while_at_risk, missed, last)
-    # After its end, only the factors change.
-    at_the_end = weights * (so_far[:, seen] - so_far[:, missed] + endings)
-    squares += _squares(factors, at_the_end, last, np.full_like(last, points))
+    # Before its last point, a span has the influence of a row at risk from the start, less that before its entry.
+    from_the_start = (factors * at_risk_before[:, 1:]).sum(0)  # [points]
+    factors_at_risk = np.vstack([from_the_start, factors])  # [3, points]
+    values_at_risk = np.vstack([weights, -weights * before_entry])  # [3, spans]
+    squares = _squares(factors_at_risk, values_at_risk, first, last)
+
+    # From its last point on, a span's two running sums are complete, and only the factors change.
+    endings = np.array([_of_ending(part, status, end) for part in parts])  # [2, spans]
+    final_values = weights * (at_risk_before[:, end] - before_entry + endings)
+    squares += _squares(factors, final_values, last, np.full_like(last, points))
     return (yield from total_of("influences", squares))
 
 
-def _of_ending(influence: _Influence, status: Array, seen: Array) -> Array:
-    """Return what each span adds by ending at the last point that it has seen; 0 if it has seen none."""
-    before_first_point = np.zeros((len(influence.by_status), 1))
-    return np.asarray(np.hstack([before_first_point, influence.by_status])[status, seen])
+def _of_ending(influence: _Influence, status: Array, end: Array) -> Array:
+    """Return what each span adds by ending with its `status` at the point `end - 1`; 0 if `end` is 0."""
+    before_first_point = np.zeros((_STATUSES, 1))
+    return np.asarray(np.hstack([before_first_point, influence.by_status])[status, end])
 
 
 def _squares(factors: Array, values: Array, first: Array, end: Array) -> Array:
-    """Return for each time t the sum of (factors[:, t] @ values[:, row])² over the rows with first <= t < end."""
+    """Return for each point t the sum of (factors[:, t] @ values[:, span])² over the spans with first <= t < end."""
     points = factors.shape[1]
     squares = np.zeros(points)
-    # The square is multiplied out. Each product of two values is then a running sum, which rows enter and leave.
+    # The square is multiplied out. Each product of two values is then a running sum, which spans enter and leave.
     for one, other in itertools.product(range(len(factors)), repeat=2):
         products = values[one] * values[other]
         changes = np.bincount(first, products, points + 1) - np.bincount(end, products, points + 1)
