@@ -1,4 +1,12 @@
-"""`p2pfl serve | propose | jobs | approve | refuse | withdraw | start`. The rules are in `p2pfl.node.consortium`."""
+"""The commands for a consortium's jobs: `p2pfl serve | propose | jobs | approve | refuse | withdraw | start`.
+
+A *consortium* is a group of members who have signed a *charter*. One member proposes a *job*, such as a training, and
+the others approve or refuse it. The commands write that into the member's *ledger*, and its *peer*, the process of
+`p2pfl serve`, passes it on. A *change* is a draft of the charter's next version; some commands also take its id.
+
+This file only reads options and prints; `p2pfl.node.consortium` does the work. Functions import what they need
+themselves, so that the command line starts quickly.
+"""
 
 import json
 import sys
@@ -105,7 +113,8 @@ def propose(
     column_names = None
     if columns is not None:
         column_names = [name.strip() for each in columns for name in each.split(",") if name.strip()]
-    if task is not None and file is not None and ":" in task:  # it is named from here, not from the job's file
+    if task is not None and file is not None and ":" in task:
+        # `--task file.py:ClassName` is relative to the current folder, but paths in settings are relative to `file`.
         task = str(Path(task).absolute())
     from_options: dict[str, Any] = {
         "target": target,
@@ -116,7 +125,7 @@ def propose(
     }
     given = {key: value for key, value in from_options.items() if value is not None}
     settings = merged(given, settings_from(changes or ()))
-    tell = _aside if as_json else say
+    tell = _say_on_stderr if as_json else say
     job = Consortium(folder).propose(
         file,
         dataset=dataset,
@@ -141,7 +150,7 @@ def propose(
         emit(job.view().to_json() | {"judgment": job.judgment().to_json()})
 
 
-def _aside(line: str) -> None:
+def _say_on_stderr(line: str) -> None:
     """Print a line on stderr, so that stdout has results only."""
     from p2pfl.core.text import printable
 
@@ -149,7 +158,7 @@ def _aside(line: str) -> None:
 
 
 def show_proposed(job: "JobHandle") -> None:
-    """Print a job that this member has just proposed: its id, its six lines, and what happens next."""
+    """Print a job that this member has just proposed: its id, a summary of its terms, and what happens next."""
     from p2pfl.commands.text.jobs import terms_lines
 
     view = job.view()
@@ -159,10 +168,10 @@ def show_proposed(job: "JobHandle") -> None:
         say(line)
     say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")
     say(f"p2pfl jobs {folder} {job.id[:8]} shows who has received it")
-    _remind(job)
+    _warn_if_peer_is_down(job)
 
 
-def _remind(job: "JobHandle") -> None:
+def _warn_if_peer_is_down(job: "JobHandle") -> None:
     """Say so if this member's peer is not up: only it passes on what the command has written."""
     if not job.consortium.peer.is_serving:
         folder = quoted(job.consortium.file.home.path)
@@ -181,7 +190,7 @@ def jobs(
 
     Reads only the member's folder, and never runs a job's code.
     """
-    from p2pfl.commands.text.jobs import change_json, describe_job, job_json, list_jobs
+    from p2pfl.commands.text.jobs import describe_job, job_json, list_jobs
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
@@ -189,10 +198,7 @@ def jobs(
         if wait:
             raise InvalidConfig("--wait needs a job; name its id after the folder")
         if as_json:
-            # Not by `emit`: with indentation, Python's encoder takes ten times as long.
-            rows = ",".join(f"\n {json.dumps(view.to_json())}" for view in consortium.views())
-            changes = json.dumps([change_json(change) for change in consortium.changes()])
-            typer.echo(f'{{"member": {json.dumps(consortium.name)}, "changes": {changes}, "jobs": [{rows}\n]}}')
+            _emit_job_list(consortium)
         else:
             say_all(list_jobs(consortium, every=every))
         return
@@ -201,13 +207,22 @@ def jobs(
         return
     handle = _arrived_job(consortium, job)
     if wait:
-        handle.wait(tell=_aside)
+        handle.wait(tell=_say_on_stderr)
     if as_json:
         emit(job_json(handle))
     else:
         say_all(describe_job(handle))
     if wait and handle.view().state != "done":
         raise typer.Exit(1)
+
+
+def _emit_job_list(consortium: "Consortium") -> None:
+    """Print all jobs and changes as JSON, a job on each line. `emit` would indent, which takes ten times as long."""
+    from p2pfl.commands.text.jobs import change_json
+
+    rows = ",".join(f"\n {json.dumps(view.to_json())}" for view in consortium.views())
+    changes = json.dumps([change_json(change) for change in consortium.changes()])
+    typer.echo(f'{{"member": {json.dumps(consortium.name)}, "changes": {changes}, "jobs": [{rows}\n]}}')
 
 
 def say_all(lines: Sequence[str]) -> None:
@@ -230,6 +245,7 @@ def _show_change(consortium: "Consortium", change: "Change", *, as_json: bool) -
 
 
 def _job(folder: Path, prefix: str) -> "JobHandle":
+    """Return the job whose id begins with `prefix`. The id of a change is refused."""
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
@@ -242,12 +258,12 @@ def _job(folder: Path, prefix: str) -> "JobHandle":
 
 
 def _arrived_job(consortium: "Consortium", prefix: str) -> "JobHandle":
-    """Return a job. Without a running peer no proposal can arrive, so an unknown id is an error at once."""
+    """Return a job, and wait briefly if its proposal has not arrived. Without a running peer, none can arrive."""
     return consortium.job(prefix, PATIENCE if consortium.peer.is_serving else 0.0)
 
 
-def _closes_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
-    """Withdraw or refuse the draft of a change with this id; return whether there is one."""
+def _try_to_close_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
+    """If `prefix` is the id of a change, withdraw or refuse that change and return True. Else return False."""
     from p2pfl.commands.agreeing import close_change
     from p2pfl.node.consortium.client import Consortium
 
@@ -300,31 +316,32 @@ def approve(
     given = {key: value for key, value in from_options.items() if value is not None}
     options = settings_from(option or (), "--option") | given
     view = handle.approve(dataset, confirm=confirm, options=options).view()
+    # Once all have answered, the job waits only for its proposer, to start it.
     waits_only_for_proposer = view.waits_for == (view.proposer,)
     status = "all have answered" if waits_only_for_proposer else view.status()
     say(f"approved job {handle.id[:8]}; {status}")
     say(datasets_text(view.datasets))
-    _remind(handle)
+    _warn_if_peer_is_down(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
 def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
     """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
-    if _closes_change(folder, job, "refuse", reason):
+    if _try_to_close_change(folder, job, "refuse", reason):
         return
     handle = _job(folder, job).refuse(reason)
     say(f"refused job {handle.id[:8]}")
-    _remind(handle)
+    _warn_if_peer_is_down(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
 def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
     """Take this member's proposal or change back, as long as it is not in force."""
-    if _closes_change(folder, job, "withdraw", reason):
+    if _try_to_close_change(folder, job, "withdraw", reason):
         return
     handle = _job(folder, job).withdraw(reason)
     say(f"withdrew job {handle.id[:8]}")
-    _remind(handle)
+    _warn_if_peer_is_down(handle)
 
 
 @consortium_app.command(epilog="Next: p2pfl jobs.")
@@ -332,4 +349,4 @@ def start(folder: Folder, job: JobId) -> None:
     """Start this member's proposal with those who have approved so far, and without those who are silent."""
     handle = _job(folder, job).start()
     say(f"job {handle.id[:8]} starts with {', '.join(handle.view().members)}")
-    _remind(handle)
+    _warn_if_peer_is_down(handle)

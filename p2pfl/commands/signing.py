@@ -1,6 +1,9 @@
 """`p2pfl sign`: finds the draft that a member means, waits until all have joined it, and has the member sign it.
 
-`agreeing.py` explains drafts, changes and codes, and has the steps of signing.
+A *charter* is the agreement that all members sign, and a *draft* is one that not all have signed yet. A draft is either
+the first charter, or a *change*: the next version of the charter in force. Each member first *joins* a draft by adding
+its key. Then people compare the draft's *code*, a short hash, by telephone, and sign. A `Home` is this member's folder,
+and a `DraftStore` is its copy of a draft. `agreeing.py` has the single steps.
 """
 
 from pathlib import Path
@@ -25,7 +28,9 @@ from p2pfl.commands.open_changes import change_named, open_changes
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from p2pfl.node.charter.change_record import Change
     from p2pfl.node.charter.draft_store import DraftStore
+    from p2pfl.node.charter.drafts import Drafts
     from p2pfl.node.disk.home import Home
 
 signing_app = typer.Typer()
@@ -55,9 +60,10 @@ def sign(
     charter = store.read()
     is_unsigned_first_draft = charter.continues is None and not charter.signatures
     if is_unsigned_first_draft and not charter.awaited():
-        # All seem to have joined. Ask again: the member who invites may have freed a name since (`invite --free`).
-        with unwrapped():
+        # All seem to have joined. Ask again: the member who invites may since have undone a join (`invite --free`).
+        with unwrapped():  # takes errors out of trio's ExceptionGroup
             trio.run(Meeting(home, home.identity(), store, awaits_joins, say).refresh)
+    # `awaited` names those who have not joined yet. Each step can change the draft, so it is read anew.
     if home.config.name in store.read().awaited():
         join_draft(home, store)
     if store.read().awaited():
@@ -76,15 +82,16 @@ def _draft_to_sign(home: "Home", code: str | None, draft_option: str | None) -> 
     from p2pfl.node.charter.draft_store import DraftStore
 
     store = pending(home)  # the draft that this member has last proposed, joined or signed
-    if is_in_force(home):
-        if draft_option or not _is_passed_as_file(home, store):
-            store = _chosen_change(home, code, draft_option)
-    elif draft_option:
+    has_charter = is_in_force(home)
+    if draft_option and not has_charter:
         raise InvalidConfig(f"--draft {draft_option}: there is only one charter to sign here; leave it out")
+    if has_charter and (draft_option or not _is_passed_as_file(home, store)):
+        store = _chosen_change(home, code, draft_option)
     return store or DraftStore(home.charter_path, home.config.name)
 
 
 def _is_passed_as_file(home: "Home", store: "DraftStore | None") -> bool:
+    """Return whether a draft exists, and is not among the changes that peers exchange."""
     return store is not None and store.path.exists() and change_at(home, store.path) is None
 
 
@@ -94,15 +101,15 @@ def _chosen_change(home: "Home", code: str | None, draft_option: str | None) -> 
     The first of these counts: the one that `--draft` names; one that is signed and binds this member already; the one
     with this `code`; the only open one. If several remain, they are shown, and the command ends.
     """
-    from p2pfl.commands.text.change import change_line, describe_change
-    from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
+    from p2pfl.commands.text.change import change_line
+    from p2pfl.crypto.charter.comparison_code import is_code
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
     name = home.config.name
     changes = open_changes(home)
     if draft_option is None:
-        binding_change = drafts.settle()
+        binding_change = drafts.settle()  # one that all have signed, and that this member must follow
         if binding_change is not None and name in binding_change.members:
             return binding_change.store
     for each in changes:
@@ -119,10 +126,19 @@ def _chosen_change(home: "Home", code: str | None, draft_option: str | None) -> 
         for each in drafts.all():
             say(f"closed    {change_line(each)}")
         return None
-    for each in changes:
-        for line in describe_change(drafts.present, each):
-            say(line)
-        say(f"code      {'none, until all have joined' if each.charter.awaited() else comparison_code(each.charter)}")
+    _show_with_codes(drafts, changes)
     raise InvalidConfig(
         f"{len(changes)} changes are open; choose with --code or --draft ID, or run p2pfl change --refuse ID"
     )
+
+
+def _show_with_codes(drafts: "Drafts", changes: list["Change"]) -> None:
+    """Print what each change alters in the charter in force, and its code, so that a person can choose one."""
+    from p2pfl.commands.text.change import describe_change
+    from p2pfl.crypto.charter.comparison_code import comparison_code
+
+    for change in changes:
+        for line in describe_change(drafts.present, change):
+            say(line)
+        code = "none, until all have joined" if change.charter.awaited() else comparison_code(change.charter)
+        say(f"code      {code}")

@@ -1,10 +1,11 @@
-"""`p2pfl verify-wire`: two peers with an observer between them, whose capture must not contain what they know.
+"""`p2pfl verify-wire`: records all traffic between two peers, and checks that their models cannot be found in it.
 
 Each peer runs in a process, behind a recording proxy: the charter announces the proxies' addresses, and the peers
 listen elsewhere.
 
 A search that never finds anything would pass too. So the same peers run again over a transport without encryption
-(`p2pfl.demo.wire.plaintext`), through the same proxies and the same search, which then must find everything.
+(`p2pfl.demo.wire.plaintext`), through the same proxies and the same search. That run is the *control*, in which the
+search must find everything.
 """
 
 import multiprocessing
@@ -45,7 +46,7 @@ class WireSettings:
 
     Attributes:
         task: a built-in task.
-        terms: tables of the charter, over those chosen here, such as `{"security": {"suite": "sm4"}}`.
+        terms: settings of the charter that override those of `_federation`, such as `{"security": {"suite": "sm4"}}`.
         max_bytes: what the capture of one run may hold.
         limit: seconds that one run may take.
     """
@@ -89,6 +90,7 @@ class ControlLauncher(Launcher):
     def __init__(self, federation: LocalFederation) -> None:
         super().__init__(federation)
         context: ForkServerContext = multiprocessing.get_context("forkserver")
+        # Replace the processes of `Launcher`, which have not started. `tell` is the pipe for a process's error.
         self.processes = {
             home.config.name: context.Process(
                 target=run_plaintext_process, args=(str(home.path), tell), name=home.config.name
@@ -98,6 +100,7 @@ class ControlLauncher(Launcher):
 
 
 def _run(path: Path, settings: WireSettings, launcher: type[Launcher]) -> tuple[Observation, Capture]:
+    """Run two new peers behind proxies. Return what the search finds in their traffic, and that traffic."""
     federation = _federation(path, settings)
     federation, routes = _behind_proxies(federation)
     capture = Capture(settings.max_bytes)
@@ -113,15 +116,16 @@ def _run(path: Path, settings: WireSettings, launcher: type[Launcher]) -> tuple[
 
 
 def _federation(path: Path, settings: WireSettings) -> LocalFederation:
-    chosen: Mapping[str, Mapping[str, Any]] = {
+    """Create the charter and the folders of two peers, which store their model after every round."""
+    defaults: Mapping[str, Mapping[str, Any]] = {
         "training": {"rounds": settings.rounds, "local_steps": 2, "batch_size": 32},
         # Without masks, so that it is the channel alone that hides the models.
         "averaging": {"topology": "exponential", "masks": "off"},
         "deadlines": {"start": 60.0, "round": 20.0},
     }
-    terms = {
-        table: {**chosen.get(table, {}), **settings.terms.get(table, {})} for table in {**chosen, **settings.terms}
-    }
+    terms = dict(defaults)
+    for table, overrides in settings.terms.items():
+        terms[table] = {**defaults.get(table, {}), **overrides}
     shared = {"partition": "dirichlet", "alpha": 0.5, "peers": PEERS, "seed": settings.seed}
     path.mkdir(parents=True)
     federation = create_federation(
@@ -135,10 +139,7 @@ def _federation(path: Path, settings: WireSettings) -> LocalFederation:
 def _behind_proxies(federation: LocalFederation) -> tuple[LocalFederation, list[Route]]:
     """Have each peer listen elsewhere than its charter announces; return the routes from there to it."""
     announced = [_endpoint(home) for home in federation.homes]
-    # The announced ports are still free, so the system may offer them again. Ask until it offers only others.
-    ports = [end.port for end in announced]
-    while set(ports) & {end.port for end in announced}:
-        ports = free_ports(len(announced))
+    ports = _free_ports_except({end.port for end in announced}, len(announced))
     routes = [Route(end, Endpoint("127.0.0.1", port)) for end, port in zip(announced, ports, strict=True)]
     homes = []
     for home, route in zip(federation.homes, routes, strict=True):
@@ -148,7 +149,16 @@ def _behind_proxies(federation: LocalFederation) -> tuple[LocalFederation, list[
     return LocalFederation(federation.path, tuple(homes)), routes
 
 
+def _free_ports_except(reserved: set[int], count: int) -> list[int]:
+    """Return free ports. Nothing listens on the `reserved` ones yet, so the system may offer them; then ask again."""
+    ports = free_ports(count)
+    while reserved.intersection(ports):
+        ports = free_ports(count)
+    return ports
+
+
 def _endpoint(home: Home) -> Endpoint:
+    """Return the address that a peer announces, which has the form `/ip4/HOST/tcp/PORT`."""
     _, _, host, _, port = home.config.announce[0].split("/")
     return Endpoint(host, int(port))
 
@@ -160,6 +170,7 @@ async def _record(launcher: Launcher, routes: Sequence[Route], capture: Capture,
         InvalidConfig: the capture is full, or a proxy cannot listen.
         RoundFailed: they do not end within `limit` seconds.
     """
+    # trio wraps an error that leaves a nursery in an ExceptionGroup. So errors are kept here, and raised after it.
     failure: BaseException | None = None
     async with trio.open_nursery() as nursery:
 
@@ -174,26 +185,31 @@ async def _record(launcher: Launcher, routes: Sequence[Route], capture: Capture,
         try:
             for route in routes:
                 await nursery.start(serve, route)
-            launcher.start()
-            with trio.fail_after(limit):
-                for process in launcher.processes.values():
-                    await trio.lowlevel.wait_readable(process.sentinel)
-        except trio.Cancelled:
+            await _run_to_end(launcher, limit)
+        except trio.Cancelled:  # A proxy has failed, and has set `failure`.
             raise
         except trio.TooSlowError:
             failure = RoundFailed(f"the peers have not ended within {limit:g} s")
-        except BaseException as error:  # noqa: BLE001 - raised below, outside the nursery and its group
+        except BaseException as error:  # noqa: BLE001 - raised below
             failure = failure or error
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(launcher.stop)
-        nursery.cancel_scope.cancel()
+        nursery.cancel_scope.cancel()  # ends the proxies
     if failure is not None:
         raise failure
 
 
+async def _run_to_end(launcher: Launcher, limit: float) -> None:
+    """Start the peers, and wait until their processes have ended. Raise `trio.TooSlowError` after `limit` seconds."""
+    launcher.start()
+    with trio.fail_after(limit):
+        for process in launcher.processes.values():
+            await trio.lowlevel.wait_readable(process.sentinel)
+
+
 def _verify_whole(run: Run) -> None:
-    """Check that both peers did all rounds with each other, or what they sent would not be known."""
+    """Check that both peers did all rounds with each other. Only then is it known what to search for."""
     for peer in run.peers:
         if peer.outcome.kind != "done":
             how = f"{peer.outcome.kind} {peer.outcome.reason}".rstrip()
@@ -201,5 +217,8 @@ def _verify_whole(run: Run) -> None:
         rounds = [event for _, event in peer.rounds_ended()]
         if any(event.absent for event in rounds):
             raise RoundFailed(f"{peer.name} missed an update of the other; run it again on a quieter machine")
-        if len(peer.history) != len(rounds) + 1 or not any(event.settling for event in rounds):
+        has_every_model = len(peer.history) == len(rounds) + 1  # with the initial one
+        # In a settling round, after training, a peer sends a stored model unchanged. The search needs such a round.
+        has_settled = any(event.settling for event in rounds)
+        if not (has_every_model and has_settled):
             raise RoundFailed(f"{peer.name} has not kept every model, or sent none in a settling round")

@@ -1,11 +1,20 @@
-"""What a member's signed jobs cost a data set, and whether its privacy budget covers one more. Pure functions.
+"""Adds up what a member's jobs have spent of a data set's privacy budget, and checks whether it covers one more.
 
-A *cost* has an epsilon for each *unit* that the job's noise protects: `member` or `example`. The cost of a noisy study
-also has `RHO` and `HONEST`. Studies add up in rho, so that 40 of epsilon 1 fit into a budget of 8. Their epsilon is
-then added to those of the trainings.
+Jobs are trainings or statistical *studies*. In the *ledger*, the members' shared record, a member first approves a job
+(`Approve`), and later signs its final terms (`Sign`). From then on the job counts against the budget.
 
-A signature holds only the units, because release 0.2 drops every link on which an entry has an unknown key. A study's
-rho is in the conditions of the same member's approval. If that is lost, the study counts like a training.
+A `Cost` has an epsilon for each *unit* that the job's noise protects: a whole `member`, or one `example`. The cost of a
+study with noise has two more keys, `RHO` and `HONEST`. For example:
+
+    {}                                              a job without noise
+    {"example": 2.0}                                a training
+    {"example": 1.0, "rho": 0.03, "honest": 3}      a study
+
+Trainings add up in epsilon. Studies add up in rho, the parameter of zero-concentrated differential privacy, which is
+tighter: 40 studies of epsilon 1 fit into a budget of 8. Their joint epsilon is then added to that of the trainings.
+
+A `Sign` holds only the units, because release 0.2 drops every link on which an entry has an unknown key. A study's rho
+is in the `conditions` of the same member's `Approve`. If that is lost, the study counts like a training.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,9 +29,9 @@ from p2pfl.gossip.consortium.rules import job_status
 
 Cost = Mapping[str, float]
 RHO = "rho"
-"""A study's zCDP against its colluders."""
+"""The key of a study's rho. It holds against the *colluders*, members who pool what they know, their noise included."""
 HONEST = "honest"
-"""The members whose noise counts. Against all other members together, rho is so many times as large."""
+"""The key of the number of members who do not collude. If all others did, rho would be so many times as large."""
 COLLUDERS = "colluders"
 """In the conditions of a study's approval: the fewest colluders against which the member wants its noise to hold."""
 
@@ -43,14 +52,16 @@ class StudiesSpent(NamedTuple):
 
 
 def signed_costs(ledger: Ledger, me: str, dataset: str) -> list[Cost]:
-    """Return what each job that a member has signed, under any version, costs a data set; empty without noise."""
+    """Return the cost of each job that the member `me` has signed on a data set, under any version of the charter."""
     costs: list[Cost] = []
     for job in ledger.jobs_with(Sign, me):
         signs = [sign for _, sign in job.of(Sign, me) if sign.dataset == dataset]
         has_lapsed = {end.outcome for _, end in job.of(End, me)} == {"lapsed"}  # It never ran, so it costs nothing.
         if signs and not has_lapsed:
             of_study = _study_cost(ledger, job, me)
-            costs += [{str(unit): epsilon for unit, epsilon in sign.cost.items()} | of_study for sign in signs]
+            for sign in signs:
+                epsilons = {str(unit): epsilon for unit, epsilon in sign.cost.items()}
+                costs.append(epsilons | of_study)
     return costs
 
 
@@ -67,14 +78,15 @@ def _study_cost(ledger: Ledger, job: JobEntries, me: str) -> dict[str, float]:
     participants = job_status(ledger, job, me).participants
     if participants is None or me not in participants.members:
         return {}
+    # `participants.members` has each member's approval. The study's noise is made for the most colluders asked for.
     asked_for = [approval.conditions.get(COLLUDERS) for approval in participants.members.values()]
     colluders = max((each for each in asked_for if isinstance(each, int)), default=0)
-    rho = participants.members[me].conditions[RHO]
-    return {RHO: float(str(rho)), HONEST: honest_members(len(participants.members), colluders)}
+    rho = float(str(participants.members[me].conditions[RHO]))  # By its type, a condition may be any JSON value.
+    return {RHO: rho, HONEST: honest_members(len(participants.members), colluders)}
 
 
 def units_of(cost: Cost) -> dict[str, float]:
-    """Return the part of a cost that goes into a signature."""
+    """Return only the epsilons of a cost, which are what a `Sign` holds."""
     return {unit: epsilon for unit, epsilon in cost.items() if unit not in (RHO, HONEST)}
 
 
@@ -87,7 +99,8 @@ def trainings_epsilon(costs: Iterable[Cost]) -> float | None:
     if not trainings:
         return 0
     units = set.intersection(*(set(cost) for cost in trainings))
-    return min((sum(cost[unit] for cost in trainings) for unit in units), default=None)
+    totals = [sum(cost[unit] for cost in trainings) for unit in units]
+    return min(totals, default=None)
 
 
 def studies_spent(costs: Iterable[Cost]) -> StudiesSpent:

@@ -44,19 +44,27 @@ def with_initial_model(
 ) -> Charter:
     """Write an initial model into `folder`; return the draft with its size, hash and seed.
 
-    See `p2pfl.node.charter.new_charter.draft_charter` for the arguments.
+    Args:
+        folder: the charter's folder.
+        draft: the charter so far.
+        loaded: the charter's task, the code that defines the model and reads the data.
+        seed: for the model's random weights.
+        data: a member's `[data]` settings, for a trial that shows which buffers training changes; None for no trial.
+        tell: is called with lines on how far a checkpoint, if the task starts from one, fits the model.
+        names_seed: whether the terms should name the seed. Releases before 0.3.0 refuse such terms.
     """
     model = untrained(loaded.task, seed, tell)
-    can_follow_from_seed = _has_built_in_model(draft, loaded.task) and start_of(loaded.task) is None
-    named_seed = seed % SEEDS if can_follow_from_seed and (names_seed or draft.task.is_tabular_3) else None
-    if named_seed is not None:
-        shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
-        weights = seeded_weights(draft.task.source, shapes, named_seed)
-        model.load_state_dict({name: torch.from_numpy(values) for name, values in weights.items()})
+    named_seed = None
+    # Releases before 0.3.0 do not have version 3 of `tabular` anyway, so its charters always name the seed.
+    if _can_follow_from_seed(draft, loaded.task) and (names_seed or draft.task.is_tabular_3):
+        named_seed = seed % SEEDS  # Terms hold only seeds below SEEDS.
+        _draw_weights(model, draft.task.source, named_seed)
+
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
-    # Tell the model which of its tensors are not averaged, so that `layout` counts only the others.
+    # Record the tensors that are not averaged in the task, and mark them in the model. `layout` then leaves them out.
     hold_constants(loaded.task, model, draft.model.model_copy(update=averaged_terms))
     mark(loaded.task, model)
+
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / draft.model.file
     size = layout(model).size
@@ -68,6 +76,18 @@ def with_initial_model(
     return draft.model_copy(update={"model": written})
 
 
+def _can_follow_from_seed(draft: Charter, task: Task) -> bool:
+    """Return whether a seed can give all weights: the model is built in, and does not start from a checkpoint."""
+    return _has_built_in_model(draft, task) and start_of(task) is None
+
+
+def _draw_weights(model: nn.Module, task_source: str, seed: int) -> None:
+    """Replace a model's weights with those that every member can draw from this seed."""
+    shapes = {name: tensor.shape for name, tensor in model.state_dict().items()}
+    weights = seeded_weights(task_source, shapes, seed)
+    model.load_state_dict({name: torch.from_numpy(values) for name, values in weights.items()})
+
+
 def _has_built_in_model(draft: Charter, task: Task) -> bool:
     return draft.task.source in BUILT_IN and not isinstance(task, Script)
 
@@ -75,7 +95,9 @@ def _has_built_in_model(draft: Charter, task: Task) -> bool:
 def _averaged_terms(draft: Charter, task: Task, model: nn.Module, data: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the terms that say which values of a model are averaged.
 
-    Charters that need none stay as older versions of p2pfl know them, and so do those of built-in tasks.
+    If both are None, every floating point tensor is averaged, and older releases can read the charter. That suits
+    built-in models, and small ones without buffers or frozen parameters. For other models, `averaged = "trained"` says
+    that only what training changes is averaged, and `constant` names the buffers that are left out.
     """
     buffers = float_buffers(model)
     is_plain = not (buffers or frozen_parameters(model) or is_large(flatten(model), draft.averaging))
@@ -84,6 +106,6 @@ def _averaged_terms(draft: Charter, task: Task, model: nn.Module, data: Mapping[
     # Buffers that are huge, or that a trial of training leaves unchanged, are not averaged.
     constant = huge_buffers(model)
     if buffers and data is not None:
-        with suppress(InvalidConfig):  # this member's data is not here: then nobody knows
+        with suppress(InvalidConfig):  # If the data cannot be read, there is no trial.
             constant = sorted({*constant, *constant_buffers(task, read_data(task, data))})
     return {"averaged": "trained", "constant": tuple(constant) or None}

@@ -1,4 +1,8 @@
-"""The standing peer's metrics, and those of its trainings, which it reads from their files."""
+"""The Prometheus metrics of `p2pfl serve`, a member's long-running process, which is called its *standing peer*.
+
+Trainings run in processes of their own, and write their metrics to files. The standing peer serves those together with
+its own. They get the label `job`, except for the one training that the consortium's charter itself may define.
+"""
 
 import time
 from collections import Counter
@@ -32,7 +36,7 @@ FRESH_SECONDS = 60.0
 
 
 class StandingMetrics(Collector):
-    """Renders the metrics of `p2pfl serve`. A job's have the label `job`; the charter's own training has none."""
+    """Collects the metrics of the standing peer and of its trainings, from the member's ledger, links and files."""
 
     def __init__(self, file: LedgerFile, neighbors: Neighbors) -> None:
         self._file = file
@@ -41,7 +45,7 @@ class StandingMetrics(Collector):
         self._refusals = 0
 
     def connect(self, transport: Transport | None) -> None:
-        """Note the transport that runs; None between two versions of the charter."""
+        """Note the network transport that is listening; None while it is restarted for a new version of the charter."""
         self._transport = transport
 
     def refused(self, _: str) -> None:
@@ -49,7 +53,7 @@ class StandingMetrics(Collector):
         self._refusals += 1
 
     def pages(self) -> Mapping[str, Callable[[], Page]]:
-        """Return the pages of the HTTP endpoint. It is ready when it listens: others can reach it only if it is."""
+        """Return the pages of the HTTP endpoint. The peer is ready as soon as it listens, even without any link."""
         return {
             "/metrics": Remembered(lambda: Page(200, CONTENT_TYPE_PLAIN_0_0_4, generate_latest(self))),
             "/healthz": lambda: text_page(200, "ok"),
@@ -62,22 +66,13 @@ class StandingMetrics(Collector):
         views = open_job_views(self._file)
         of_this_process = [*self._standing_metrics(views), *ProcessCollector(registry=None).collect()]
         families = {family.name: family for family in of_this_process}
-        own_names = {*families}
-        # Each training's labels and folder. The first is the charter's own training.
-        runs: list[tuple[dict[str, str], Path]] = [({}, home.run_path)]
+        # The charter's own training has no label, so it must leave out the metrics that this process has too.
+        of_own_training = [each for each in _families_in(home.run_path / METRICS_FILE) if each.name not in families]
+        _merge(families, of_own_training, labels={})
         for view in views:
             if view.state is State.RUNNING:
-                runs.append(({"job": view.id[:8]}, JobFolder.of(home, view.id).path / "run"))
-        for labels, run in runs:
-            for family in _families_in(run / METRICS_FILE):
-                if not labels and family.name in own_names:
-                    continue  # without a label, it would collide with that of this process
-                samples = [sample._replace(labels=sample.labels | labels) for sample in family.samples]
-                if family.name in families:  # a name may stand only once, so all trainings share its family
-                    families[family.name].samples += samples
-                else:
-                    family.samples = samples
-                    families[family.name] = family
+                path = JobFolder.of(home, view.id).path / "run" / METRICS_FILE
+                _merge(families, _families_in(path), labels={"job": view.id[:8]})
         yield from families.values()
 
     def _standing_metrics(self, views: list[JobView]) -> Iterator[Metric]:
@@ -110,7 +105,7 @@ class StandingMetrics(Collector):
     def _budget_metrics(self) -> Iterator[Metric]:
         file = self._file
         budgets: dict[str, float] = {}
-        with suppress(P2pflError):  # the operator has been told
+        with suppress(P2pflError):  # Errors in the member's files are reported elsewhere.
             limits = {name: file.home.dataset(name).limits.epsilon for name in file.home.config.datasets}
             budgets = {name: epsilon for name, epsilon in limits.items() if epsilon is not None}
         spent = {name: total_epsilon(spent_on(file, name)) for name in budgets}
@@ -119,15 +114,28 @@ class StandingMetrics(Collector):
         yield _gauge("p2pfl_dataset_epsilon_spent", "Epsilon of all jobs on a data set.", "dataset", spent_or_nan)
 
     def _waiting_changes(self) -> int:
+        """Return how many drafts of the charter's next version wait for this member's signature."""
         home = self._file.home
-        with suppress(P2pflError):  # the operator has been told
+        with suppress(P2pflError):  # Errors in the member's files are reported elsewhere.
             # The settings are read anew, because a command notes in them the draft that this member has signed.
             drafts = Drafts(open_home(home.path / home.file), self._file.charter)
             return sum(self._file.me in change.waits_for for change in drafts.open())
         return 0
 
 
+def _merge(families: dict[str, Metric], added: list[Metric], labels: dict[str, str]) -> None:
+    """Add a training's metrics to `families`, with these labels. Prometheus allows only one family for each name."""
+    for family in added:
+        samples = [sample._replace(labels=sample.labels | labels) for sample in family.samples]
+        if family.name in families:
+            families[family.name].samples += samples
+        else:
+            family.samples = samples
+            families[family.name] = family
+
+
 def _families_in(path: Path) -> list[Metric]:
+    """Return the metrics in a training's file; none if it is missing, damaged or too old."""
     with suppress(OSError, ValueError):
         if time.time() - path.stat().st_mtime < FRESH_SECONDS:
             return list(text_string_to_metric_families(path.read_text()))

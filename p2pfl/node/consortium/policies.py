@@ -3,9 +3,11 @@
 Policies are numbered from 1, in the file's order. The first that has no objection to a job, and whose check passes,
 approves it. If there is none, the job waits for a person.
 
-A policy looks only at the terms, the ledger and the names of columns. A proposer sees each answer and its time, and
-could otherwise find a single value by asking again and again. A guard that needs the rows runs when the job starts. Its
-failure is an answer too, but one for which all members have signed, and after it the policies wait for a person.
+A policy looks only at the job's terms, the ledger (the members' signed record of all jobs) and the names of columns.
+It never looks at rows: the proposer sees whether and when a job is approved, so it could find out a single value by
+proposing job after job. Checks that need the rows run only when the job starts, after all members have signed it. If
+such a check fails, that too tells something about the rows. So policies then approve no job on that data set until a
+person has approved one.
 
 The private functions that return a text give a policy's objection, or an empty text if it has none. So `a() or b()` is
 the first objection.
@@ -65,8 +67,8 @@ def verify_policies(home: Home) -> None:
 def policy_for(file: LedgerFile, job: JobEntries, *, reads_terms: bool = True) -> int | None:
     """Return the number of the first policy that approves a job, from 1; None if no policy is for its kind.
 
-    Without `reads_terms`, only the ledger is looked at, and the policy may yet object to the terms. The standing peer
-    asks in that way, because reading terms that another member has made up could use up its memory.
+    Without `reads_terms`, only the ledger is looked at, and the policy may yet object to the terms. The long-running
+    peer asks in that way, because reading terms that another member has made up could use up its memory.
 
     Raises:
         InvalidConfig: policies are for its kind, and none approves it. The message says why the first does not.
@@ -131,19 +133,20 @@ def _objection(file: LedgerFile, job: JobEntries, policy: Policy, number: int, *
     objection = (
         _against_proposal(policy, job, file.me)
         or _other_dataset(file.home, policy, job)
-        or _too_many(file, job, policy, number)
+        or _beyond_daily_limit(file, job, policy, number)
     )
     if objection or not reads_terms:
         return objection
     terms = open_job(file, job)
-    return _against_job(policy, terms) or _beyond_total(file, policy, terms) or _unseen_failure(file, policy)
+    return _against_job(policy, terms) or _beyond_total(file, policy, terms) or _failure_on_rows(file, policy)
 
 
 def _against_proposal(policy: Policy, job: JobEntries, me: str) -> str:
+    """Object to a job that continues another, or whose proposer, members or size the policy does not allow."""
     proposal = proposal_of(job)
     if proposal.continues is not None:
         return "it begins with the model of another job"
-    # All who are invited count, because the proposer picks among the approvals.
+    # The policy must list every invited member, because the proposer may start the job with any of them.
     if objection := _unlisted(policy, {"proposers": [job.proposer], "members": {*proposal.invited} - {me}}):
         return objection
     if proposal.min_members < policy.min_members:
@@ -152,6 +155,7 @@ def _against_proposal(policy: Policy, job: JobEntries, me: str) -> str:
 
 
 def _other_dataset(home: Home, policy: Policy, job: JobEntries) -> str:
+    """Object if the job was proposed for another data set of this member than the policy's."""
     meant = meant_dataset(home, job)
     if meant in (None, policy.dataset):
         return ""
@@ -159,8 +163,10 @@ def _other_dataset(home: Home, policy: Policy, job: JobEntries) -> str:
 
 
 def _against_job(policy: Policy, job: Job[Any]) -> str:
+    """Object to the job's `Scope`, which is the code, columns and work that it asks for, or to what it can show."""
     scope = kind_named(job.kind).scope(job)
-    # Code can send anything, so whoever lists its hash has trusted it with the rows.
+    # `scope.tasks` are the hashes of code that the job brings, which the policy must list. Such code could send the
+    # rows anyway, so whoever lists it trusts it, and noise is not required.
     needs_noise = not (policy.without_noise or scope.tasks)
     return _against_terms(policy, scope) or _against_verdict(policy, job.judgment(), needs_noise=needs_noise)
 
@@ -181,9 +187,10 @@ def _unlisted(policy: Policy, wanted: Mapping[str, Collection[str]]) -> str:
 
 
 def _against_verdict(policy: Policy, judgment: Judgment, *, needs_noise: bool) -> str:
-    """Object to terms that give up a guard, or can show single people.
+    """Object to terms that switch off a protection (`judgment.weaker`), or whose results can show single people.
 
-    A policy can excuse two things: the lack of noise, with all that it shows, and rare combinations of values.
+    A policy can excuse two things. If it does not need noise, it accepts a job that lacks noise, even though that job
+    can show single people. With `rare_combinations`, it accepts a job that shows only people with rare values.
     """
     for weakness in judgment.weaker:
         is_excused = weakness.lacks_noise and not needs_noise
@@ -212,6 +219,7 @@ def _too_large(policy: Policy, scope: Scope) -> str:
 
 def _beyond_total(file: LedgerFile, policy: Policy, job: Job[Any]) -> str:
     """Object to a training that would exceed what all policies together may spend on the data set."""
+    # The job's privacy cost, as Rényi divergences; empty unless it is a training with noise.
     divergences = kind_named(job.kind).divergences(job.charter, CHARGED_ORDERS)
     total = policy_total(file, policy.dataset)
     if not divergences or not policy.has_total or total is None:
@@ -224,8 +232,9 @@ def _beyond_total(file: LedgerFile, policy: Policy, job: Job[Any]) -> str:
     )
 
 
-def _unseen_failure(file: LedgerFile, policy: Policy) -> str:
-    """Object if a job has failed a guard on its rows since a person last approved one on the data set."""
+def _failure_on_rows(file: LedgerFile, policy: Policy) -> str:
+    """Object if a check of the rows has ended a job on the policy's data set, and no person has approved one since."""
+    # Go back in time through this member's entries about jobs on that data set, until one of the two events is found.
     for entry in reversed(file.ledger.entries):
         if entry.author != file.me:
             continue
@@ -235,15 +244,15 @@ def _unseen_failure(file: LedgerFile, policy: Policy) -> str:
             continue
         is_approval_by_person = isinstance(entry.body.content, Approve) and approval.policy is None
         if is_approval_by_person:
-            break
+            return ""
         if isinstance(entry.body.content, End) and JobFolder.of(file.home, entry.job).failed_check:
             return f"the rows of its data set have ended job {entry.job[:8]}, so a person approves the next job"
     return ""
 
 
 def absent_columns(home: Home, dataset: str, scope: Scope) -> tuple[str, ...]:
-    """Return a job's columns that the header of a data set's table lacks; of a derived column, its sources."""
-    from p2pfl.node.disk.kept_answers import with_kept_answers  # noqa: PLC0415 - a standing peer reads no tables
+    """Return a job's columns that the header of a data set's table lacks. A derived column needs its sources."""
+    from p2pfl.node.disk.kept_answers import with_kept_answers  # noqa: PLC0415 - the peer itself reads no tables
     from p2pfl.tables import strict, translate  # noqa: PLC0415
     from p2pfl.tables.expressions import sources_of  # noqa: PLC0415
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
@@ -251,7 +260,9 @@ def absent_columns(home: Home, dataset: str, scope: Scope) -> tuple[str, ...]:
     if not scope.columns:
         return ()
     path = home.dataset(dataset).table_path()
-    if scope.epsilon is not None:  # The kept answers were guessed from rows, also which line is the header.
+    # The "kept answers" say how to read the file, such as which line is the header. They were guessed from the rows, so
+    # a job with differential privacy must not depend on them.
+    if scope.epsilon is not None:
         options = options_of(home.dataset(dataset).data)
         return tuple(strict.absent_from(strict.strict_names(path, options), scope.columns, options))
     options = options_of(with_kept_answers(home.path, home.dataset(dataset).data))
@@ -266,14 +277,14 @@ def _some_dataset_has(home: Home, scope: Scope) -> bool:
     return False
 
 
-def _too_many(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
-    """Object if the policy has used up its `per_day`."""
+def _beyond_daily_limit(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
+    """Object if the policy has answered `per_day` other jobs in the last 24 hours."""
     since = time.time() - DAY
     recent = (entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
     approved = {content.job for content in recent if isinstance(content, Approve) and content.policy == number}
-    # A failed check is an answer too, so it counts towards `per_day`.
+    # The proposer also learns something from a failed check, so that counts like an approval.
     failed = {other for other, check in _failed_checks(file).items() if check.policy == number}
-    failed -= {*approved, job.id}
+    failed -= {*approved, job.id}  # No job counts twice, or against itself.
     if len(approved) + len(failed) < policy.per_day:
         return ""
     reason = f"it has approved {len(approved)} jobs in the last 24 hours"

@@ -1,7 +1,8 @@
-"""A charter's terms and files, checked by a member who is about to sign. Loads torch only if it has to.
+"""Checks a charter, the agreement that all members sign, and the files that it names, before a member signs it.
 
-The initial model's file records for which task, table and number of parameters p2pfl created it. If that is what the
-charter says, and all hashes match, the model fits the task: the task need not be loaded to see it.
+The slow check is whether the initial model fits the *task*, the code that reads the data and defines the model: it
+loads torch. For built-in tasks there is a shortcut. When p2pfl creates the model's file, it records in it for which
+task, table and number of parameters. If the charter says the same, and all hashes match, the task need not be loaded.
 """
 
 import hashlib
@@ -18,7 +19,7 @@ from p2pfl.node.disk.first_release import without_unused_keys
 from p2pfl.node.disk.store import sha256_of
 
 CREATED_FOR = "created_for"
-"""The key in the metadata of the initial model's file."""
+"""The key under which the metadata of the initial model's file hold the result of `purpose_of`."""
 
 
 def purpose_of(task: TaskTerms, parameters: int) -> str:
@@ -34,13 +35,13 @@ def terms_faults(path: Path, charter: BaseCharter) -> list[str]:
         path: the charter's file.
         charter: its content.
     """
-    if not isinstance(charter, Charter):
+    if not isinstance(charter, Charter):  # A charter without a training has neither task nor model.
         return []
-    from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415 - a standing peer needs no networkx
+    from p2pfl.gossip.group.feasibility import topology_faults  # noqa: PLC0415 - networkx is slow to load
 
     faults = [*topology_faults(charter), *_seed_faults(path, charter)]
-    if _fits_any_built_in_task(charter) and _is_model_made_for_task(path, charter.task, charter.model):
-        return faults
+    if not _has_conditions_on_model(charter) and _is_model_made_for_task(path, charter.task, charter.model):
+        return faults  # the shortcut
     from p2pfl.node.disk.federation import task_faults  # noqa: PLC0415 - loads torch
 
     return [*faults, *task_faults(path, charter)]
@@ -53,22 +54,25 @@ def _seed_faults(path: Path, charter: Charter) -> list[str]:
         return []
     if source not in BUILT_IN or source == "script":
         return [f"model.seed applies only to built-in tasks, not to {source}; remove it"]
-    from p2pfl.learning.seeded_weights import follows_from_seed  # noqa: PLC0415 - a standing peer needs no numpy
+    from p2pfl.learning.seeded_weights import follows_from_seed  # noqa: PLC0415 - loads numpy
 
     if follows_from_seed(path.parent / model.file, source, model.seed):
         return []
     return [f"the initial model is not the one that model.seed = {model.seed} gives; do not agree to these terms"]
 
 
-def _fits_any_built_in_task(charter: Charter) -> bool:
-    """Tell whether the terms fit every built-in task: other algorithms and noise have conditions on the model."""
-    plain = charter.task.source != "script" and charter.training.algorithm == "d-psgd" and not charter.training.options
-    return plain and (charter.privacy is None or charter.privacy.examples is None)
+def _has_conditions_on_model(charter: Charter) -> bool:
+    """Tell whether the terms may ask more of the model than plain training does, which only `task_faults` checks."""
+    is_script = charter.task.source == "script"
+    has_default_algorithm = charter.training.algorithm == "d-psgd" and not charter.training.options
+    has_noise_for_examples = charter.privacy is not None and charter.privacy.examples is not None
+    return is_script or not has_default_algorithm or has_noise_for_examples
 
 
 def _is_model_made_for_task(path: Path, task: TaskTerms, model: ModelTerms) -> bool:
     """Tell whether the task is built in, and the model's file is the charter's and was made for it."""
-    if task.sha256 not in BUILT_IN.get(task.source, ()):
+    hashes_of_versions = BUILT_IN.get(task.source, ())
+    if task.sha256 not in hashes_of_versions:
         return False
     model_path = path.parent / model.file
     try:
