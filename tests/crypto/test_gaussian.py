@@ -13,6 +13,7 @@ from p2pfl.core.privacy import SAMPLING_ERROR
 from p2pfl.crypto.masking import gaussian
 from p2pfl.crypto.masking.gaussian import _BASE, _MAX_TABLE, _REST, TAIL, Gaussian, _digits, _table
 from p2pfl.crypto.suite import suite
+from p2pfl.studies.noisy.gate import NOISE
 
 SEED, OTHER = bytes(range(32)), bytes(range(1, 33))
 
@@ -43,7 +44,7 @@ def wanted(deviation: float, tail: int) -> dict[int, Fraction]:
     return {x: share / total for x, share in shares.items()}
 
 
-@pytest.mark.parametrize("deviation", [1.0, 4.004, 23.7])
+@pytest.mark.parametrize("deviation", [1.0, 4.004, 23.7, pytest.param(_MAX_TABLE, marks=pytest.mark.long)])
 def test_a_table_gives_the_discrete_gaussian_within_the_stated_error(deviation: float) -> None:
     found, expected = probabilities(deviation), wanted(deviation, _table(deviation).tail)
     distance = sum(abs(found.get(x, Fraction()) - expected.get(x, Fraction())) for x in {*found, *expected}) / 2
@@ -77,6 +78,23 @@ def test_digits_make_up_the_deviation_and_none_is_too_narrow(deviation: float) -
     for below, above in pairwise(digits):
         narrowest = 1 / ((_BASE / below) ** 2 + 1 / above**2)
         assert 3 * math.exp(-2 * math.pi**2 * narrowest) < SAMPLING_ERROR
+
+
+def variance_of_digits(deviation: float) -> Fraction:
+    return sum((_BASE**place * Fraction(each)) ** 2 for place, each in enumerate(_digits(deviation)))
+
+
+def test_rounding_never_makes_the_noise_of_studies_smaller() -> None:
+    assert variance_of_digits(float(NOISE)) >= NOISE**2
+
+
+def test_rounding_moves_any_deviation_by_less_than_the_stated_share() -> None:
+    for deviation in np.geomspace(_MAX_TABLE, gaussian.MAX_DEVIATION, 500).tolist():
+        assert abs(variance_of_digits(deviation) / Fraction(deviation) ** 2 - 1) < 2.0**-49
+
+
+def test_the_columns_of_the_largest_table_have_16_bits() -> None:
+    assert 2 * math.ceil(TAIL * _MAX_TABLE) + 1 <= 2**16
 
 
 @pytest.mark.parametrize("name", ["aes", "sm4"])
@@ -124,6 +142,14 @@ def test_a_tie_of_the_first_bits_is_decided_by_the_others() -> None:
         stream = Gaussian(suite("aes"), SEED, OTHER, 4.004)
         stream._stream = Ties(int(table.high[column]), column, rest)
         assert stream.take(1).tolist() == [expected - table.tail]
+
+
+def test_no_byte_of_the_keystream_is_read_twice() -> None:
+    stream = Gaussian(suite("aes"), SEED, OTHER, 40.0)
+    whole = np.empty(96, np.uint8)
+    stream._stream.expand_into(0, whole.data)
+    for begin, count in ((0, 2), (16, _REST), (64, 16), (80, 8)):
+        np.testing.assert_array_equal(stream._bytes(count), whole[begin : begin + count])
 
 
 def test_what_cannot_be_drawn_is_refused() -> None:

@@ -18,7 +18,12 @@ the same for every x, up to a factor within 1 +- 3 exp(-2 pi^2 t^2). Because s_Y
 2^-909. Micciancio and Walter (CRYPTO 2017) combine samples in the same way.
 
 With up to four tables, a value's total variation distance from the discrete Gaussian is below 2^-340, which is
-`p2pfl.core.privacy.SAMPLING_ERROR`. Table look-ups depend on the noise, so this is not constant time.
+`p2pfl.core.privacy.SAMPLING_ERROR`. That takes the keystream to be uniformly random. Table look-ups depend on the
+noise, so this is not constant time.
+
+**Rounding.** Each s_Y is a float. So with several tables, the bound holds for a parameter that differs from s by less
+than 2^-50 s. At s = 2^24, the noise of studies, that parameter is above s. Elsewhere it can be below, and a zCDP that
+is computed from s is then too low by less than 2^-49 of itself: an error in the last bits of that float.
 
 Skellam noise (Agarwal et al. 2021, arXiv 2110.04995) has exact sums: they are Skellam again. But such large samples of
 it need Poisson draws, whose error would have to be bounded, and sums of discrete Gaussians are close enough to one.
