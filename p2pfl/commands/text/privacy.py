@@ -194,7 +194,7 @@ def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
             budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
             studies, trainings  what these two kinds of job have spent
             left                the fraction of the budget that remains; None without a budget
-            without_noise       the number of jobs that ran without noise
+            without_noise       the number of jobs without noise that ran, or may have
             policies            what the rules that approve trainings automatically have used of their own limit
     """
     for dataset in budgets:
@@ -202,7 +202,8 @@ def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
         if dataset["studies"]["jobs"]:
             yield from (f"{_NO_LABEL}{line}" for line in _parts_of_spending(dataset))
         if dataset["budget"] is not None and dataset["without_noise"]:
-            yield f"{_NO_LABEL}no epsilon covers {counted(dataset['without_noise'], 'earlier job')} without noise"
+            jobs = counted(dataset["without_noise"], "job")
+            yield f"{_NO_LABEL}no epsilon covers {jobs} without noise that ran, or may have"
         if (policies := dataset["policies"]) is not None:
             yield f"{_NO_LABEL}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
             if policies["unbounded"]:

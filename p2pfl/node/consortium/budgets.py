@@ -33,6 +33,7 @@ from p2pfl.gossip.consortium.costs import (
     total_epsilon,
     trainings_epsilon,
 )
+from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Dataset, Home
@@ -119,10 +120,37 @@ def spent_on(file: LedgerFile, dataset: str, but: str = "") -> list[Cost]:
     names = names_of(file, dataset)
     costs = [cost for name in sorted(names) for cost in file.derived(signed_costs, file.me, name)]
     if DEFAULT_DATASET in names:
-        versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
-        trainings = [charter for charter in versions if isinstance(charter, Charter) and charter.rounds]
-        costs += map(kind_named("training").cost, trainings)
+        costs += _costs_of_versions(file, but)
     return costs
+
+
+def _costs_of_versions(file: LedgerFile, but: str = "") -> list[Cost]:
+    """Return the cost of the training of each version of the charter that has one."""
+    versions = [version.charter for digest, version in file.ledger.versions.items() if digest != but]
+    trainings = [charter for charter in versions if isinstance(charter, Charter) and charter.rounds]
+    return [kind_named("training").cost(training) for training in trainings]
+
+
+def jobs_without_noise(file: LedgerFile, dataset: str) -> int:
+    """Return how many jobs without noise have run on a data set, or may have. One that surely has not is left out."""
+    names = names_of(file, dataset)
+    exposures = [file.derived(exposure, file.me, name) for name in names]
+    jobs = sum(each.maybe_run for each in exposures)
+    if file.is_restored:  # The missing signatures may have come after the backup.
+        jobs += sum(each.not_in_force for each in exposures)
+    if DEFAULT_DATASET in names:  # The ledger has no record of whether a version has trained.
+        jobs += _costs_of_versions(file).count({})
+    return jobs
+
+
+def pending_without_noise(file: LedgerFile, dataset: str) -> Iterator[str]:
+    """Yield a warning for each job without noise that was signed before a data set got its budget, and can yet run."""
+    if file.home.dataset(dataset).limits.epsilon is None:
+        return
+    for name in sorted(names_of(file, dataset)):
+        for job in file.derived(exposure, file.me, name).pending:
+            problem = f"job {job[:8]} adds no noise and is signed, so it can still run on {dataset}"
+            yield f"{problem}; refuse it to prevent that"
 
 
 def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
@@ -135,14 +163,18 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
 
 
 def unseen_jobs_without_noise(file: LedgerFile, dataset: str) -> list[str]:
-    """Return a warning of a data set's jobs without noise, until a person's approval of a noisy study was signed."""
+    """Return warnings of a data set's jobs without noise, until a person's approval of a noisy study was signed."""
     names = names_of(file, dataset)
     for approval, sign in _charged_jobs(file):
         if RHO in approval.conditions and approval.dataset in names and approval.policy is None and sign is not None:
             return []
-    jobs = spent_on(file, dataset).count({})
-    warning = f"{dataset} has been in {counted(jobs, 'job')} without noise, and no epsilon covers what that has shown"
-    return [warning] if jobs else []
+    warnings = list(pending_without_noise(file, dataset))
+    if jobs := jobs_without_noise(file, dataset):
+        warnings.append(
+            f"{dataset} was or may have been in {counted(jobs, 'job')} without noise, and no epsilon covers what that "
+            "has shown"
+        )
+    return warnings
 
 
 def names_of(file: LedgerFile, dataset: str) -> set[str]:
@@ -269,6 +301,7 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
         policies = None
         if total is not None:
             policies = {"epsilon": total.epsilon, "used": total.used, "unbounded": total.unbounded}
+        warnings = [*missing_spending(file, name), *unlimited_names(file, name), *pending_without_noise(file, name)]
         budgets.append({
             "name": name,
             "budget": budget,
@@ -276,8 +309,8 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
             "trainings": trainings_epsilon(costs),
             "studies": studies_spent(costs)._asdict(),
             "left": None if budget is None else share_left(costs, budget),
-            "without_noise": costs.count({}),
+            "without_noise": jobs_without_noise(file, name),
             "policies": policies,
-            "warnings": [*missing_spending(file, name), *unlimited_names(file, name)],
+            "warnings": warnings,
         })  # fmt: skip
     return budgets

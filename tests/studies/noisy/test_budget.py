@@ -1,5 +1,6 @@
 """One budget for studies and trainings. Each `check_` is also run on a build that is wrong on purpose."""
 
+import re
 import shutil
 
 import pytest
@@ -13,10 +14,12 @@ from p2pfl.gossip.consortium import costs
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.budgets import dataset_budgets, names_of
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.ledger_file import MARKER_FILE
 from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.jobs import study_noise
 from p2pfl.node.upkeep import cleaning
 from p2pfl.studies import Cox, Describe
+from p2pfl.web.advice import for_people
 from tests.living import BANKS
 from tests.studies.noisy.banks import CROSSTAB, NAMES, approved, noticed, offline_banks, signed, started
 
@@ -176,11 +179,47 @@ def test_a_person_is_warned_once_of_earlier_jobs_without_noise(banks):
     banks.run(approved(banks, Describe(columns=["age"], open_sums=True)))
     for name in TWO:
         banks.add_dataset(name, "loans", "loans.csv", epsilon=8.0, person="customer")
-    assert "loans has been in 1 job without noise" in checked_by(banks["bank-a"], CROSSTAB).warnings[0]
+    assert "loans was or may have been in 1 job without noise" in checked_by(banks["bank-a"], CROSSTAB).warnings[0]
     with pytest.warns(UserWarning, match="without noise"):
         signed(banks)
     assert checked_by(banks["bank-a"], CROSSTAB).warnings == ()
     assert budget_of(banks["bank-a"])["without_noise"] == 1
+
+
+def exact_job_that_only_the_proposer_has_signed(banks):
+    banks.add_dataset("bank-a", "loans", "loans.csv")
+    banks.add_dataset("bank-b", "loans", "loans.csv")
+    job = approved(banks, Describe(columns=["age"], open_sums=True))
+    banks.step("bank-a", job)
+    banks.step("bank-a", job)
+    banks.add_dataset("bank-a", "loans", "loans.csv", epsilon=8.0, person="customer")
+    return job
+
+
+def test_a_job_that_never_came_into_force_is_no_job_without_noise(banks):
+    job = exact_job_that_only_the_proposer_has_signed(banks)
+    budget = budget_of(banks["bank-a"])
+    assert budget["without_noise"] == 0
+    (warning,) = budget["warnings"]
+    assert f"job {job.id[:8]} adds no noise and is signed" in warning
+    assert checked_by(banks["bank-a"], CROSSTAB).warnings == (warning,)
+    assert not re.search("noise|refuse", for_people("zh", warning))
+
+    banks["bank-b"].job(job.id).refuse("no")
+    banks.carry()
+    budget = budget_of(banks["bank-a"])
+    assert (budget["without_noise"], budget["warnings"]) == (0, [])
+
+
+def test_a_job_without_noise_counts_wherever_it_may_have_run(banks):
+    job = exact_job_that_only_the_proposer_has_signed(banks)
+    file = banks["bank-a"].file
+    (file.folder / MARKER_FILE).unlink()  # as in a backup
+    assert budget_of(banks["bank-a"])["without_noise"] == 1
+    file.confirm()
+    assert budget_of(banks["bank-a"])["without_noise"] == 0
+    banks.step("bank-b", job)
+    assert "1 job without noise that ran, or may have" in "".join(describe_datasets(dataset_budgets(file)))
 
 
 def test_a_later_exact_study_misses_no_record_of_a_noisy_one(banks):
