@@ -28,7 +28,7 @@ from p2pfl.studies.noisy.errors import Estimate, count_note, estimate_of, interv
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import at_least
 from p2pfl.studies.noisy.study import NoisyStudy
-from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, noisy_counts, survey
+from p2pfl.studies.noisy.survey import BELOW_ZERO, Cells, Histogram, Survey, noisy_counts, survey
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import Rows, count
 
@@ -37,6 +37,8 @@ CALIBRATION_SHARE = 0.06
 _USUAL_BANDS_SHARE = 0.8
 """About the share of the budget that the other two steps leave for the bands."""
 _FEWEST_BANDS = 8
+_MANY_BANDS = 32
+"""Beyond so many, the number of bands grows more slowly; see `_band_count`."""
 _MOST_BANDS = 200
 MANY_TIES = 0.15
 """A note warns if the two rows share a band in more than this share of the pairs of an event and another row."""
@@ -114,13 +116,13 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
         name = self.terms.score or "the model's scores"
         surveyed = yield from survey(gate, SURVEY_SHARE, {name: scored.scores}, [Cells(scored.labels, 2)])
         noise = gate.multiplier(_USUAL_BANDS_SHARE)  # the expected deviation of the noise in a band's count
-        band_count = int(np.clip(math.sqrt(max(surveyed.rows, 0) / noise), _FEWEST_BANDS, _MOST_BANDS))
+        band_count = _band_count(surveyed.rows, noise)
         self._verify_enough_rows(surveyed, noise, band_count)
 
         histogram = surveyed.histograms[name]
         has_probabilities = bool(self.terms.model) or _are_probabilities(histogram, surveyed.deviation)
         share = gate.left - CALIBRATION_SHARE if has_probabilities else gate.left
-        bands = yield from _count_in_bands(gate, share, scored, histogram.cuts(band_count))
+        bands = yield from _count_in_bands(gate, share, scored, _cuts_of_bands(histogram, band_count))
         calibration = None
         if has_probabilities:
             edges = self._probabilities(np.r_[-np.inf, bands.cuts, np.inf])
@@ -133,7 +135,7 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
         rarer_class = class_sizes.min()
         least = LEAST_CLASS * noise * math.sqrt(band_count)
         need = at_least(least, "rows of the rarer class", rarer_class, surveyed.deviation)
-        # With g times the rows there are sqrt(g) times the bands, so `least` grows by g^(1/4). To make up for a
+        # With g times the rows there are up to sqrt(g) times the bands, so `least` grows by g^(1/4). To make up for a
         # shortfall s, g must therefore be s^(4/3), and the advice is s^(1/3) times the present `least`.
         shortfall = max(least / max(rarer_class, surveyed.deviation), 1)
         surveyed.verify(self.epsilon, need._replace(enough=least * shortfall ** (1 / 3)))
@@ -194,6 +196,27 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
             return []
         change = "remove" if self.terms.higher_is_safer else "add"
         return [f"An AUC below 0.5 means that {self.terms.score} runs the other way; {change} --higher-is-safer."]
+
+
+def _band_count(rows: float, noise: float) -> int:
+    """Return the number of bands, given the deviation of the noise in a band's count.
+
+    Each further band adds noise to the AUC, and fewer bands bias it by about 1 / bands². Once that bias is small beside
+    the sampling error, it stays so if the bands grow with the fourth root of the rows.
+    """
+    bands = math.sqrt(max(rows, 0) / noise)
+    if bands > _MANY_BANDS:
+        bands = math.sqrt(_MANY_BANDS * bands)
+    return int(np.clip(bands, _FEWEST_BANDS, _MOST_BANDS))
+
+
+def _cuts_of_bands(histogram: Histogram, band_count: int) -> Array:
+    """Return the scores between the bands. If many scores are 0, they get a band of their own."""
+    cuts = histogram.cuts(band_count)
+    lowest, _ = histogram.ends()
+    if 0 in cuts and lowest < BELOW_ZERO:  # Else 0 would share its band with -1, as in a count whose sign is reversed.
+        return np.union1d(cuts, [BELOW_ZERO])
+    return cuts
 
 
 def _are_probabilities(histogram: Histogram, deviation: float) -> bool:
