@@ -8,6 +8,7 @@ four members' noise. That changes nothing else: a sum of integers does not depen
   points of a curve are one figure. `error at times` takes only those nearest to some times, as the targets do.
 * covered: the share of printed intervals that hold the population's value. For a mean or a coefficient, that is the
   value within the limits that the answer names. `unlimited` is how often the same interval holds the plain value.
+  `means covered` takes only the means of `describe`, which its many quantiles would outweigh.
 * alarms: the share of p-values below 0.05, for groups that a coin has made.
 * AUC lost: by the scorecard in the population, against the exact scorecard of as many rows.
 """
@@ -138,8 +139,9 @@ class Truth:
         x = self._columns(parts)
         is_within = np.ones(len(x), bool)
         for term, values in zip(body.terms, x.T[1:], strict=True):
-            if limits := re.search(rf" {re.escape(term.name)} in \[(\S+), (\S+)]", answer.notes[0]):
-                is_within &= (float(limits[1]) <= values) & (values <= float(limits[2]))
+            if term.limits:
+                low, high = term.limits
+                is_within &= (low <= values) & (values <= high)
         of_all, spreads = self._fit(parts)
         table = answer["coefficients"]
         estimates = (table["estimate"], table["2.5 %"], table["97.5 %"])
@@ -216,7 +218,7 @@ class Truth:
             if limits := re.fullmatch(r"mean of values limited to (\S+) \.\.\. (\S+)", name):
                 limited = values.clip(*map(float, limits.groups()))
                 spread = values.std() * (count(self.rows) / len(values)) ** 0.5
-                yield Figure(f"{column} {group}", estimate, low, high, limited.mean(), spread)
+                yield Figure(f"mean of {column} {group}", estimate, low, high, limited.mean(), spread)
                 yield Figure("unlimited", estimate, low, high, values.mean())
             elif name == "their deviation":  # It follows the line of the mean.
                 yield Figure("deviation", estimate, low, high, limited.std())
@@ -295,6 +297,8 @@ def measure(case: Case, truth: Truth, size: int, epsilon: float, draws: int) -> 
             outcomes["intervals"].append(has_interval)
             if has_interval:
                 outcomes["unlimited" if figure.name == "unlimited" else "covered"].append(figure.covers())
+            if has_interval and figure.name.startswith("mean of "):
+                outcomes["means covered"].append(figure.covers())
             if figure.spread and figure.estimate is not None:
                 squared_errors[figure.name].append(figure.squared_error(size))
     figures = {name: round(statistics.fmean(values), 3) for name, values in outcomes.items() if values}
@@ -306,9 +310,10 @@ def measure(case: Case, truth: Truth, size: int, epsilon: float, draws: int) -> 
 
 def targets_of(name: str, figures: dict[str, float], limit: float | None) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the targets of one measurement. The design gives its errors with one decimal."""
-    if "covered" in figures:
-        value = figures["covered"]
-        yield f"{name}: covered", {"value": value, "target": LEAST_COVERED, "met": value >= LEAST_COVERED}
+    for key in ("covered", "means covered"):
+        if key in figures:
+            value = figures[key]
+            yield f"{name}: {key}", {"value": value, "target": LEAST_COVERED, "met": value >= LEAST_COVERED}
     if "alarms" in figures:
         value = figures["alarms"]
         yield f"{name}: alarms", {"value": value, "target": MOST_ALARMS, "met": value <= MOST_ALARMS}

@@ -104,6 +104,8 @@ class Term(Settings):
     Attributes:
         mean: the mean of that product over all members' training rows.
         points: what the term adds to the score, if the model is a scorecard.
+        limits: a regression with noise is the fit of the rows whose products all lie within their terms' limits, ends
+            included. It predicts for other rows too. Release 0.2 refuses a model with this key.
     """
 
     name: str
@@ -111,6 +113,7 @@ class Term(Settings):
     mean: Finite
     parts: Annotated[tuple[Part, ...], Field(strict=False, min_length=1, max_length=MAX_ORDER)]
     points: int | None = None
+    limits: Range | None = None
 
 
 class Additive(Settings):
@@ -302,7 +305,7 @@ class Fitted:
         return self.body.effects(np.array([x[name] for name in self.body.names]).T)
 
     def to_json(self) -> dict[str, Any]:
-        """Return the model as values for JSON, in the form that every release of p2pfl reads."""
+        """Return the model as values for JSON. Keys without a value are left out, so that earlier releases read it."""
         values = self.about.model_dump(mode="json", exclude_none=True)
         if isinstance(self.body, Forest):
             return self.body.to_xgboost({"p2pfl": json.dumps(values)})

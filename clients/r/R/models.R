@@ -26,9 +26,18 @@ term_names <- function(table, has_groups) {
   if (has_groups) paste0(table[[1]], ": ", table[[2]]) else table[[1]]
 }
 
+# A regression with noise is the fit of the rows within limits. R prints the attribute that names them.
+with_limits <- function(values, table) {
+  ranges <- setdiff(table[["of rows with"]], "all these limits")
+  if (length(ranges)) {
+    attr(values, "of rows with") <- toString(ranges)
+  }
+  values
+}
+
 coef.p2pfl_answer <- function(object, ...) {
   table <- table_named(object, "coefficients")
-  stats::setNames(table[["estimate"]], term_names(table, has_groups(object)))
+  with_limits(stats::setNames(table[["estimate"]], term_names(table, has_groups(object))), table)
 }
 
 # What the study has not estimated is NA: the covariance of two groups, or of two terms of a meta-analysis.
@@ -66,9 +75,12 @@ confint.p2pfl_answer <- function(object, parm, level = 0.95, ...) {
     }
   }
   half_widths <- stats::qt((1 + level) / 2, df) * table[["error"]]
-  limits <- cbind(coef(object) - half_widths, coef(object) + half_widths)
-  colnames(limits) <- paste(format(50 * c(1 - level, 1 + level), trim = TRUE, scientific = FALSE, digits = 3), "%")
-  if (missing(parm)) limits else limits[parm, , drop = FALSE]
+  intervals <- cbind(coef(object) - half_widths, coef(object) + half_widths)
+  colnames(intervals) <- paste(format(50 * c(1 - level, 1 + level), trim = TRUE, scientific = FALSE, digits = 3), "%")
+  if (!missing(parm)) {
+    intervals <- intervals[parm, , drop = FALSE]
+  }
+  with_limits(intervals, table)
 }
 
 # As in the package survival, the observations of a Cox model are its events.

@@ -6,16 +6,14 @@ Each sum over the members' rows goes through the `Gate`, which adds noise and ch
 1. The *survey* (`survey.py`) counts the two classes and the levels of each category, and makes a histogram of each
    numeric column. From these, `regression_design.py` chooses the model's columns and standardizes them.
 2. `newton.py` fits the model. One outlier can decide an exact fit, and that is what the noise must hide. So each
-   numeric column gets limits, rows beyond them are left out, and the answer names the limits. A far row within the
-   limits may still get a lower weight.
+   numeric column gets limits, and rows beyond them are left out (`regression_limits.py`). A far row within the limits
+   may still get a lower weight.
 3. A last sum counts how much weight far rows have lost. If that is clearly more than noise, the estimates may be
    biased, and the answer has no standard errors.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import NamedTuple
 
 import numpy as np
 
@@ -33,8 +31,9 @@ from p2pfl.studies.noisy.gate import Gate, Noisy
 from p2pfl.studies.noisy.needs import TooNoisy, at_least, too_noisy
 from p2pfl.studies.noisy.newton import FINE, Fit, Sample, fit_logistic
 from p2pfl.studies.noisy.regression_design import Design, Inputs, LevelCounts, design_of, inputs_of
+from p2pfl.studies.noisy.regression_limits import Limits, is_beyond_limits, limits_of_columns, with_limits_named
 from p2pfl.studies.noisy.study import NoisyStudy
-from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, rounded, survey
+from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, survey
 from p2pfl.studies.rows import Rows, count
 
 SURVEY_SHARE = 0.08
@@ -42,10 +41,6 @@ FAR_SHARE = 0.03
 """The share of the budget for the last sum, which counts the weight that far rows lose."""
 FAR = 3
 """A row is far if one of its values lies more than this many standard deviations from its column's mean."""
-REACH = 6
-"""The limits of a numeric column lie at least this many standard deviations from its mean."""
-MANY_ROWS = 3000
-"""The limits become wider if the number of rows exceeds this multiple of the noise in a count."""
 MAX_WIDTH = 100
 """The largest number of coefficients. That many need 8,000 rows of the rarer class at epsilon 1."""
 LEAST_CLASS = 16
@@ -54,13 +49,6 @@ COMMON = 0.03
 """A level with this fraction of the rows gets a coefficient, unless its count may be mere noise."""
 STRONGEST = 1.7
 """If the fitted log odds have a higher standard deviation, the confidence intervals are too narrow."""
-
-
-class _Limits(NamedTuple):
-    """The range of a numeric column within which rows take part in the fit."""
-
-    low: float
-    high: float
 
 
 class NoisyRegression(NoisyStudy[Regression]):
@@ -121,8 +109,8 @@ class NoisyRegression(NoisyStudy[Regression]):
         self._verify_enough_rows(gate, surveyed, class_counts.min(), inputs, levels)
         design = design_of(inputs, surveyed, levels)
 
-        limits = _limits_of_columns(gate, surveyed)
-        is_left_out = _is_beyond_limits(numeric, limits, len(labels))
+        limits = limits_of_columns(gate, surveyed)
+        is_left_out = is_beyond_limits(numeric, limits, len(labels))
         x = np.where(is_left_out, np.nan, [np.ones(len(labels)), *design.standardized(rows)])  # The gate drops NaN.
         sample = Sample(x, labels, surveyed.rows, rate=class_counts[1] / class_counts.sum())
         kurtosis = max((histogram.kurtosis for histogram in surveyed.histograms.values()), default=0)
@@ -134,8 +122,8 @@ class NoisyRegression(NoisyStudy[Regression]):
         weights = np.where(is_left_out, 0, fit.weights)
         lost = yield from gate.vectors("far", gate.left, np.where(is_far, 1 - weights, 0)[:, None], bound=1)
         why_no_errors = _why_no_errors(fit, lost, surveyed, inputs)
-        answer = self._answer_of(rows, design, fit, round(surveyed.rows), why_no_errors)
-        return replace(answer, notes=[*_notes_on_limits(limits), *answer.notes])
+        answer = self._answer_of(rows, design, limits, fit, round(surveyed.rows), why_no_errors)
+        return with_limits_named(answer, limits)
 
     def _inputs(self, rows: Rows) -> Inputs:
         return inputs_of(self.terms.parsed().inputs(), rows)
@@ -158,7 +146,9 @@ class NoisyRegression(NoisyStudy[Regression]):
         advice = advice_on_failed_fit(surveyed.histograms, inputs.untransformed)
         return too_noisy(problem, 6, surveyed.rows, self.epsilon, advice)
 
-    def _answer_of(self, rows: Rows, design: Design, fit: Fit, all_rows: int, why_no_errors: str) -> Answer:
+    def _answer_of(
+        self, rows: Rows, design: Design, limits: Mapping[str, Limits], fit: Fit, all_rows: int, why_no_errors: str
+    ) -> Answer:
         """Return the answer. Unless `why_no_errors` is empty, it has no standard errors, intervals or p-values."""
         names = list(design.columns)
         to_given_units = design.to_given_units()
@@ -184,7 +174,7 @@ class NoisyRegression(NoisyStudy[Regression]):
         classes = rows[outcome.column].classes(self.terms.positive)
         inputs = [factor.column for factor in self.terms.parsed().inputs()]
         described = about("regression", rows, inputs, Part(column=outcome.column), classes=classes)
-        model = Fitted(described, design.model(estimates))
+        model = Fitted(described, design.model(estimates, limits))
         notes = [*answer.notes, note, *design.notes, f"The model predicts {outcome} = {classes[1]}."]
         return replace(answer, tables=tables, notes=notes, models={MODEL_FILE: model.to_json()})
 
@@ -194,28 +184,6 @@ def _least_rows_of_level(gate: Gate, surveyed: Survey) -> float:
     enough_for_fit = 50 * gate.multiplier(gate.left * FINE.information)
     more_than_noise = 4 * surveyed.deviation
     return max(min(COMMON * surveyed.rows, enough_for_fit), more_than_noise)
-
-
-def _limits_of_columns(gate: Gate, surveyed: Survey) -> dict[str, _Limits]:
-    """Return round limits for each numeric column. They include every filled cell of its histogram."""
-    deviations = REACH * math.sqrt(max(surveyed.rows / gate.multiplier(1) / MANY_ROWS, 1))
-    limits = {}
-    for name, histogram in surveyed.histograms.items():
-        reach = deviations * histogram.spread
-        lowest_edge, highest_edge = histogram.ends()
-        limits[name] = _Limits(
-            low=min(lowest_edge, rounded(histogram.center - reach, reach / 10)),
-            high=max(highest_edge, rounded(histogram.center + reach, reach / 10)),
-        )
-    return limits
-
-
-def _is_beyond_limits(numeric: Mapping[str, Array], limits: Mapping[str, _Limits], rows: int) -> Array:
-    """Return which rows have some value beyond its column's limits, bool [rows]."""
-    is_beyond = np.zeros(rows, bool)
-    for name, (low, high) in limits.items():
-        is_beyond |= (numeric[name] < low) | (numeric[name] > high)
-    return is_beyond
 
 
 def _is_far(numeric: Mapping[str, Array], histograms: Mapping[str, Histogram], rows: int) -> Array:
@@ -235,14 +203,3 @@ def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs) -> s
     if fit.log_odds_deviation > STRONGEST:
         return "the columns predict so well that with noise the intervals would be too narrow"
     return ""
-
-
-def _notes_on_limits(limits: Mapping[str, _Limits]) -> list[str]:
-    """Return the notes which say that the fit describes only the rows within the limits."""
-    if not limits:
-        return []
-    ranges = ", ".join(f"{name} in [{low:.15g}, {high:.15g}]" for name, (low, high) in limits.items())
-    return [
-        f"The fit is that of the rows with {ranges}.",
-        "A few rows beyond, which the noise hides, can move the fit of all rows by more than the errors.",
-    ]

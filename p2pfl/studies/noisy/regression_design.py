@@ -9,7 +9,7 @@ the noise have none either, so they count as the reference.
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -146,11 +146,11 @@ class Design(NamedTuple):
             names.setdefault(str(column.factor), []).append(name)
         return names
 
-    def model(self, estimates: Array) -> Additive:
-        """Return the model with these estimates in the given units, of which the first is the intercept."""
+    def model(self, estimates: Array, limits: Mapping[str, tuple[float, float]]) -> Additive:
+        """Return the model with these estimates in the given units, the intercept first, and its columns' limits."""
         intercept, *slopes = estimates.tolist()
         terms = tuple(
-            Term(name=name, coefficient=slope, mean=float(column.center), parts=(column.part,))
+            Term(name=name, coefficient=slope, mean=float(column.center), parts=(column.part,), limits=limits.get(name))
             for (name, column), slope in zip(self.columns.items(), slopes, strict=True)
         )
         return Additive(link="logit", intercept=intercept, terms=terms, unknown=tuple(self.unknown))

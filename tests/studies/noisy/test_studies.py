@@ -45,7 +45,8 @@ def test_an_answer_has_the_tables_of_the_exact_study_and_nothing_hidden(kind, ra
     absent = {"fit", "covariance", "stability"} if kind == "scorecard" else set()
     assert {table.name for table in noisy.tables} - {"intervals"} == heads.keys() - absent
     for table in noisy.tables:
-        assert table.name in ("intervals", "fit") or table.columns == heads[table.name]
+        shared_columns = [name for name in table.columns if name != "of rows with"]
+        assert table.name in ("intervals", "fit") or shared_columns == heads[table.name]
         assert not table.hidden_cells()
     assert noisy.models.keys() == exact.models.keys()
     Answer.from_json(json.loads(dict(noisy.files(plots=False))["answer.json"]))
@@ -107,6 +108,32 @@ def test_a_fit_names_its_limits_and_a_few_rows_beyond_them_change_nothing(random
     assert re.fullmatch(r"The fit is that of the rows with age in \[-\d\d, 1\d\d]\.", coded.notes[0])
 
 
+def test_each_table_plot_and_model_of_a_fit_names_its_limits_without_the_notes(random):
+    columns = people(3000, random)
+    columns["age"][:15] = 9999
+    answer = answer_of(logistic("y ~ age + job", contrasts=["10 * age"]), columns, random)
+    files = dict(answer.files(plots=False))
+    age, *levels = read_fitted(json.loads(files[MODEL_FILE]), MODEL_FILE).body.terms
+    low, high = age.limits
+    assert low < 10 and 90 < high < 9999
+    assert {level.limits for level in levels} == {None}
+    named = f"age in [{low:g}, {high:g}]"
+    for name in ("coefficients", "contrasts", "tests"):
+        assert named in files[f"{name}.csv"].decode()
+    assert answer.to_pandas()["of rows with"].tolist()[:3] == ["all these limits", named, "all these limits"]
+    assert answer.plots[0].series[0].names[0] == named
+    title = answer["coefficients"].title
+    assert named in title
+    for text in (title, "of rows with", answer.plots[0].title):
+        assert "rows" not in for_people("zh", text)
+
+
+def test_a_fit_of_categories_has_no_limits(random):
+    answer = answer_of(logistic("y ~ job"), people(3000, random), random)
+    assert "of rows with" not in answer["coefficients"].columns
+    assert "limits" not in json.dumps(answer.models)
+
+
 def test_a_fit_that_loses_many_far_rows_has_no_errors_and_its_advice_gives_them(random):
     columns = people(3000, random)
     columns["age"][:45] = np.geomspace(1e3, 1e9, 45)
@@ -139,6 +166,16 @@ def test_a_very_long_tail_is_fitted_as_it_is_within_the_limits(random):
     within = rows_of({name: values[wealth <= float(limit)] for name, values in columns.items()})
     exact = rehearse_rows(study.changed(epsilon=None), {"all": within})["coefficients"]
     assert answer["coefficients"]["estimate"][1] == pytest.approx(exact["estimate"][1], abs=0.5 * exact["error"][1])
+
+
+def test_a_count_has_the_same_auc_in_either_direction(random):
+    years = random.poisson(1, 5000).astype(float)
+    columns = {"years": years, "y": (random.logistic(size=5000) < -years).astype(float)}
+    aucs = []
+    for is_safer in (False, True):
+        study = Evaluate(score="years", target="y", higher_is_safer=is_safer, epsilon=1)
+        aucs += answer_of(study, columns, random, noise=0)["metrics"]["AUC"]
+    assert sum(aucs) == pytest.approx(1, abs=0.005)
 
 
 def test_a_refusal_names_a_number_that_is_nearly_always_zero(random):
