@@ -1,20 +1,23 @@
-"""How far honest members can take a model in so many rounds. An average that is farther away is moved back.
+"""Limits how far an average may be from the initial model, so that a liar cannot move the model without bound.
 
-Let C be `training.clip_norm`, N the number of members, x the initial model, and a_r the average of any group in round
-r. In t = r + 1 rounds a member makes at most t steps, each of norm C at most, and each enters one sum, in which it
-has a share of at most f. Later averages of averages do not enlarge that share. So
+Honest members clip their update in each round, so after some rounds they cannot have left a ball around the initial
+model. `TotalBound.radius` computes its radius, and `limit` moves an average that is outside back into it. This bound
+holds for a whole run, and that of `norm_bound.py` for each round.
 
-    |a_r - x| <= t C min((t + 1) / 2, N f) + noise + rounding
+After t rounds, let each update have an L2 norm of at most C. The updates move an average by at most the smaller of:
 
-The first number in the minimum counts rounds: a member that was late brings the steps of up to t rounds. The second
-counts members. This holds for every group, and whichever average a member had before.
+* t C (t + 1) / 2. A member that was late brings up to k updates at once in round k, so that round moves an average by
+  at most k C. This is the sum over the rounds.
+* t C N f. Each of the N members has made at most t updates. Each enters one sum, in which it has a share of at most f.
+  Later averages of averages do not enlarge that share.
 
-Under `averaging.defense = "group-median"` honest medians are within twice that distance, with noise added up over all
-rounds. Let u_g be what steps and noise add to group g's average in a round, and B_j the farthest that earlier medians
-were from x_j. A value of a median over m of G averages is beyond B_j only if at least m / 2 of the u_g lead as far.
-So what it adds to B has a norm of at most sqrt(2 / m sum |u_g|^2), which is below 2 max |u_g| for m > G / 2.
+Noise and rounding errors are added to that. It holds for every group, whichever average a member had before.
 
-This bound holds for a whole run, and that of `norm_bound.py` for each round.
+Under `averaging.defense = "group-median"`, members take the median of the groups' averages, value by value. That
+doubles the bound, and the noise adds up over all rounds. The reason: let u_g be what a round adds to the average of
+group g. If a value of a median over m averages exceeds its earlier extreme by d, then at least m / 2 of the u_g have
+added d or more to that value. So the extremes grow by a norm of at most sqrt(2 / m * sum |u_g|^2). Since m is over half
+of all groups, that is below 2 max |u_g|.
 """
 
 import math
@@ -40,12 +43,12 @@ class TotalBound:
 
     Attributes:
         initial: the common initial model, float32 [parameters].
-        step: the largest L2 norm of a member's update in a round.
+        step: C, the largest L2 norm of a member's update in a round.
         rounds: how many rounds have local steps.
         shares: N f, the number of members times the largest share that one can have in a sum.
         noise: the standard deviation of the noise in a value of an average.
-        rounding: the largest error of a value of an average, from the words in which it is summed.
-        clip: the largest value that such a word represents; infinite without masks.
+        rounding: the largest error of a value of an average, from being summed as a fixed-point integer.
+        clip: the largest value that such an integer represents; infinite if averages are summed as floats.
         has_median: whether members take medians over the groups' averages.
     """
 
@@ -59,7 +62,7 @@ class TotalBound:
     has_median: bool = False
 
     @cached_property
-    def _norm(self) -> float:
+    def _initial_norm(self) -> float:
         return math.sqrt(squared_distance(self.initial, np.zeros_like(self.initial)))
 
     @cached_property
@@ -69,14 +72,17 @@ class TotalBound:
 
     def radius(self, round: Round) -> float:
         """Return how far from the initial model an honest average of this round can be, as an L2 norm."""
-        times = min(round + 1, self.rounds)
-        size = math.sqrt(len(self.initial))
-        steps = times * self.step * min((times + 1) / 2, self.shares)
-        noise_growth = times if self.has_median else math.sqrt(times)
-        noise = noise_growth * self.noise * (size + _NOISE_TAIL)
-        exact = (2 if self.has_median else 1) * (steps + noise) + self._clipping_distance
-        rounding_per_round = size * self.rounding + _FLOAT_ERROR * (self._norm + exact)
-        return exact + (round + 1) * rounding_per_round
+        t = min(round + 1, self.rounds)  # the rounds with updates so far
+        from_updates = t * self.step * min((t + 1) / 2, self.shares)
+
+        root_of_size = math.sqrt(len(self.initial))  # turns an error in each value into an L2 norm
+        noise_growth = t if self.has_median else math.sqrt(t)
+        from_noise = noise_growth * self.noise * (root_of_size + _NOISE_TAIL)
+
+        median_factor = 2 if self.has_median else 1
+        without_rounding = median_factor * (from_updates + from_noise) + self._clipping_distance
+        rounding_per_round = root_of_size * self.rounding + _FLOAT_ERROR * (self._initial_norm + without_rounding)
+        return without_rounding + (round + 1) * rounding_per_round
 
     def limit(self, average: Vector, round: Round, initial: Vector | None = None) -> Vector:
         """Return the average of a round, float32 [values]; moved towards the initial model if it is too far away.
@@ -84,7 +90,7 @@ class TotalBound:
         An average within the total bound is returned as it is. For one that is not, all members get the same bits.
 
         Args:
-            average: of the whole vector, or of a part of it. Steps and errors are not longer in a part.
+            average: of the whole model, or of a slice of it. The radius of the whole also bounds each slice.
             round: its round.
             initial: the same part of the initial model; None for all of it.
         """

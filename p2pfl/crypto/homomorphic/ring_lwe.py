@@ -1,14 +1,19 @@
 """The encrypted product by ring-LWE: one member holds a matrix M, the other holds vectors v, and the result is M v.
 
-docs/design/encrypted-product.md has the steps, the parameters and the argument, with the letters that are used here.
+In vertical learning, a partner has M, made of its features, and the label holder has vectors such as residuals. M has
+the shape [outputs, rows] and v the shape [rows]: in shapes, `rows` always counts the rows of the members' tables.
 
-1. Once, the matrix's holder sends a *hint*: M and its secret r, times the public polynomials a and a0, plus an error.
-2. For each vector, its holder draws a secret s and sends a *query*: the key b0, and the encrypted vector c.
-3. The *answer* is M c, plus r b0 and a *flood* of noise that hides what the smaller errors would show of M.
-4. The vector's holder subtracts the hint times s, which leaves M v, up to a small error.
+Below, a and a0 are public polynomials, each read as the matrix that multiplies by it. The secrets r and s have entries
+-1, 0 and 1. Each e is a new small error, and top(x) is the highest 32 of 96 bits.
 
-The ring is Z[X] / (X^4096 + 1) modulo 2^96. A coefficient is three limbs of 32 bits, the lowest first, on the first
+1. Once, the matrix's holder sends the *hint* H = M a + r a0 + e.
+2. For each vector, its holder draws s and sends a *query*: the key b0 = a0 s + e, and c = top(a s + e + 2^64 v).
+3. The *answer* is M c + top(r b0 + flood). A *flood* is large noise, which hides what the errors would show of secrets.
+4. The vector's holder subtracts top(H s + flood). The terms with a and a0 cancel, which leaves M v and a small error.
+
+The ring is Z[X] / (X^4096 + 1) modulo 2^96. A coefficient is three *limbs* of 32 bits, the lowest first, on the first
 axis. Every array of 32-bit words is a valid message, so only shapes have to be checked, which the caller does.
+docs/design/encrypted-product.md has the parameters and the argument for security.
 """
 
 import math
@@ -24,15 +29,16 @@ from p2pfl.crypto.draws import Array, Entropy, drawn, expanded
 from p2pfl.crypto.suite import Suite
 
 N = 4096
+"""The coefficients of a polynomial. Longer vectors are cut into *blocks* of this length."""
 WORD = 2**32
 KEY_WORDS = 3 * N
 """The words of b0, with which each query begins."""
 PIECE = 16
-"""Outputs in one piece of a hint."""
+"""A hint is computed and sent in pieces of so many outputs."""
 LONGEST_ROW = 2**16
-"""The largest Euclidean length of a row of M. It bounds the noise that the floods must drown."""
+"""The largest Euclidean length of the entries of M for one output. It bounds the noise that the floods must drown."""
 FLOOD_TERMS, FLOOD_UNITS = 4, 16
-"""A flood adds so many uniform numbers, each below so many units of a result: below 2^68."""
+"""A flood is the sum of `FLOOD_TERMS` uniform numbers, each below `FLOOD_UNITS` * 2^64."""
 _HINT_BLOCKS = 32
 """Blocks of N columns that a hint sums at a time. Sums over so many stay exact in the 53 bits of a float64."""
 _QUERY_BLOCKS = 4
@@ -62,11 +68,10 @@ class Noise:
         root of their number; under one uniform number it would grow with their number.
         """
         uniforms = self.words((FLOOD_TERMS, *limbs.shape), "<u4").astype(np.int64)
-        uniforms[:, 2] &= FLOOD_UNITS - 1
+        uniforms[:, 2] &= FLOOD_UNITS - 1  # The top limb counts units of 2^64.
         limbs += uniforms.sum(0)
-        # The flood's mean becomes half a unit of the top limb, so that cutting off the lower limbs rounds.
-        limbs[2] -= FLOOD_TERMS * FLOOD_UNITS // 2
-        limbs[1] += WORD // 2
+        limbs[2] -= FLOOD_TERMS * FLOOD_UNITS // 2  # the flood's mean
+        limbs[1] += WORD // 2  # Half a unit of the top limb, so that cutting off the lower limbs rounds.
         return np.asarray(carried(limbs)[2])
 
 
@@ -111,8 +116,7 @@ class MatrixHolder:
     """The partner. An object serves one matrix, because r must never serve two.
 
     Args:
-        matrix: M, integers [outputs, rows], as an array or a sparse array. `rows` are those of the members' tables:
-            each has an entry in v, and a column in M.
+        matrix: M, integers [outputs, rows], as an array or a sparse array.
 
     Raises:
         ValueError: a row of the matrix is longer than `LONGEST_ROW`.
@@ -121,12 +125,12 @@ class MatrixHolder:
     def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:
         self._noise = Noise(suite, entropy)
         self._is_sparse = scipy.sparse.issparse(matrix)
-        # M, stored for taking some of its outputs; and, if it is sparse, again for the product with all of them.
-        self._by_output = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
-        self._by_row = scipy.sparse.csc_array(matrix).astype(np.uint32) if self._is_sparse else None
+        # A sparse M is stored twice: as CSR, which is quick to slice into pieces, and as CSC for the product M c.
+        self._matrix = scipy.sparse.csr_array(matrix) if self._is_sparse else matrix
+        self._matrix_csc = scipy.sparse.csc_array(matrix).astype(np.uint32) if self._is_sparse else None
         self._pieces = [slice(at, at + PIECE) for at in range(0, matrix.shape[0], PIECE)]
         for piece in self._pieces:
-            squared_lengths = (self._by_output[piece].astype(float) ** 2).sum(1)
+            squared_lengths = (self._matrix[piece].astype(float) ** 2).sum(1)
             if squared_lengths.max() > LONGEST_ROW**2:
                 raise ValueError(f"a row of the matrix is longer than {LONGEST_ROW}")
         self._r = np.concatenate([self._noise.ternary(PIECE, N) for _ in self._pieces])[: matrix.shape[0]]
@@ -139,7 +143,8 @@ class MatrixHolder:
     def hint(self, limbs: int) -> list[Callable[[], Array]]:
         """Return the work that makes the hint M a + r a0 + e, in pieces uint32 [limbs, up to `PIECE`, N].
 
-        One limb is enough if the results stay with the vector's holder; else it takes three.
+        `limbs` is 1 or 3: how many limbs are sent, from the top. One is enough if the results stay with the vector's
+        holder. If they go back to the partner, all three are needed; see `VectorHolder.decrypt_for_partner`.
         """
         return [partial(self._hint, piece, limbs) for piece in self._pieces]
 
@@ -148,7 +153,8 @@ class MatrixHolder:
             raise ValueError("each hint is made once")
         self._hinted.add(piece.start)
         r = self._r[piece]
-        m = self._by_output[piece]
+        m = self._matrix[piece]
+        # M a + r a0 is one product: of the matrix [r | m] with the polynomials [a0, a], summed over their blocks.
         blocks = self._a.shape[1]
         total = np.zeros((3, len(r), N), np.int64)
         for first in range(0, blocks, _HINT_BLOCKS):
@@ -169,12 +175,12 @@ class MatrixHolder:
         joined = np.zeros((len(r), (last - first) * N))
         if first == 0:
             joined[:, :N] = r
-            room = joined[:, N:]
+            place_of_m = joined[:, N:]
             columns = m[:, : (last - 1) * N]
         else:
-            room = joined
+            place_of_m = joined
             columns = m[:, (first - 1) * N : (last - 1) * N]
-        room[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
+        place_of_m[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
         return joined.reshape(len(r), -1, N)
 
     def answer(self, queries: Array) -> Array:
@@ -182,10 +188,10 @@ class MatrixHolder:
         b0 = queries[:, :KEY_WORDS].reshape(-1, N)  # [k * limbs, N]
         c = np.ascontiguousarray(queries[:, KEY_WORDS:].T)  # [rows, k]
         r_b0 = dots(self._r, b0).reshape(len(self._r), -1, 3)  # [outputs, k, limbs]
-        if self._by_row is not None:
-            product = self._by_row @ c
+        if self._matrix_csc is not None:
+            product = self._matrix_csc @ c
         else:
-            product = np.concatenate([self._by_output[piece].astype(np.uint32) @ c for piece in self._pieces])
+            product = np.concatenate([self._matrix[piece].astype(np.uint32) @ c for piece in self._pieces])
         return np.asarray(product + self._noise.flooded(r_b0.transpose(2, 0, 1)))
 
 
@@ -206,22 +212,26 @@ class VectorHolder:
         if not np.abs(vector).max() < 2**31 - 1:
             raise ValueError("the vector has an entry that is too large, or is no number")
         secret = self._noise.ternary(N)
-        blocks = self._a.shape[1]
         s = transform(secret)
-        query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
+        blocks = self._a.shape[1]
         # Block 0 encrypts zeros, and becomes b0. The blocks after it encrypt the vector, and become c.
-        plain = np.zeros(blocks * N, np.int64)
-        plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2
+        plain = np.zeros(blocks * N, np.int64)  # in units of the middle limb, 2^32
+        plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2  # The half unit makes top() round.
+
+        query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
+        b0 = query[:KEY_WORDS].reshape(3, N)
+        # The top limbs of all blocks lie side by side in the query: that of b0 is its last, and c follows.
+        top_limbs = query[KEY_WORDS - N :]
         for first in range(0, blocks, _QUERY_BLOCKS):
             last = first + _QUERY_BLOCKS
+            coefficients = slice(first * N, last * N)
             b = inverse_transform(self._a[:, first:last] * s).reshape(3, -1)  # a s, [limbs, coefficients]
             b[0] += self._noise.error(b.shape[1])
-            b[1] += plain[first * N : last * N]
+            b[1] += plain[coefficients]
             b = carried(b)
-            # c has only the top limb. b0 takes the room of three blocks, so block k lands at k + 2.
-            query[(first + 2) * N : (last + 2) * N] = b[2]
+            top_limbs[coefficients] = b[2]
             if first == 0:
-                query[:KEY_WORDS] = b[:, :N].ravel()
+                b0[:] = b[:, :N]
         return secret, query[: KEY_WORDS + self._rows]
 
     def decrypt(self, hint: Array, secrets: Array, answer: Array) -> Array:

@@ -1,13 +1,20 @@
-"""Runs one member's *script*: a generator that writes to other members, reads, and computes (`script.py`).
+"""Runs one member's side of a vertical job, and carries its bytes to the other members.
+
+That side is a *script*: a generator that yields steps, such as "write these bytes to a member", "read so many bytes" or
+"compute this" (`script.py`). The machine does no I/O. Its *driver* passes each input to `handle`, and carries out the
+effects that come back: it sends messages, runs tasks in threads, and writes to the disk.
+
+All members have links to each other. Between each two, bytes travel in two *streams*, one for each direction, cut into
+*pieces* (`stream.py`). Each member also sends a `Status`, which confirms pieces and says whether its script still runs.
 
 Each process has a random name, its *incarnation*. The hash of all members' incarnations is the id of the *attempt*, one
 run of all scripts. After a crash a member has a new incarnation, so all begin a new attempt with new scripts. No secret
 is ever saved, so none can serve twice. A link that breaks only delays an attempt.
 
-All members have links to each other. For each input, the machine
+For each input, the machine
 1. notes what has happened,
 2. runs the script until it has to wait,
-3. sends each member its `Status`, if that has changed or a tick has passed, and the next pieces of its stream,
+3. sends each member its status, if that has changed or a tick has passed, and the next pieces of its stream,
 4. and finishes if no member's script is running any more.
 """
 
@@ -76,7 +83,8 @@ class _Other:
 
     Attributes:
         incarnations: all that it has shown, the present one last.
-        attempt, state, written: as in its last `Status`.
+        attempt, state: as in its last `Status`.
+        written: how many bytes its script has written for this member in all. It says so only when that has ended.
         heard_at: when that status came.
         progressed_at: when a piece was last sent to it, or confirmed by it.
         sent_status: the last status that it was sent; None if the next one is to be sent even if it is the same.
@@ -93,6 +101,19 @@ class _Other:
     sent_status: Status | None = None
     outgoing: Outgoing = field(default_factory=Outgoing)
     incoming: Incoming = field(default_factory=Incoming)
+
+
+@dataclass
+class _StepTasks:
+    """The tasks of the step for which the script waits. A `Work` step has any number, and a `Keep` step has one.
+
+    Attributes:
+        begun: how many were given to the driver.
+        results: those that the driver has returned, by the task's index.
+    """
+
+    begun: int = 0
+    results: dict[int, Any] = field(default_factory=dict)
 
 
 class ScriptMachine:
@@ -141,10 +162,7 @@ class ScriptMachine:
         """This attempt's script; None before it has begun, and after it has ended."""
         self._step: Step | None = None
         """What the script has last yielded, and waits for."""
-        self._results: dict[int, Any] = {}
-        """By index, the results of that step's tasks. Writing a record counts as one task."""
-        self._tasks_begun = 0
-        """How many of its tasks were given to the driver."""
+        self._tasks = _StepTasks()
         self._tasks_at_driver = 0
         """How many tasks the driver has not answered, those of earlier attempts included."""
         self._last_sender = ""
@@ -195,7 +213,7 @@ class ScriptMachine:
                 other = self._others[peer]
                 other.is_linked = isinstance(input, LinkUp)
                 other.sent_status = None
-                other.outgoing.rewind()
+                other.outgoing.rewind()  # Unconfirmed pieces may be lost, so they are sent again.
             case Received(peer, JobMessage(topic=topic, body=body)):
                 status = decode_status(body) if topic == STATUS else None
                 if status is None:
@@ -205,7 +223,7 @@ class ScriptMachine:
                 self._others[peer].incoming.add(payload)
             case Computed(WorkKey(chunk=int(index)), result):
                 self._note_result(index, result)
-            case Persisted():
+            case Persisted():  # The only task of a `Keep` step is done.
                 self._note_result(0, None)
             case TimerFired():
                 self._tick(now)
@@ -217,19 +235,16 @@ class ScriptMachine:
 
     def _note_result(self, index: int, result: object) -> None:
         self._tasks_at_driver -= 1
-        if self._script is not None:  # Else it belongs to an earlier attempt.
-            self._results[index] = result
+        # A new script begins only when the driver has no task left. So a result is for this script, if there is one.
+        if self._script is not None:
+            self._tasks.results[index] = result
 
     def _note_status(self, other: _Other, status: Status, now: float) -> None:
         if status.incarnation in other.incarnations[:-1]:  # a late status of a process that has crashed since
             return
         other.heard_at = now
         if status.incarnation not in other.incarnations and self._state != State.FAILED:
-            if len(other.incarnations) == self._max_incarnations:
-                raise RoundFailed(f"{other.name} has crashed {self._max_incarnations} times; ask its operator why")
-            other.incarnations.append(status.incarnation)
-            if all(each.incarnations for each in self._others.values()):
-                self._begin_attempt()
+            self._note_incarnation(other, status.incarnation)
         other.attempt = status.attempt
         other.state = status.state
         other.written = status.written
@@ -237,6 +252,14 @@ class ScriptMachine:
             if status.received > other.outgoing.confirmed:
                 other.progressed_at = now
             other.outgoing.confirm(status.received, status.limit)
+
+    def _note_incarnation(self, other: _Other, incarnation: bytes) -> None:
+        """Note that a member has started or restarted. Begin a new attempt if all members' incarnations are known."""
+        if len(other.incarnations) == self._max_incarnations:
+            raise RoundFailed(f"{other.name} has crashed {self._max_incarnations} times; ask its operator why")
+        other.incarnations.append(incarnation)
+        if all(each.incarnations for each in self._others.values()):
+            self._begin_attempt()
 
     def _begin_attempt(self) -> None:
         """Drop the script and the streams. `_advance` makes the new script."""
@@ -255,6 +278,7 @@ class ScriptMachine:
         return attempt == self._attempt and self._others[peer].incoming.takes(offset, message.length)
 
     def _tick(self, now: float) -> None:
+        """Have the statuses and overdue pieces sent again, and raise if a member has been silent for too long."""
         for other in self._others.values():
             other.sent_status = None
             if now - other.progressed_at > RESEND:
@@ -281,8 +305,7 @@ class ScriptMachine:
 
     def _advance(self) -> list[Effect]:
         """Run the script until it ends, or has to wait for bytes or for tasks."""
-        lacks_script = self._state == State.RUNNING and self._script is None
-        if lacks_script and self._attempt != NO_ATTEMPT and not self._tasks_at_driver:
+        if self._may_begin_script():
             self._script = self._new_script()
             self._resume(None)
         while self._script is not None:
@@ -299,21 +322,25 @@ class ScriptMachine:
                 case Work() as work:
                     self._verify_results()
                     self._report_progress(work)
-                    if len(self._results) < len(work.tasks):
+                    if len(self._tasks.results) < len(work.tasks):
                         return self._begin_tasks(work)
-                    self._resume([self._results[index] for index in range(len(work.tasks))])
+                    self._resume([self._tasks.results[index] for index in range(len(work.tasks))])
                 case Keep(record):
-                    if not self._results:
+                    if not self._tasks.results:
                         return self._begin_writing(record)
                     self._resume(None)
-        # Only now, since what a member wrote before it gave up may let our script name the cause.
+        # This comes last: a member that has given up may have written why, and the script should read that first.
         self._verify_others()
         return []
 
+    def _may_begin_script(self) -> bool:
+        """Return whether an attempt has begun that has no script yet, and all tasks of the earlier script are done."""
+        lacks_script = self._state == State.RUNNING and self._script is None
+        return lacks_script and self._attempt != NO_ATTEMPT and not self._tasks_at_driver
+
     def _resume(self, value: object) -> None:
         """Give the script the result of its step, and take its next step."""
-        self._results = {}
-        self._tasks_begun = 0
+        self._tasks = _StepTasks()
         try:
             self._step = self._script.send(value)  # type: ignore[union-attr]
         except StopIteration as end:
@@ -323,20 +350,20 @@ class ScriptMachine:
 
     def _verify_results(self) -> None:
         """Raise the error of the first task that has failed, if any has."""
-        errors = [result for result in self._results.values() if isinstance(result, P2pflError)]
+        errors = [result for result in self._tasks.results.values() if isinstance(result, P2pflError)]
         if errors:
             raise errors[0]
 
     def _report_progress(self, work: Work) -> None:
         if work.text:
             tasks = len(work.tasks) if len(work.tasks) > 1 else 0  # A single task has no progress to count.
-            self._progress(work.text, work.done + len(self._results), work.total or tasks)
+            self._progress(work.text, work.done + len(self._tasks.results), work.total or tasks)
 
     def _begin_tasks(self, work: Work) -> list[Effect]:
         """Give the driver as many further tasks as `MAX_WORK` allows."""
         room = MAX_WORK - self._tasks_at_driver
-        indices = range(self._tasks_begun, min(len(work.tasks), self._tasks_begun + room))
-        self._tasks_begun = indices.stop
+        indices = range(self._tasks.begun, min(len(work.tasks), self._tasks.begun + room))
+        self._tasks.begun = indices.stop
         self._tasks_at_driver += len(indices)
         return [
             Compute(WorkKey("work", chunk=index), partial(_result_or_error, work.tasks[index]), IN_A_THREAD)
@@ -345,23 +372,28 @@ class ScriptMachine:
 
     def _begin_writing(self, record: Record) -> list[Effect]:
         """Give the driver a record to write, unless it has it already."""
-        if self._tasks_begun:
+        if self._tasks.begun:
             return []
-        self._tasks_begun = 1
+        self._tasks.begun = 1
         self._tasks_at_driver += 1
         return [Persist("record", record)]
 
     def _verify_others(self) -> None:
-        """Raise if a member has ended without the bytes that our script waits for, or failed while ours is done."""
-        awaited = self._step.member if self._script is not None and isinstance(self._step, Read) else None
+        """Raise if the job cannot succeed because another member's script has ended."""
         for other in self._others.values():
             if not self._has_ended(other):
                 continue
-            has_failed = other.state == State.FAILED
-            sends_no_more = other.incoming.received >= other.written or (has_failed and not other.is_linked)
-            is_awaited_in_vain = other.name == awaited and sends_no_more
-            if is_awaited_in_vain or (has_failed and self._state == State.DONE):
+            has_failed_while_we_are_done = other.state == State.FAILED and self._state == State.DONE
+            if has_failed_while_we_are_done or self._waits_in_vain_for(other):
                 raise RoundFailed(f"{other.name} has given up the job; its operator sees why")
+
+    def _waits_in_vain_for(self, ended: _Other) -> bool:
+        """Return whether the script waits for bytes from a member whose script has ended, and no more can come."""
+        if self._script is None or not isinstance(self._step, Read) or self._step.member != ended.name:
+            return False
+        has_all_arrived = ended.incoming.received >= ended.written
+        is_gone = ended.state == State.FAILED and not ended.is_linked
+        return has_all_arrived or is_gone
 
     # 3. Sending
 
@@ -384,6 +416,7 @@ class ScriptMachine:
         return effects
 
     def _status_for(self, other: _Other) -> Status:
+        # The total only matters once it is final. Until then it stays 0, so that not every write changes the status.
         written = 0 if self._state == State.RUNNING else other.outgoing.written
         incoming = other.incoming
         return Status(self._incarnation, self._attempt, self._state, written, incoming.received, incoming.limit)

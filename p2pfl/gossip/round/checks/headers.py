@@ -1,15 +1,19 @@
-"""Headers: make sure that no survivor can spoil the sum, before anybody sums.
+"""Checks the headers of the members' uploads before a masked sum, and finds the member that has sent a wrong one.
 
-*Survivors* are the members whose vectors are in the sum. Each has uploaded its vector in masked chunks.
+Each member uploads its vector in chunks, under masks: one *self mask*, made from a secret seed, and one mask for each
+other member, made from their *pair key*. The *survivors* are the members whose vectors are in the sum. Each chunk
+comes with a masked *header*, which has the sender's weight and a count by which a sum shows that no mask is left in
+it. A single wrong header would make the sum impossible to read. So `summation.py` runs this check first:
 
-The header of a chunk says how much its sender weighs, and has a count by which a sum shows that no mask is left in it.
-A single wrong header would make the sum impossible to read. So each member signs its masked headers beside its
-commitments. Once the masks are known, everybody adds up the survivors' headers. If that sum is impossible, the members
-open the masks of the headers, and only those: the keys are derived from the pair keys, and match the commitments in the
-deals. That shows whose header is wrong. The others vote for the survivors without it, reveal what takes the masks off
-their sum, and go on with the uploads that are already there.
+1. Each member has signed its masked headers (`Headers`). Once the masks of the sum are known, everybody adds up the
+   survivors' headers. Usually that total is possible, and the check is over.
+2. Otherwise each member publishes an `Opening`: the keys of its header masks. These are derived from the pair keys, and
+   do not unmask the vectors. They must match the commitments that the member has signed earlier, in its `Deal`.
+3. Everybody unmasks each survivor's headers, accuses those whose headers are impossible, and votes for a sum without
+   them (`SecondVote`). The uploads of the others are used as they are.
 
-An opened header shows its sender's weight, loss and number of steps. That happens once for each liar.
+Members are named by their numbers (`who`). An opened header shows its sender's weight, loss and number of steps. That
+happens once for each liar.
 """
 
 from collections.abc import Mapping, Sequence
@@ -38,27 +42,33 @@ class _OpenedPair(NamedTuple):
 
 
 class HeaderCheck:
-    """A step between unmasking and summing, under masks and with `averaging.protection`.
+    """The check for one set of survivors. It runs only for masked sums with `averaging.protection`.
 
-    Attributes:
-        are_right: whether the sum of the survivors' headers is possible, so that their chunks may be summed.
+    Args:
+        context: this peer's state of the round, with all signed statements that it has received.
+        certificate: the survivors that the members have voted for, and the session (`enrolled`) with all its members.
+        secrets: this peer's keys, and what recovers those of others from their statements.
     """
 
     def __init__(self, context: Context, certificate: Certificate, secrets: Secrets) -> None:
         self.context = context
         self.certificate = certificate
         self.enrolled = certificate.enrolled
-        self.are_right = False
-        self._are_summed = False
-        """Whether `are_right` is computed; that happens once."""
-        self._masks = secrets.terms_of(certificate.enrolled.base)
+        self._is_total_possible: bool | None = None
+        """The result of step 1; None until the headers of all survivors are here."""
+        self._mask_terms = secrets.terms_of(certificate.enrolled.base)
         self._secrets = secrets
 
+    @property
+    def are_right(self) -> bool:
+        """Whether the headers have passed the check, so that the survivors' chunks may be summed."""
+        return bool(self._is_total_possible)
+
     def advance(self, masks: Sequence[Mask]) -> list[Effect]:
-        """Check the headers; if their sum is impossible, find out who sent a wrong one, and vote to go on without it.
+        """Take the steps that the statements received so far allow. Call it again when more have arrived.
 
         Args:
-            masks: to take off the survivors' sum.
+            masks: those that must be taken off the survivors' sum.
         """
         context = self.context
         session = self.enrolled.id
@@ -66,24 +76,24 @@ class HeaderCheck:
         headers = context.statements.of(Headers, session)
         if self.are_right or not headers.keys() >= set(survivors):
             return []
-        if not self._are_summed:
-            self._are_summed = True
-            self.are_right = self._is_sum_possible([headers[who] for who in survivors], masks)
+        if self._is_total_possible is None:
+            self._is_total_possible = self._is_sum_possible([headers[who] for who in survivors], masks)
         if self.are_right:
             return []
         effects: list[Effect] = []
-        if context.terms.me not in context.statements.of(Opening, session):
+        has_opened = context.terms.me in context.statements.of(Opening, session)
+        if not has_opened:
             effects += context.publish(self._secrets.open_headers())
-            # A member may have signed other headers for others.
+            # Pass on all signed headers, in case a liar has sent different ones to different members.
             effects += context.show((Headers,), session, context.terms.group)
         return effects + self._judge(headers)
 
     def _is_sum_possible(self, headers: Sequence[Headers], masks: Sequence[Mask]) -> bool:
+        """Return whether each survivor has one header for each chunk, and all their unmasked totals can be read."""
         terms = self.context.terms
         members = len(self.enrolled.members)
-        layout = Layout(terms.parameters, len(self.enrolled.aggregators), self._masks.bits)
-        masker = Masker(self._masks.suite, masks)
-        # Spoiled sum: a survivor signs too few or too many headers.
+        layout = Layout(terms.parameters, len(self.enrolled.aggregators), self._mask_terms.bits)
+        masker = Masker(self._mask_terms.suite, masks)
         if any(len(each.headers) != layout.chunks for each in headers):
             return False
         for chunk in range(layout.chunks):
@@ -98,15 +108,13 @@ class HeaderCheck:
         return True
 
     def _judge(self, headers: Mapping[int, Headers]) -> list[Effect]:
-        """Find the wrong headers, once all masks between members are open, and vote for the survivors without them.
-
-        Everybody waits for all masks, so that all find the same.
-        """
+        """Take step 3, but only once all header masks are known, so that all members accuse the same survivors."""
         context = self.context
         session = self.enrolled.id
         survivors = self.certificate.survivors
         if context.terms.me in context.statements.of(SecondVote, session):
             return []
+        # To unmask the sum, each survivor has revealed its seed, or the others have returned their shares of it.
         reveals, returned = context.revealed(self.certificate)
         opened = self._opened_pairs()
         seeds = {who: self._secrets.seed_of(who, reveals, returned) for who in survivors}
@@ -126,16 +134,18 @@ class HeaderCheck:
         deals = context.statements.of(Deal, session)
         opened: dict[tuple[int, int], _OpenedPair] = {}
         for who, opening in context.statements.of(Opening, session).items():
-            # Framing: an opening counts only from its owner, and only as far as it matches the owner's commitments.
-            if opening.owner == who and who in deals:  # others of the group may sign one, too
+            # Accusers sign openings about others, too. But false keys would make honest headers look impossible, so
+            # only a member's own opening counts here, and `opened_keys` keeps only the keys that match its deal.
+            if opening.owner == who and who in deals:
                 for other, key in opened_keys(setting, deals[who], opening).items():
                     digest = opening.key_digests[self.enrolled.members.index(other)]
                     opened[who, other] = opened[other, who] = _OpenedPair(key, digest)
-        # Members that are not in the sum may be dead. But the keys that the survivors share with them are revealed.
+        # Members that are not in the sum may be dead, and open nothing. But their pair keys with the survivors were
+        # revealed to unmask the sum, and the header keys follow from these.
         reveals, returned = context.revealed(self.certificate)
         pair_keys = self._secrets.dropped_keys(self.certificate.survivors, reveals, returned) or {}
         for pair, key in pair_keys.items():
-            opened[pair] = _OpenedPair(setting.header_key(key), self._masks.suite.hash(key))
+            opened[pair] = _OpenedPair(setting.header_key(key), self._mask_terms.suite.hash(key))
         return opened
 
     def _accuse_if_impossible(
@@ -144,7 +154,7 @@ class HeaderCheck:
         """Accuse a survivor if its headers are impossible without their masks. `seed` is that of its self mask."""
         members = self.enrolled.members
         keys = {other: opened[who, other].header_key for other in members if other != who}
-        if is_possible(self.enrolled, self._masks, who, headers, seed, keys):
+        if is_possible(self.enrolled, self._mask_terms, who, headers, seed, keys):
             return
         pairs = [opened.get((who, other), _OpenedPair(b"", b"")) for other in members]  # It has none with itself.
         header_keys = tuple(pair.header_key for pair in pairs)
@@ -153,6 +163,7 @@ class HeaderCheck:
         self.context.accuse(self._proof(who, self.context.sign(opening)))
 
     def _proof(self, who: int, opening: Statement) -> tuple[Statement, ...]:
+        """Return the signed statements with which any other member can repeat the check of this survivor."""
         statements = self.context.statements
         session = self.enrolled.id
         signed = [statements.signed(kind, session)[who] for kind in (Deal, Headers)]
