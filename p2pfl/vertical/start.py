@@ -1,8 +1,13 @@
-"""How a joint regression or scorecard builds on `alone`, the model on the label holder's columns.
+"""How a joint regression or scorecard builds on `alone`, the model that the label holder has fitted by itself.
 
-`alone` has learned from all the label holder's people, and the common ones may be few. So they do not teach its weights
-anew. They are fitted twice, without the partners' scores and with them, and `alone` is corrected by the difference.
+`alone` has learned from all the label holder's people. A joint model can only be fitted on the *common* people, whom
+the partners know too, and these may be few. New weights from them alone would be worse than those of `alone`. So two
+models are fitted on the common people, one without the partners' scores and one with them, and the joint model gets
+
+    weights of `alone` + (weights with partners - weights without partners)
+
 Both fits have the same chance errors, so these mostly cancel. If all people are common, the result is the second fit.
+`start_from` makes the first fit, `Start.fit_with` the second, and `Start.own_part` applies the formula.
 """
 
 from dataclasses import dataclass
@@ -15,9 +20,9 @@ from p2pfl.vertical.newton import Targets, fit, linear_of, with_ones
 from p2pfl.vertical.sample import Sample
 
 PEOPLE_FOR_A_WEIGHT = 20
-"""So many common people for each input of `alone` suffice to correct each of its weights."""
+"""With so many common people for each input of `alone`, its weights are corrected one by one."""
 ENOUGH_SHARE = 0.5
-"""So does this share of the label holder's people, however many inputs there are."""
+"""They are also corrected one by one if this share of the label holder's people is common."""
 
 
 @dataclass(frozen=True)
@@ -27,10 +32,10 @@ class Start:
     Attributes:
         alone: the model to correct.
         x: the label holder's columns, [columns, rows].
-        targets: of these rows.
-        matrix: the regressors of the label holder, [regressors, rows]. After a row of ones, they are all inputs of
-            `alone`, or for few people only its standardized margin.
-        effects: [inputs of `alone`, regressors after the ones]: what each regressor means in the weights of `alone`.
+        targets: the labels and sample weights of these rows.
+        matrix: the label holder's regressors in both fits, [regressors, rows]. The first is all ones, for the
+            intercept. The others are the inputs of `alone`; or, with few people, only its standardized prediction.
+        effects: converts slopes of these regressors into weights of `alone`, [inputs of `alone`, regressors - 1].
         weights: of the fit without partners, [regressors].
         residuals: of that fit, [rows].
     """
@@ -44,7 +49,11 @@ class Start:
     residuals: Array
 
     def fit_with(self, scores: Array, weights: Array) -> tuple[Array, Array]:
-        """Fit on the regressors and `scores` [scores, rows], from these first weights. Return as `newton.fit` does."""
+        """Fit on the regressors and the partners' `scores` [scores, rows], beginning the search at `weights`.
+
+        Returns:
+            The weights [regressors + scores], and the residuals [rows].
+        """
         return fit(with_ones(self.matrix[1:], scores), self.targets, weights)
 
     def own_part(self, weights: Array, from_partners: Array) -> Linear:
@@ -54,10 +63,11 @@ class Start:
             weights: from `fit_with`.
             from_partners: what the partners' scores add to the margins of that fit, [rows].
         """
-        difference = (weights[: len(self.weights)] - self.weights)[1:]
+        slopes = slice(1, len(self.weights))  # without the intercept, and without the weights of the partners' scores
+        difference = weights[slopes] - self.weights[slopes]
         corrected = np.array(self.alone.weights) + self.effects @ difference
         part = linear_of(self.alone.inputs, np.append(self.alone.intercept, corrected))
-        # The common people may be better or worse than the others, and the joint model scores only such people.
+        # The joint model scores only common people, whose mean target may differ from that of the others.
         return with_fitted_constant(part, self.x, self.targets, from_partners)
 
 
@@ -75,7 +85,7 @@ def start_from(alone: Linear, alone_people: int, sample: Sample) -> Start:
     if people >= min(PEOPLE_FOR_A_WEIGHT * len(alone.inputs), ENOUGH_SHARE * alone_people):
         matrix = with_ones(matrix_of(alone.inputs, x))
         effects = np.eye(len(alone.inputs))
-    else:
+    else:  # Too few people to correct each weight, so all weights get one common factor.
         margins = alone.of(x)
         deviation = float(margins.std()) or 1.0
         matrix = with_ones((margins - margins.mean())[None] / deviation)

@@ -1,7 +1,13 @@
-"""What a tree needs of both members' columns: for each question a sum over the rows, and the rows' answers to one.
+"""The two things that `tree.py` needs of the members' columns to grow a tree on secret shares.
 
-*Rows* are the label holder's. It may have several for an id, where a partner has one; `Duplicates` carries shared
-values between the two. Questions are numbered across both members, the label holder's first.
+The label holder and one partner each have candidate splits of their own columns, called *questions*, such as
+"age >= 40?" (`questions.py`). Neither sees the other's. Questions are numbered across both, the label holder's first.
+
+* To choose a question, a tree needs for each one the sum of shared gradients over one of its sides: `side_sums`.
+* To split its nodes, it needs all rows' answers to the chosen question: `answers_to`.
+
+*Rows* are the label holder's. It may have several for an id, where a partner has one; `Duplicates` converts shared
+values between one for each row and one for each id. A member is named by its *place*, `HOLDER` or `PARTNER`.
 """
 
 from dataclasses import dataclass
@@ -21,10 +27,13 @@ from p2pfl.vertical.shares.words import select, times
 
 
 class Sizes(NamedTuple):
-    """What both members of a turn know. Of all rows, those in training come first.
+    """The sizes that both members know.
 
     Attributes:
-        run_lengths: `Candidates.run_lengths` of the label holder, and of the partner.
+        rows: the number of all rows. Those in training come first, and the held-out ones follow.
+        training_rows: the number of rows in training.
+        run_lengths: for each member by its place, the number of questions in each of its runs. A *run* is a list of
+            questions that belong together, such as the rising cuts of one column.
     """
 
     rows: int
@@ -40,15 +49,15 @@ class Answers(NamedTuple):
     """The rows' answers to one question, 1 for yes.
 
     Attributes:
-        owner: the member that knows them; None if they are shared.
-        flags: uint8 [rows]. At a member that is not the owner, only their shape counts.
+        owner: the place of the member that knows them in the clear; None if they are secret-shared.
+        flags: uint8 [rows]: the answers, or shares of them. If the other member is the owner, they are a placeholder.
     """
 
     owner: int | None
     flags: Array
 
     def where_yes(self, party: Party, x: Array) -> Circuit[Array]:
-        """Return shared words [n, ...] of the first n rows, with zeros for those that say no: one round."""
+        """Return `x`, shared values [n, ...] of the first n rows, with zeros in the rows that say no: one round."""
         flags = self.flags[: len(x)]
         if self.owner is None:
             return select(party, flags, x)
@@ -57,14 +66,14 @@ class Answers(NamedTuple):
 
 @dataclass(frozen=True)
 class Columns:
-    """One member's side of both members' columns in a turn.
+    """One member's handle on both members' columns. `columns_of` makes it.
 
     Attributes:
         candidates: this member's questions.
-        factors: `factors_of` these questions.
-        matrices: each member's `Candidates.matrix`, by its place.
-        duplicates: between all ids and all rows.
-        training_duplicates: between those in training.
+        factors: for each of these, the number by which `tree.py` multiplies its score.
+        matrices: for each member by its place, what multiplies its private `Candidates.matrix` with shared vectors.
+        duplicates: converts between all ids and all rows.
+        training_duplicates: converts between the ids and the rows in training.
     """
 
     party: Party
@@ -76,36 +85,41 @@ class Columns:
     training_duplicates: Duplicates
 
     def side_sums(self, vectors: Array) -> Circuit[Array]:
-        """Return for each question the sums over its smaller side, up to their sign, with the error of the product.
+        """Return for each question the shared sums of `vectors` over the rows on its smaller side.
 
-        `vectors` are shared uint32 [rows in training, ...], and the result is [questions, ...].
+        `vectors` are shared uint32 [rows in training, ...], and the result is [questions, ...]. A sum is negated if the
+        smaller side says no, which does not matter to a score. It has the small error of an encrypted product.
         """
         by_row = vectors.reshape(len(vectors), -1)
         by_id = yield from self.training_duplicates.gather(self.party, by_row)
         products = yield from together(self.matrices[HOLDER].times(by_row), self.matrices[PARTNER].times(by_id))
+        # The products are the differences between the sums of successive questions in a run, so add them up again.
         lengths = np.array([*self.sizes.run_lengths[HOLDER], *self.sizes.run_lengths[PARTNER]])
         return sums_to_end_of_run(np.concatenate(products), lengths).reshape(-1, *vectors.shape[1:])
 
     def answers_to(self, owner: int, question: Question | None) -> Circuit[Answers]:
-        """Return all rows' answers to a question, which is None at the member that does not own it."""
+        """Return all rows' answers to a question of the member `owner`. The other member passes None for it."""
         x = self.candidates.x
         has_duplicates = self.duplicates.rows > self.duplicates.people
         length = self.sizes.rows if owner == HOLDER else self.duplicates.people
         flags = np.zeros(length, np.uint8) if question is None else question.of(x).astype(np.uint8)
         if owner == HOLDER or not has_duplicates:
             return Answers(owner, flags)
-        # The partner must not learn whose the rows are, so nobody knows their answers.
+        # The partner has an answer for each id, and only the label holder may know which rows an id has. So the
+        # answers are copied to the rows as shares.
         shared_flags = yield from self.duplicates.spread_flags(self.party, PARTNER, flags)
         return Answers(None, shared_flags)
 
 
 def columns_of(party: Party, sizes: Sizes, sample: Sample, candidates: Candidates) -> Circuit[Columns]:
-    """Exchange the hints for both members' matrices. `sample` and `candidates` are this member's."""
+    """Prepare the encrypted products with both members' matrices. `sample` and `candidates` are this member's."""
     own_matrix = candidates.matrix()
     matrices = []
     for owner, length in ((HOLDER, sizes.training_rows), (PARTNER, sample.training_ids)):
         matrix = own_matrix if owner == party.place else None
-        matrices.append((yield from hinted_matrix(party, owner, matrix, (sizes.questions_of(owner), length))))
+        shape = (sizes.questions_of(owner), length)
+        hinted = yield from hinted_matrix(party, owner, matrix, shape)
+        matrices.append(hinted)
     id_of_row = sample.id_of_row if party.is_holder else None
     id_of_training_row = sample.id_of_row[sample.training] if party.is_holder else None
     return Columns(
@@ -120,7 +134,10 @@ def columns_of(party: Party, sizes: Sizes, sample: Sample, candidates: Candidate
 
 
 def sums_to_end_of_run(values: Array, run_lengths: Array) -> Array:
-    """Return for each of `values` [questions, k] the sum of itself and those after it in its run."""
+    """Return for each of `values` [questions, k] the sum of itself and those after it in its run.
+
+    For example, the values 1, 2, 3, 4, 5 in runs of the lengths 3 and 2 give 6, 5, 3, 9, 5.
+    """
     running = np.cumsum(values, axis=0, dtype=values.dtype)
     last_of_run = np.repeat(np.cumsum(run_lengths) - 1, run_lengths)
     return np.asarray(running[last_of_run] - running + values)

@@ -1,9 +1,14 @@
-"""The scripts of the label holder and of a partner for joint trees.
+"""Trains boosted trees in a vertical job: `lead` is the label holder's side, and `follow` a partner's.
 
-1. Each partner sends its `Offer`, and gets the label holder's `Plan` (`plan.py`).
-2. The label holder takes one turn with each partner, in the order of their names (`turn.py`). After its turn, a partner
-   hands its shares of the rows' sums of leaves to the next one, so that the next trees continue these.
-3. If all partners consent, each opens its turn right after it (`opened.py`). Otherwise each member keeps its shares.
+Both are *scripts*: generators that yield what to send, receive and compute (`gossip/vertical/script.py`). The trees are
+grown on secret shares between two members at a time. Their candidate splits are called *questions*.
+
+1. Each partner sends an `Offer` with the sizes of its questions, and gets the label holder's `Plan` (`plan.py`).
+2. The label holder takes one *turn* with each partner, in the order of their names: the two grow trees (`turn.py`).
+   Each row's sum of the leaves so far (`joint_sums`) stays secret-shared. After its turn, a partner hands its shares of
+   these sums to the next partner, so that the next trees continue the boosting.
+3. If all partners consent, the leaves of each turn are revealed (*opened*) to the label holder, which so gets an
+   ordinary model (`opened.py`). Otherwise each member keeps its shares of the leaves.
 """
 
 from dataclasses import replace
@@ -14,9 +19,9 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical.joint_trees.losses import Targets
-from p2pfl.vertical.joint_trees.opened import distinct_questions, open_model, see_turn, show_turn
+from p2pfl.vertical.joint_trees.opened import OpenTurn, distinct_questions, open_model, see_turn, show_turn
 from p2pfl.vertical.joint_trees.plan import Offer, Plan, verify_plan
-from p2pfl.vertical.joint_trees.questions import MAX_CUTS, best_candidates, candidates_of
+from p2pfl.vertical.joint_trees.questions import MAX_CUTS, Candidates, best_candidates, candidates_of
 from p2pfl.vertical.joint_trees.turn import Grown, Inputs, take_turn
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
 from p2pfl.vertical.models import Question, SharedTrees, Trees, Turn
@@ -28,8 +33,10 @@ from p2pfl.vertical.terms import MAX_OPEN_CUTS
 from p2pfl.vertical.trees import constant_model
 
 NEARLY_ALL = 0.9
-"""If this share of the label holder's people is common, joint trees may start anew. Its own trees know little more
-then, and have spent their fit on its columns: continuing them lost 0.005 AUC on average over six real tables."""
+"""If the partner knows this share of the label holder's people, joint trees may start from a constant.
+
+The trees that the label holder has grown alone have then seen hardly more people, and they chose their splits without
+the partner's columns. Continuing them lost 0.005 AUC on average over six real tables."""
 UNEVEN_WEIGHTS = 32
 """If the largest sample weight is so many times the mean, a note says that the others are rounded coarsely."""
 
@@ -40,7 +47,7 @@ class PartnerTrees(NamedTuple):
     Attributes:
         turn: its part of the trees; None if their leaves were opened.
         questions: its distinct questions that the trees ask.
-        usable_columns: the places of its columns about which they could have asked.
+        usable_columns: the indices of its columns that have at least one question.
     """
 
     turn: Turn | None
@@ -51,42 +58,40 @@ class PartnerTrees(NamedTuple):
 def lead(
     side: Side, sample: Sample, names: list[str], alone: Trees, alone_people: int, *, is_thinned: bool = False
 ) -> Script[Joint]:
-    """Train as the label holder, whose columns have these `names`.
+    """Train as the label holder.
 
-    `alone` was trained on `alone_people`. `sample` has at most `losses.MAX_ROWS`, because it `is_thinned` if need be.
+    Args:
+        side: this member in the job.
+        sample: its rows of the people that all members know; at most `losses.MAX_ROWS`.
+        names: the names of its columns.
+        alone: the trees that it has grown on its own columns. The joint trees usually continue them.
+        alone_people: the number of people on which `alone` was trained.
+        is_thinned: whether rows were dropped from `sample` to keep within that limit.
 
     Raises:
         RoundFailed: it has too many held-out rows.
         Malformed: a partner breaks the protocol.
     """
-    candidates, left_out = yield from computed(
+    candidates, columns_left_out = yield from computed(
         best_candidates, sample, OWN_BIN_ROWS, alone.gains(), text="preparing the columns"
     )
     plan, offers = yield from _announce_plan(side, sample, candidates.run_lengths)
-    sees_whole_table = not is_thinned and not left_out
+    sees_whole_table = not is_thinned and not columns_left_out
     starts_anew = sees_whole_table and _may_start_anew(sample, offers, alone_people)
     start = constant_model(sample, names) if starts_anew else alone
     start_margins = yield from computed(start.of, sample.x)
     targets = Targets.of(sample, start_margins)
-    yield from computed(side.before_scores)
+    yield from computed(side.before_scores)  # The last check of whether this member may take part; it raises if not.
 
-    grown: dict[str, Grown] = {}
-    open_turns = {}
-    joint_sums = np.zeros(plan.rows, np.uint32)
-    for place, (partner, offer) in enumerate(offers.items()):
-        session = yield from start_session(side, partner)
-        inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
-        grown[partner] = yield from take_turn(side, session, inputs)
-        joint_sums = grown[partner].joint_sums
-        if plan.opens_leaves:
-            open_turns[partner] = yield from see_turn(session, partner, grown[partner].turn, sample)
+    grown, open_turns = yield from _take_turns(side, sample, plan, offers, candidates, targets)
 
     shared = SharedTrees(start=start, unit=targets.unit, turns={name: each.turn for name, each in grown.items()})
+    # The report judges each partner by the predictions for the held-out rows before and after its turn.
     scores = {partner: shared.scores_of(np.asarray(each.held_out_sums)) for partner, each in grown.items()}
     before, after = _margins_around_turns(start_margins[sample.held_out], scores)
     notes = (
         *_notes_on_turns(offers, shared.turns),
-        *_notes_on_columns(side, len(names), left_out),
+        *_notes_on_columns(side, len(names), columns_left_out),
         *_notes_on_weights(sample),
     )
     kept = {partner: len(turn.leaves) for partner, turn in shared.turns.items()}
@@ -95,6 +100,42 @@ def lead(
         return joint
     model = yield from computed(open_model, start, len(names), open_turns, targets.unit)
     return replace(joint, model=model, given={partner: turn.given for partner, turn in open_turns.items()})
+
+
+def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees]:
+    """Train as a partner, which `consents` to open leaves or not.
+
+    Raises:
+        RoundFailed: this member has too many columns, or the label holder too many held-out rows.
+        Malformed: the label holder breaks the protocol.
+    """
+    holder = side.terms.holder
+    max_cuts = MAX_OPEN_CUTS if consents else MAX_CUTS
+    candidates = yield from computed(candidates_of, sample, BIN_PEOPLE, max_cuts, text="preparing the columns")
+    offer = Offer(run_lengths=candidates.run_lengths, consents=consents)
+    yield send_message(holder, offer)
+    plan = yield from receive_message(holder, Plan)
+    verify_plan(plan, offer, sample, side.terms)
+    yield from computed(side.before_scores)  # The last check of whether this member may take part; it raises if not.
+
+    place = side.partners.index(side.name)
+    joint_sums = np.zeros(plan.rows, np.uint32)
+    if place > 0:
+        earlier = side.partners[place - 1]
+        yield from computed(lambda: None, text=f"waiting for the turn of {earlier} to end")
+        joint_sums = yield from receive_array(earlier, "<u4", plan.rows)
+    session = yield from start_session(side, holder)
+    targets = Targets.unknown(plan.is_logistic, plan.rows, plan.training_rows)
+    inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
+    grown = yield from take_turn(side, session, inputs)
+    if place + 1 < len(side.partners):
+        yield send_array(side.partners[place + 1], grown.joint_sums, "<u4")
+
+    usable_columns = {question.column for question in candidates.questions}
+    if plan.opens_leaves:
+        questions = yield from show_turn(session, holder, grown.turn, sample)
+        return PartnerTrees(None, questions, usable_columns)
+    return PartnerTrees(grown.turn, distinct_questions(grown.turn), usable_columns)
 
 
 def _announce_plan(side: Side, sample: Sample, run_lengths: tuple[int, ...]) -> Script[tuple[Plan, dict[str, Offer]]]:
@@ -119,21 +160,46 @@ def _announce_plan(side: Side, sample: Sample, run_lengths: tuple[int, ...]) -> 
 def _may_start_anew(sample: Sample, offers: dict[str, Offer], alone_people: int) -> bool:
     """Return whether the joint trees may start from a constant, and not from those that were grown alone.
 
-    With several partners they never do: the later turns would be credited with what its own columns tell.
+    With several partners they never do: later partners would get credit for what the label holder's columns tell.
     """
     first_offer, *later_offers = offers.values()
     are_nearly_all_common = sample.people_in(sample.training) >= NEARLY_ALL * alone_people
-    return are_nearly_all_common and bool(first_offer.run_lengths) and not later_offers
+    partner_has_questions = bool(first_offer.run_lengths)
+    return are_nearly_all_common and partner_has_questions and not later_offers
+
+
+def _take_turns(
+    side: Side, sample: Sample, plan: Plan, offers: dict[str, Offer], candidates: Candidates, targets: Targets
+) -> Script[tuple[dict[str, Grown], dict[str, OpenTurn]]]:
+    """Grow trees with one partner after the other.
+
+    Returns:
+        By partner, the label holder's shares of the trees; and the opened trees, if the plan opens the leaves.
+    """
+    grown: dict[str, Grown] = {}
+    open_turns = {}
+    joint_sums = np.zeros(plan.rows, np.uint32)
+    for place, (partner, offer) in enumerate(offers.items()):
+        session = yield from start_session(side, partner)
+        inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
+        grown[partner] = yield from take_turn(side, session, inputs)
+        joint_sums = grown[partner].joint_sums
+        if plan.opens_leaves:
+            open_turns[partner] = yield from see_turn(session, partner, grown[partner].turn, sample)
+    return grown, open_turns
 
 
 def _margins_around_turns(start: Array, scores: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Return by partner the held-out margins before its turn, and after it."""
+    """Return by partner the held-out margins before its turn, and after it.
+
+    `start` are the margins before all turns, [rows], and `scores` has what each turn adds to them, [1, rows].
+    """
     before: dict[str, Array] = {}
     after: dict[str, Array] = {}
     margins = start
-    for partner, (of_turn,) in scores.items():
+    for partner, (added,) in scores.items():
         before[partner] = margins
-        margins = margins + of_turn
+        margins = margins + added
         after[partner] = margins
     return before, after
 
@@ -174,39 +240,3 @@ def _notes_on_weights(sample: Sample) -> list[str]:
         f"the largest sample weight is {largest:,.0f} times the mean, and joint trees round the others at random to "
         "127ths of it; cap the weights for a finer model"
     ]
-
-
-def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees]:
-    """Train as a partner, which `consents` to open leaves or not.
-
-    Raises:
-        RoundFailed: this member has too many columns, or the label holder too many held-out rows.
-        Malformed: the label holder breaks the protocol.
-    """
-    holder = side.terms.holder
-    max_cuts = MAX_OPEN_CUTS if consents else MAX_CUTS
-    candidates = yield from computed(candidates_of, sample, BIN_PEOPLE, max_cuts, text="preparing the columns")
-    offer = Offer(run_lengths=candidates.run_lengths, consents=consents)
-    yield send_message(holder, offer)
-    plan = yield from receive_message(holder, Plan)
-    verify_plan(plan, offer, sample, side.terms)
-    yield from computed(side.before_scores)
-
-    place = side.partners.index(side.name)
-    joint_sums = np.zeros(plan.rows, np.uint32)
-    if place > 0:
-        earlier = side.partners[place - 1]
-        yield from computed(lambda: None, text=f"waiting for the turn of {earlier} to end")
-        joint_sums = yield from receive_array(earlier, "<u4", plan.rows)
-    session = yield from start_session(side, holder)
-    targets = Targets.unknown(plan.is_logistic, plan.rows, plan.training_rows)
-    inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
-    grown = yield from take_turn(side, session, inputs)
-    if place + 1 < len(side.partners):
-        yield send_array(side.partners[place + 1], grown.joint_sums, "<u4")
-
-    usable_columns = {question.column for question in candidates.questions}
-    if plan.opens_leaves:
-        questions = yield from show_turn(session, holder, grown.turn, sample)
-        return PartnerTrees(None, questions, usable_columns)
-    return PartnerTrees(grown.turn, distinct_questions(grown.turn), usable_columns)

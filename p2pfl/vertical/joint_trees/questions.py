@@ -1,4 +1,7 @@
-"""The yes/no questions that a member may ask about its columns. It makes them by itself, from its rows in training.
+"""The candidate splits of joint trees: yes/no *questions* about one member's columns, such as "age >= 40?".
+
+Each member makes its questions alone, from its rows in training. Only questions with enough people on both sides are
+allowed. The trees then choose among the questions of both members on secret shares (`tree.py`).
 
 A *run* is a list of questions of which each "yes" implies "yes" to all before it, such as the rising cuts of a number.
 A level of a category, and "is it missing?", are runs of one question. The other member learns only the runs' lengths.
@@ -17,14 +20,15 @@ from p2pfl.vertical.models import Question
 from p2pfl.vertical.sample import Sample
 
 MAX_CUTS = 31
-"""Of a number. With 15, trees lost 0.002 AUC on average over six real tables, and 0.01 on one of hormones."""
+"""The most cuts of one column. With 15, trees lost 0.002 AUC on average over six real tables, and 0.01 on one."""
 MAX_QUESTIONS = 32_768
-"""Of a member. Its hint has 16 kB for each, so the other member keeps at most 512 MiB for it."""
+"""The most questions of a member. For the encrypted product the other member keeps 16 kB for each: 512 MiB in all."""
 MAX_CELLS = 100_000_000
 """The most rows times columns of a member: 2 GB, at 20 bytes each."""
 FACTOR_BITS = 8
+"""The bits of a factor; see `factors_of`."""
 FACTOR_UNIT = 16
-"""A question's factor is so much over the deviation of its answers, up to what `FACTOR_BITS` can hold."""
+"""Factors are multiplied by this before they are rounded to whole numbers."""
 ABOVE_ALL_NUMBERS = float(np.finfo(np.float32).max)
 
 
@@ -33,7 +37,7 @@ class Candidates:
     """A member's questions.
 
     Attributes:
-        runs: of questions. A question's *number* is its place when the runs stand one after the other.
+        runs: the questions, in runs. A question's *number* is its index when all runs are concatenated.
         x: the member's rows, [columns, rows]; those in training come first.
         training_rows: how many these are.
     """
@@ -59,10 +63,11 @@ class Candidates:
         return np.array([question.of(x).mean() for question in self.questions])
 
     def matrix(self) -> scipy.sparse.csr_array:
-        """Return int8 [questions, rows in training], whose lines add up to each question's `_smaller_side`.
+        """Return each question's `_smaller_side` in a sparse form, int8 [questions, rows in training].
 
-        A question's line is its smaller side less that of the next question in its run. So most of the matrix is 0,
-        and a question's smaller side is the sum of the lines from its own to the end of its run.
+        For each question, the matrix holds its smaller side minus that of the next question in its run. Successive cuts
+        differ only in the rows between them, so most entries are 0. To get a question's smaller side back, add up the
+        matrix from that question to the end of its run.
         """
         x = self.x[:, : self.training_rows]
         blocks = [scipy.sparse.csr_array((0, self.training_rows), dtype=np.int8)]  # There may be no run.
@@ -74,23 +79,27 @@ class Candidates:
 
 
 def _smaller_side(answers: Array) -> Array:
-    """Return int8 [rows]: 1 for the rows that say yes; or, if these are the most, -1 for those that say no.
+    """Mark the rows that give the rarer answer, int8 [rows]: with 1 if that is yes, or -1 if it is no. Others get 0.
 
-    A score takes the size of a sum over either side. Over the larger one, the rounding of a node's step would count.
+    A question's score is the absolute value of a sum of residuals over one side. A node's residuals add up to about 0,
+    so either side would do. But each row adds a rounding error, which is why the side with fewer rows is taken.
     """
     flags = answers.astype(np.int8)
     return flags - 1 if answers.mean() > 0.5 else flags
 
 
 def factors_of(yes_shares: Array) -> Array:
-    """Return the factor of each question's score, as whole numbers. They let even and uneven questions compete."""
+    """Return the whole number by which each question's score is multiplied: the inverse deviation of its answers.
+
+    Without it, a question that splits off few rows would have a small sum, and could not compete with an even split.
+    """
     deviations = np.sqrt(yes_shares * (1 - yes_shares))
     factors = np.rint(FACTOR_UNIT / deviations).clip(max=2**FACTOR_BITS - 1)
     return np.asarray(factors, np.int64)
 
 
 def candidates_of(sample: Sample, min_people: int, max_cuts: int = MAX_CUTS) -> Candidates:
-    """Return a partner's questions. Each has `min_people` on both sides, and so many lie between two cuts of a number.
+    """Return a partner's questions. At least `min_people` are on each side of one, and between two cuts of a number.
 
     Raises:
         RoundFailed: the partner has too many columns.
@@ -112,8 +121,9 @@ def candidates_of(sample: Sample, min_people: int, max_cuts: int = MAX_CUTS) -> 
 def best_candidates(sample: Sample, min_people: int, gains: Array) -> tuple[Candidates, int]:
     """Return the label holder's questions, and for how many of its columns there was no room.
 
-    It takes columns in the order of their `gains` [columns] in its own trees, while they fit into `MAX_CELLS` and
-    `MAX_QUESTIONS`. The others are not lost, since the joint trees continue those trees.
+    `gains` [columns] says how useful each column was in the trees that the label holder has grown alone. Columns are
+    taken in that order, while they fit into `MAX_CELLS` and `MAX_QUESTIONS`. The others still count, since the joint
+    trees are added to those that were grown alone.
     """
     training_rows = sample.training.stop
     person_of_row = sample.persons_in(sample.training)
@@ -143,10 +153,11 @@ def _runs_of_column(
 def _runs_of_number(
     column: int, values: Array, person_of_row: Array, min_people: int, max_cuts: int
 ) -> list[list[Question]]:
-    """Return a run of cuts, to which missing values say no, and one that asks for these. They are a scorecard's."""
+    """Return up to two runs: the cuts, to which a missing value says no, and the question whether it is missing."""
     as_compared = values.astype(np.float32).astype(float)  # A question compares float32, so its cut must be one.
+    # The binning of scorecards chooses the cuts. It gets a table of this one column, which as a number has 0 levels.
     inputs = inputs_of(as_compared[None], [0], min_people, max_cuts, person_of_row)
-    cuts = [each.at for each in inputs if each.kind == "from"]
+    cuts = [each.at for each in inputs if each.kind == "from"]  # Such an input means "value >= at".
     runs = []
     if cuts:
         runs.append([Question(column=column, at=cut, is_level=False, if_missing=False) for cut in cuts])

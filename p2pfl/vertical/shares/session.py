@@ -1,8 +1,15 @@
-"""Runs circuits on shares inside a vertical script (`gossip/vertical/script.py`).
+"""Runs computations on secret shares between the label holder and one partner of a vertical job.
 
-A *session* is one attempt of the engine between the label holder and one partner. It begins with a key agreement and
-the base transfers, and then runs any number of circuits. Shares from one circuit may go into the next, and between two
-circuits the script may send messages of its own. Nothing of a session is stored, so a restart draws every secret anew.
+Two kinds of generators meet here. A *script* (`gossip/vertical/script.py`) is a member's side of the whole job, and
+yields steps such as sending bytes. A *circuit* is a computation on shares, and yields *gates*, which the `Engine`
+carries out with the other member. A `Session` lets a script run circuits:
+
+    session = yield from start_session(side, other)
+    result = yield from session.run(circuit)
+
+A session begins with a key agreement and the base oblivious transfers. Shares from one circuit may go into the next,
+and between two circuits the script may send messages of its own. Nothing of a session is stored, so a restart draws
+every secret anew.
 """
 
 from typing import NamedTuple
@@ -17,7 +24,7 @@ from p2pfl.vertical.side import Side
 
 
 class Opening(NamedTuple):
-    """A kind of value that a session has opened: its name, and the names of the members that have read it."""
+    """Records that a shared value was revealed (*opened*): the name of its gate, and the members that learned it."""
 
     name: str
     readers: tuple[str, ...]
@@ -27,8 +34,8 @@ class Session:
     """One member's side of a session. `start_session` makes it.
 
     Attributes:
-        party: what the operations need of this member.
-        names: of the label holder and the partner, by their places.
+        party: this member, as the operations on shares take it.
+        names: the label holder's name and the partner's, at the indices `HOLDER` and `PARTNER`.
         openings: all that the circuits have opened so far.
     """
 
@@ -45,11 +52,12 @@ class Session:
             RoundFailed: the other member runs another circuit.
         """
         if text:
-            yield Work([lambda: None], text, done, total)
+            yield Work([lambda: None], text, done, total)  # An empty task, only to show the progress.
         return (yield from run_circuit(self._engine, self._with_openings_noted(circuit), self.names))
 
     def _with_openings_noted(self, circuit: Circuit[Result]) -> Circuit[Result]:
-        rounds = in_rounds(circuit)
+        """Return the same circuit, but add each of its `Open` gates to `openings` as it passes."""
+        rounds = in_rounds(circuit)  # Yields the gates of each round, and is sent their results.
         results = None
         while True:
             try:
@@ -74,6 +82,7 @@ def start_session(side: Side, other: str) -> Script[Session]:
     names = (side.name, other) if side.is_holder else (other, side.name)
     context = side.suite.hash(canonical(["p2pfl/vertical-shares/1", side.salt, *names]))
     engine = Engine(roles_at(place), side.suite, context, side.entropy)
-    # A circuit without gates makes the engine agree on its keys. Its chain then holds a new public key of each member.
-    yield from run_circuit(engine, together(), names)
-    return Session(engine, Party(place, side.suite, side.entropy, engine.chain), names)
+    empty_circuit = together()
+    yield from run_circuit(engine, empty_circuit, names)  # Running it makes the engine agree on its keys.
+    salt = engine.chain  # This hash now covers a new public key of each member, so no other session has it.
+    return Session(engine, Party(place, side.suite, side.entropy, salt), names)
