@@ -1,4 +1,9 @@
-"""Runs a study for several tables in one process, with the code and the rules of real members."""
+"""A *rehearsal* runs a study on several tables in one process, as if each table belonged to another member.
+
+It uses the code and the privacy rules of real members, but needs no network and adds their sums in the clear. So users
+can try a study before they propose it. `rehearse` starts from files or data frames, and `rehearse_rows` from rows that
+are read already. Both end in `run_together`, which runs the members' parts, each a generator, in lockstep.
+"""
 
 import hashlib
 import os
@@ -6,14 +11,14 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, StudyMember, SumRequest
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.shares.clear import run_in_clear
 from p2pfl.crypto.shares.gates import Circuit, Gate, Open
-from p2pfl.studies.answer import Answer
+from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.propensity import load_propensity_model
 from p2pfl.studies.rows import OTHER, Rows, first_few
@@ -70,23 +75,29 @@ def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent
             prepared.append(study.prepare(rows))
         except InvalidConfig as error:
             raise InvalidConfig(f"{name}: {error}") from error
-    labels: list[str] = []
-    running = [*map(study.run, rehearsal_members([*tables], study.min_rows, tell), prepared)]
+    labels: list[str] = []  # one for each sum or opening that the members see
+    members = rehearsal_members([*tables], study.min_rows, tell)
+    running = [study.run(member, own) for member, own in zip(members, prepared, strict=True)]
     answers = run_together(running, lambda label, _: labels.append(label))
-    # All members have the same answer, but for the tables about themselves. These are stacked.
     first = answers[0]
-    stacked = []
-    for table in first.tables:
-        if table.is_own:
-            stacked.append(replace(table, rows=[row for answer in answers for row in answer[table.name].rows]))
-        else:
-            stacked.append(table)
     warnings = [
         f"{name}: {warning}."
         for name, own in zip(tables, prepared, strict=True)
         for warning in study.warnings(own.rows)
     ]
-    return replace(first, tables=stacked, notes=[*first.notes, *warnings], members=[*tables], sums=len(labels))
+    notes = [*first.notes, *warnings]
+    return replace(first, tables=_tables_of_all(answers), notes=notes, members=[*tables], sums=len(labels))
+
+
+def _tables_of_all(answers: Sequence[Answer]) -> list[Table]:
+    """Return the tables of the members' answers. Most are equal at all; those about a member itself are stacked."""
+    tables = []
+    for table in answers[0].tables:
+        if table.is_own:
+            tables.append(replace(table, rows=[row for answer in answers for row in answer[table.name].rows]))
+        else:
+            tables.append(table)
+    return tables
 
 
 def rehearse(
@@ -109,9 +120,7 @@ def rehearse(
     Raises:
         InvalidConfig: a table does not fit, or the study has no answer.
     """
-    from p2pfl.studies.drafting import draft  # noqa: PLC0415 - a standing peer reads no tables
-    from p2pfl.studies.files import read_study_rows  # noqa: PLC0415
-    from p2pfl.studies.noisy.rehearsal import rehearse_noisy  # noqa: PLC0415
+    from p2pfl.studies.noisy.rehearsal import rehearse_noisy  # noqa: PLC0415 - a standing peer reads no tables
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     if not isinstance(tables, list | tuple) or not tables:
@@ -128,38 +137,68 @@ def rehearse(
         try:
             if study.epsilon is not None:
                 return rehearse_noisy(study, dict(zip(names, paths, strict=True)), options, person, rehearse_rows)
-            study, schema, draft_notes = draft(study, paths, options, _propensity_model(study))
-            read = {
-                name: read_study_rows(study, path, schema, options, _propensity_model(study, name))
-                for name, path in zip(names, paths, strict=True)
-            }
-            rows_by_member = {name: rows for name, (rows, _) in read.items()}
-            rare_notes = _rare_notes(study, schema, rows_by_member, paths, options)
+            drafted = _draft_and_read(study, names, paths, options)
         except InvalidConfig as error:
-            error.rename(f"{folder}{os.sep}", "")
+            error.rename(f"{folder}{os.sep}", "")  # Users do not know the temporary folder.
             raise
-    # Values that count as other are named in `rare_notes`, or the study's `levels` leave them out on purpose.
-    reading_notes = [
-        f"{name}: {note}" for name, (_, of_file) in read.items() for note in of_file if note.kind != "other"
-    ]
+    return _answer_with_notes(drafted, tell)
+
+
+class _Drafted(NamedTuple):
+    """A study whose open terms, such as the levels of categories, were filled in from the tables; and their rows.
+
+    Attributes:
+        rare_notes: by column, a note that names the values that are too rare to be listed, and count as `OTHER`.
+    """
+
+    study: Study
+    rows_by_member: dict[str, Rows]
+    draft_notes: Sequence[str]
+    rare_notes: dict[str, str]
+    reading_notes: list[str]
+
+
+def _draft_and_read(study: Study, names: Sequence[str], paths: Sequence[Path], options: "ReadOptions") -> _Drafted:
+    from p2pfl.studies.drafting import draft  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.files import read_study_rows  # noqa: PLC0415
+
+    study, schema, draft_notes = draft(study, paths, options, _propensity_model(study))
+    rows_by_member = {}
+    reading_notes = []
+    for name, path in zip(names, paths, strict=True):
+        rows, notes = read_study_rows(study, path, schema, options, _propensity_model(study, name))
+        rows_by_member[name] = rows
+        # Values that count as other are named in `rare_notes`, or the study's `levels` leave them out on purpose.
+        reading_notes += [f"{name}: {note}" for note in notes if note.kind != "other"]
+    rare_notes = _rare_notes(study, schema, rows_by_member, paths, options)
+    return _Drafted(study, rows_by_member, draft_notes, rare_notes, reading_notes)
+
+
+def _answer_with_notes(drafted: _Drafted, tell: Tell) -> Answer:
+    """Run the study, and add the notes on its tables to the answer."""
     try:
-        answer = rehearse_rows(study, rows_by_member, tell)
+        answer = rehearse_rows(drafted.study, drafted.rows_by_member, tell)
     except InvalidConfig as error:
-        # If the refusal names a term such as job[(other)], it also says which values these are.
-        causes = [note for column, note in rare_notes.items() if f"{column}[{OTHER}]" in error.problem]
+        # If the refusal names a term such as job[(other)], add the note that says which values these are.
+        causes = [note for column, note in drafted.rare_notes.items() if f"{column}[{OTHER}]" in error.problem]
         raise type(error)(". ".join([str(error), *(cause.rstrip(".") for cause in causes)])) from error
-    outcome_notes = lacking_outcomes(study, rows_by_member)
-    return replace(answer, notes=[*answer.notes, *outcome_notes, *draft_notes, *rare_notes.values(), *reading_notes])
+    outcome_notes = lacking_outcomes(drafted.study, drafted.rows_by_member)
+    notes = [*answer.notes, *outcome_notes, *drafted.draft_notes, *drafted.rare_notes.values(), *drafted.reading_notes]
+    return replace(answer, notes=notes)
 
 
 def lacking_outcomes(study: Study, tables: Mapping[str, Rows]) -> list[str]:
-    """Return a note for each table that lacks a value of the outcome, as if it had 1 and 2 for another's 0 and 1."""
+    """Return a note for each table in which some value of the outcome never occurs.
+
+    That often means that tables code the outcome differently: one as 0 and 1, and another as 1 and 2.
+    """
     notes = []
     for name in study.needs().outcomes:
         for table, rows in tables.items():
             outcome = rows[name]
-            listed = zip(outcome.listed_levels, outcome.counts()[:-1], strict=True)
-            if len(outcome.values) and (lacking := [level for level, count in listed if not count]):
+            listed_counts = outcome.counts()[:-1]  # The last count is that of `OTHER`.
+            lacking = [level for level, count in zip(outcome.listed_levels, listed_counts, strict=True) if not count]
+            if len(outcome.values) and lacking:
                 notes.append(f"{table} has no row with {name} = {lacking[0]}; check that all tables code it alike.")
     return notes
 
@@ -188,8 +227,10 @@ def _rare_note(study: Study, name: str, terms: ColumnTerms, paths: Sequence[Path
     """Return a note that names the values of a category that are too rare to be listed, and so count as other."""
     from p2pfl.studies.drafting import unlisted  # noqa: PLC0415 - a standing peer reads no tables
 
-    naming_all = study.changed(min_rows=1)
-    rare = {value for path in paths for value in unlisted(naming_all, {name: terms}, path, options).get(name, ())}
+    without_minimum = study.changed(min_rows=1)  # `unlisted` names only values that have `min_rows` rows.
+    rare: set[str] = set()
+    for path in paths:
+        rare.update(unlisted(without_minimum, {name: terms}, path, options).get(name, ()))
     listed = first_few(sorted(rare), 8)
     return f"{name}[{OTHER}] is {listed}: no table has such a value in {study.min_rows} rows. --levels can name them."
 

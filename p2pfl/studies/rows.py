@@ -1,4 +1,9 @@
-"""A member's rows as a study sees them: columns of float64."""
+"""A member's table as a study sees it: `Rows` maps names to a `Column` of float64 each.
+
+A *study* is a statistic over all members' tables, such as a regression. A categorical column has *levels*: the values
+that the study lists, and then `OTHER`. Its cells hold the index of their level. Below the class `Column` stand checks
+of a member's rows, and `held_out`, which chooses the rows on which a model is tested.
+"""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,10 +19,10 @@ OTHER = "(other)"
 """The last level of each category, for values that the study does not list."""
 SMALLEST = 1e-22
 LARGEST = 1e30
-"""The range of a column's largest value. A real in a sum has 256 bits on each side of its point, and holds squares."""
+"""The range of a column's largest value. Sums are fixed-point, with 256 bits on each side, and must hold its square."""
 NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 EVENTS = frozenset({"1", "yes", "y", "true", "t", "bad", "dead", "died", "ja", "oui", "是"})
-"""Values of an outcome that count as the event without `positive`."""
+"""Values of an outcome that count as the event, unless the user names one with `positive`."""
 
 
 def category(levels: Iterable[str]) -> ColumnTerms:
@@ -74,8 +79,8 @@ class Column:
         """Return for each row of a category its level's entry in `by_level`; NaN stays.
 
         Raises:
-            InvalidConfig: the column holds numbers. Taken for levels, they would make it depend on a row whether this
-                fails, and a proposer could ask for that.
+            InvalidConfig: the column holds numbers. Used as indices, only large ones would fail, and the failure would
+                tell the study's proposer that such a row exists.
         """
         if not self.levels:
             raise InvalidConfig(f"column {self.name!r} must be a category here; list its values with --levels")
@@ -97,7 +102,7 @@ class Column:
         return self.recoded([numeral(level) for level in self.levels])
 
     def without_unlisted(self) -> "Column":
-        """Return the column with `OTHER` as missing. Then `numbers` and `labels` raise no error because of a row."""
+        """Return the column with `OTHER` as missing. `numbers` and `labels` then accept all its rows."""
         if not self.levels:
             return self
         return replace(self, values=np.where(self.values == len(self.listed_levels), np.nan, self.values))
@@ -115,22 +120,23 @@ class Column:
         """
         levels = self.listed_levels
         if positive:
-            events = [level for level in levels if level == positive]
-            problem = f"has no value {positive!r}"
-            is_clear = len(events) == 1
-        else:
-            events = [level for level in levels if level.casefold() in EVENTS]
-            problem = "is not 0 or 1, or no or yes"
-            # Of the codes 1 and 2, either may be the event.
-            has_other_code = any(code not in (0, 1) for code in map(numeral, levels) if not math.isnan(code))
-            is_clear = len(events) == 1 and len(levels) <= 2 and not has_other_code
-        if is_clear:
-            return events[0]
+            if levels.count(positive) != 1:
+                raise self._unclear_event(f"has no value {positive!r}")
+            return positive
+        events = [level for level in levels if level.casefold() in EVENTS]
+        codes = [numeral(level) for level in levels if not math.isnan(numeral(level))]
+        has_other_code = any(code not in (0, 1) for code in codes)  # Of the codes 1 and 2, either may be the event.
+        if len(events) != 1 or len(levels) > 2 or has_other_code:
+            raise self._unclear_event("is not 0 or 1, or no or yes")
+        return events[0]
+
+    def _unclear_event(self, problem: str) -> InvalidConfig:
         advice = "name the event with --positive"
-        if len(levels) > 2:  # 0/1 at one member and 1/2 at another: any --positive would give a wrong answer.
+        # Three levels may mean 0/1 at one member and 1/2 at another. Then any --positive would give a wrong answer.
+        if len(self.listed_levels) > 2:
             advice = f"check that all members code it alike, then {advice}"
-        listed = first_few(levels, 5)
-        raise InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
+        listed = first_few(self.listed_levels, 5)
+        return InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
 
     def labels(self, positive: str) -> Array:
         """Return 1 for each row with the `event`, and 0 for the others."""
@@ -159,14 +165,14 @@ def take(rows: Rows, chosen: Array) -> Rows:
 
 
 def verify_rows(is_wrong: Array, what: str, advice: str) -> None:
-    """Raise one line if any of a member's own rows is wrong. It stays with that member."""
+    """Raise if any of this member's rows is wrong. The error counts them, and is not sent to other members."""
     if wrong := int(is_wrong.sum()):
         noun = "rows" if wrong > 1 else "row"
         raise InvalidConfig(f"{what} in {wrong:,} {noun}; {advice}")
 
 
 def verify_size(name: str, values: Array) -> None:
-    """Check that the squares of a column fit the words of a sum."""
+    """Check that the squares of a column fit the fixed-point numbers in which members add them up."""
     largest = float(np.nanmax(np.abs(values), initial=0))
     if largest and not SMALLEST <= largest <= LARGEST:
         raise InvalidConfig(f"{name} has values of about {largest:.0e}; choose a unit that gives 1e-22 to 1e30")
@@ -180,17 +186,20 @@ def mixed(words: Array) -> Array:
 
 
 def bits_of(values: Array) -> Array:
-    """Return float64 values as uint64, with one form for 0 and one for NaN."""
+    """Return the bits of float64 values as uint64. Both 0 and -0 give the same bits, and so do all NaNs."""
     return np.where(np.isnan(values), np.inf, values + 0.0).view(np.uint64)
 
 
 def held_out(columns: Sequence[Array], share: float) -> Array:
-    """Return which rows are held out. That follows from their values, so it does not depend on who has them."""
+    """Return which rows are held out for testing, about `share` of all, as bool [rows].
+
+    A hash of each row's values decides, and no random draw. So it does not matter which member has a row.
+    """
     keys = np.zeros(len(columns[0]), np.uint64)
     for values in columns:
         keys = mixed(keys + bits_of(values) + np.uint64(0x9E3779B97F4A7C15))  # the increment of SplitMix64
+    # Equal rows have equal keys, so all copies of a row would be held out together. Add 0, 1, 2, ... to their keys.
     order = np.argsort(keys, kind="stable")
-    # Equal rows are numbered. Otherwise a table with few different rows would lose whole cells.
     ordered = keys[order]
     earlier_copies = np.arange(len(keys)) - np.searchsorted(ordered, ordered)
     keys[order] += earlier_copies.astype(np.uint64)

@@ -1,12 +1,14 @@
-"""The clipped gradients of single examples, for any task, and their sum in integers.
+"""The first half of a step of DP-SGD: clips the gradient of each single example, and sums them in integers.
 
-`torch.func.vmap` shows the model and the loss one example at a time, so neither can mix examples.
+The privacy guarantee needs that adding or removing one example changes nothing but that example's term of the sum.
+Three measures ensure that, for any model and loss:
 
-But libraries round an example's gradient differently with the shape of its batch and its place there, and a member that
-steers the model could magnify that. So every batch has the same shape, and each example draws its own place.
-
-Places and dropout must be secret: with a known seed, an example's would follow from its position, and so from the other
-examples. Torch uses only 32 bits of a seed, which could all be tried. So each batch has a seed of its own.
+* `torch.func.vmap` shows the model and the loss one example at a time, so neither can mix examples.
+* Libraries round an example's gradient differently with the shape of its batch and with its index there, its *place*.
+  A member that steers the model could magnify that. So all batches have the same shape, and each example draws its
+  place at random, whichever other examples there are.
+* Places and dropout are secret: with a known seed, an example's random numbers would follow from its position, and so
+  from the other examples. Torch uses only 32 bits of a seed, which could all be tried. So each batch has a new seed.
 """
 
 import math
@@ -32,10 +34,10 @@ from p2pfl.learning.trainers.noisy_sum import SAFE_LENGTH
 MAX_VALUES = 1 << 23
 """The most values in gradients of single examples at a time: 32 MiB in float32 and twice that in float64. A guess at
 what fits into memory beside everything else."""
-_IN_A_PLACE = 4
-"""How many examples of a step draw the same place, on average. With more, batches are fuller, but there are more."""
+_EXAMPLES_PER_PLACE = 4
+"""How many examples of a step draw the same place, on average. More give smaller batches with fewer empty places."""
 _TRIALS = 8
-"""On the shapes of how many examples a task may fail before it counts as broken. A guess."""
+"""On how many examples `_verify_task` tries a task before it counts as broken. A guess."""
 
 
 class ExampleGradients:
@@ -73,12 +75,14 @@ class ExampleGradients:
         self._names = [names[parameter] for parameter in parameters]
         self._device = parameters[0].device
         self._size = sum(parameter.numel() for parameter in parameters)
-        self._batch_size = max(1, min(MAX_VALUES // self._size, expected // _IN_A_PLACE))
+        self._batch_size = max(1, min(MAX_VALUES // self._size, expected // _EXAMPLES_PER_PLACE))
         self._is_verified = False
         self.fault = ""
 
     def sum(self, chosen: Tensor) -> Integers:
-        """Return the sum over the examples at these indices, int64 [size], where `CLIP_UNITS` stands for the clip.
+        """Return the sum of the clipped gradients of the examples at these indices, int64 [trained values].
+
+        It is scaled so that a gradient of the norm `clip` has the norm `noisy_sum.CLIP_UNITS`.
 
         Raises:
             RoundFailed: the task cannot give gradients of single examples, whatever their values.
@@ -112,30 +116,34 @@ class ExampleGradients:
         return [int(place) for place in random.integers(self._batch_size, size=len(chosen))]
 
     def _verify_task(self) -> None:
-        """Try the task on zeros in the shapes of some examples, so that no value of an example ends a training."""
+        """Raise if the task fails on each of the first examples, after their values are replaced by zeros.
+
+        Later failures only count as zero, so a broken task would otherwise train on nothing. Zeros are used because it
+        must not depend on an example's values whether the training ends.
+        """
         failures: list[P2pflError] = []
-        for place in range(min(_TRIALS, len(self._examples))):
+        for index in range(min(_TRIALS, len(self._examples))):
             try:
-                blank = on_tensors(torch.zeros_like, self._read(torch.tensor([place])))
-            except P2pflError:
+                blank = on_tensors(torch.zeros_like, self._read(torch.tensor([index])))
+            except P2pflError:  # This example cannot be read, which says nothing about the model.
                 continue
             try:
                 self._gradients(blank)
             except P2pflError as error:
                 failures.append(error)
             else:
-                return
+                return  # One success shows that the task works.
         if failures:
             raise failures[0]
 
     def _sum_of_batch(self, batch: dict[int, int]) -> Integers:
         """Return the sum over a batch, given the indices of its examples by their places."""
-        filler = next(iter(batch.values()))  # It is computed in the empty places, too, where it does not count.
+        filler = next(iter(batch.values()))  # Any example fills the empty places; their gradients are dropped.
         indices = torch.tensor([batch.get(place, filler) for place in range(self._batch_size)])
         try:
             gradients, losses = self._gradients(self._read(indices))
         except P2pflError as error:
-            if len(batch) > 1:  # The others of the batch must count as they would without the one that fails.
+            if len(batch) > 1:  # Halve the batch until the failing example is alone, so that all others still count.
                 entries = list(batch.items())
                 return self._sum_of_batch(dict(entries[::2])) + self._sum_of_batch(dict(entries[1::2]))
             self.fault = str(error)
@@ -146,7 +154,8 @@ class ExampleGradients:
     def _clipped_sum(self, gradients: Tensor, losses: Tensor) -> Integers:
         """Clip, round and add gradients, float64 [n, size], which are overwritten."""
         norms = torch.linalg.vector_norm(gradients, dim=1)
-        clip_in_units = SAFE_LENGTH - math.sqrt(self._size)  # with room for rounding
+        # `SAFE_LENGTH` is just below `CLIP_UNITS`. Rounding each value lengthens a gradient by less than sqrt(size).
+        clip_in_units = SAFE_LENGTH - math.sqrt(self._size)
         factors = clip_in_units / norms.clamp_min(self._clip)
         gradients.mul_(factors[:, None]).round_()
         is_usable = losses.isfinite() & (torch.linalg.vector_norm(gradients, dim=1) <= SAFE_LENGTH)  # false for nan
@@ -170,6 +179,8 @@ class ExampleGradients:
         fixed = {name: tensor for name, tensor in tensors.items() if name not in trained}
 
         def loss_of(parameters: dict[str, Tensor], input: Nested, target: Nested) -> Tensor:
+            """Return the loss of one example, as a pure function of the trained parameters, which `grad` needs."""
+
             def apply(*arguments: Nested, **named: Nested) -> Nested:
                 return torch.func.functional_call(model, parameters | fixed, arguments, named)
 

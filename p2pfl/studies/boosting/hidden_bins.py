@@ -1,8 +1,11 @@
-"""Finds the cuts between the bins of all members' rows, without opening a count or a rare value.
+"""Finds the cuts between the bins of boosted trees over all members' rows, without revealing a count or a rare value.
 
-For each wanted rank, the members halve the range of float32. They open only whether the pooled count below the tried
-number is too low or too high, and stop when it is neither. So a cut is a round number. It is some row's value only by
-chance, or if so many rows share that value that no cut near it has the wanted rank: then the value is *frequent*.
+The cuts of a number are approximate quantiles, each found by a binary search over all float32. In each step the members
+compare, on secret shares, the pooled count of rows below the tried number with the wanted rank. They learn only whether
+it is too low or too high, and stop when it is within a tolerance: a quarter of a bin, plus `min_rows`.
+
+So a cut is a round number. It is some row's value only by chance, or if so many rows share that value that no cut near
+it has the wanted rank. Then the search never stops early and ends at that value, which is called *frequent*.
 
 The search runs on *keys*: the integers from 0 to 2^32 - 1, in the order of the floats that they stand for.
 """
@@ -27,7 +30,7 @@ def hidden_bins(
     """Return this member's rows in the common bins, and for each column whether `min_rows` rows lack its value.
 
     Args:
-        roles: this member's.
+        roles: this member's part in computations on shares.
         columns: its values, float [rows] each, NaN where missing.
         levels: each column's number of levels; 0 for a number.
         bins: the most bins of a number.
@@ -36,12 +39,14 @@ def hidden_bins(
     """
     numbers = [values for values, level_count in zip(columns, levels, strict=True) if not level_count]
     missing = np.array([np.isnan(values).sum() for values in columns], np.int64)
+    count_bits = (rows + min_rows).bit_length() + 1  # with a sign
     cuts_of_numbers, has_few_missing = yield from together(
         _cuts(roles, numbers, bins, rows, min_rows),
-        is_below(roles, "few missing values", missing, min_rows, (rows + min_rows).bit_length() + 1),
+        is_below(roles, "few missing values", missing, min_rows, count_bits),
     )
+    # `Binned` takes for a category its number of levels, and for a number its cuts.
     remaining_cuts = iter(cuts_of_numbers)
-    cuts = [level_count or next(remaining_cuts) for level_count in levels]
+    cuts = [level_count if level_count > 0 else next(remaining_cuts) for level_count in levels]
     return Binned(columns, cuts), ~has_few_missing
 
 
@@ -52,40 +57,45 @@ def _cuts(roles: Roles, numbers: Sequence[Array], most_bins: int, rows: int, min
     bins = min(max(rows // (4 * min_rows), 2), most_bins)  # Narrower bins would vanish in the tolerance.
     keys = [np.sort(_keys_of(values[~np.isnan(values)])) for values in numbers]
 
-    # Counts are taken 4 * `bins` times, so that each member's part of a rank and of a quarter bin is a whole number.
+    # The k-th cut should have k / bins of all rows below it. Each member computes its own term of that rank and of the
+    # tolerance, and `is_below` adds the terms up. All counts are multiplied by `scale`, so that these are integers.
     scale = 4 * bins
-    sizes = np.array([len(of_column) for of_column in keys], np.int64)[:, None]
-    wanted = 4 * sizes * np.arange(1, bins)  # [columns, cuts], as are the arrays below
-    quarter_bin = np.broadcast_to(sizes, wanted.shape)
-    width = (2 * scale * (rows + min_rows)).bit_length() + 1
+    own_rows = np.array([len(of_column) for of_column in keys], np.int64)[:, None]
+    wanted = 4 * own_rows * np.arange(1, bins)  # scale * own_rows * k / bins; [columns, cuts], as the arrays below
+    quarter_bin = np.broadcast_to(own_rows, wanted.shape)  # scale * own_rows / bins / 4
+    slack_bits = (2 * scale * (rows + min_rows)).bit_length() + 1  # enough for any pooled slack, with its sign
 
+    # Each search decides the bits of its key from the top: a bit stays set unless the count is then too high.
     cut_keys = np.zeros(wanted.shape, np.uint32)
     is_searched = np.ones(wanted.shape, bool)
     for bit in reversed(range(KEY_BITS)):
         if not is_searched.any():
             break
         tried = cut_keys | (1 << bit)
-        counts_below = np.array([np.searchsorted(*pair) for pair in zip(keys, tried, strict=True)])
+        counts_below = np.array([np.searchsorted(column, cuts) for column, cuts in zip(keys, tried, strict=True)])
         surplus = scale * counts_below - wanted
-        # Each margin is negative if the count misses its rank by over a quarter bin: downwards, and upwards.
-        margins = np.stack([(quarter_bin + surplus)[is_searched], (quarter_bin - surplus)[is_searched]])
-        is_low, is_high = yield from is_below(roles, "rank of a cut", margins, -scale * min_rows, width)
+        # The count is too low if surplus < -(quarter bin + min_rows), and too high if surplus > quarter bin + min_rows.
+        slack_below = (quarter_bin + surplus)[is_searched]
+        slack_above = (quarter_bin - surplus)[is_searched]
+        slacks = np.stack([slack_below, slack_above])
+        is_low, is_high = yield from is_below(roles, "rank of a cut", slacks, -scale * min_rows, slack_bits)
         cut_keys[is_searched] = np.where(is_high, cut_keys[is_searched], tried[is_searched])
         is_searched[is_searched] = is_low | is_high
-    # A search that has not stopped stands at a frequent value.
-    return [_cuts_at(*pair, most_bins) for pair in zip(cut_keys, is_searched, strict=True)]
+    is_frequent = is_searched  # These searches have run through all bits without meeting the tolerance.
+    return [_cuts_at(*of_column, most_bins) for of_column in zip(cut_keys, is_frequent, strict=True)]
 
 
 def _cuts_at(keys: Array, is_frequent: Array, most_bins: int) -> Array:
-    """Return one column's cuts. Each rank keeps its cut, so that the tails keep their bins.
+    """Return one column's cuts, given the key at which each of its searches has ended.
 
-    While there is room, a frequent value gets a further cut just above it, and so a bin of its own. Those at which most
-    ranks stand come first.
+    Each of these keys becomes a cut. Several searches may end at one frequent value, which leaves room for more cuts.
+    That room is used to cut just above frequent values, so that they get bins of their own. The values at which most
+    searches have ended come first.
     """
-    most_cuts = max(most_bins - 1, 2)  # A flag needs two, since either of its values may be the rare one.
+    most_cuts = max(most_bins - 1, 2)  # A column of 0 and 1 needs two, since either value may be the rare one.
     room = most_cuts - len(np.unique(keys))
-    frequent_keys, rank_counts = np.unique(keys[is_frequent], return_counts=True)
-    commonest_keys = frequent_keys[np.argsort(-rank_counts, kind="stable")[:room]]
+    frequent_keys, search_counts = np.unique(keys[is_frequent], return_counts=True)
+    commonest_keys = frequent_keys[np.argsort(-search_counts, kind="stable")[:room]]
     floats = _floats_of(np.concatenate([keys, commonest_keys + 1]))
     return np.unique(floats[np.isfinite(floats)])
 
@@ -94,6 +104,7 @@ def _keys_of(values: Array) -> Array:
     """Return the keys, uint32, of values that are rounded to float32."""
     floats = values.astype(np.float32) + np.float32(0)  # Adding 0 turns -0 into 0.
     raw = floats.view(np.uint32)
+    # The bits of negative floats are in reverse order, so flip them. Set the top bit of the others, so they come after.
     return np.where(raw & _SIGN, raw ^ _ALL_BITS, raw | _SIGN)
 
 

@@ -1,8 +1,15 @@
 """Regressions for an outcome with three or more classes: as `multinom` of R's nnet, and as `polr` of MASS.
 
-`labels` is each own row's class, int [rows]; `counts` are the pooled rows of each class, none of them 0. Both searches
-start at the model without columns. They work on whitened columns (`whitening.py`), whose coefficients are called
-*parameters*; matrices named `to_...` lead from these back to the coefficients of the given columns.
+Both are fitted by Newton's method over all members' rows (`maximum_of`). In each step, every member computes the log
+likelihood of its own rows, with its gradient and information matrix, and `add_up` sums these over the members. A
+function that returns `Sums[...]` is a generator that yields such sums.
+
+The search works on whitened columns z, which have mean 0 and covariance I (`whitening.py`). Its *parameters* are the
+coefficients of z, counted from the model without columns, so that all start at 0. Matrices named `to_...` convert
+parameters into coefficients of the user's columns.
+
+Both functions take the `names` of the columns and of the `classes`; the class of each of this member's rows (`labels`,
+int [rows]); and the number of all members' rows in each class (`counts`), none of them 0.
 """
 
 import itertools
@@ -26,7 +33,7 @@ IMPOSSIBLE = -1e30
 
 
 class ClassFit(NamedTuple):
-    """The coefficients of a model, and the cells of its table "fit"."""
+    """The coefficients of a model, and its figures of fit, such as deviance and AIC."""
 
     coefficients: Coefficients
     figures: dict[str, float]
@@ -41,18 +48,20 @@ def fit_multinomial(
     member: StudyMember, names: Sequence[str], columns: Whitened, classes: Sequence[str], labels: Array, counts: Array
 ) -> Sums[ClassFit]:
     """Return the coefficients of each class against the first: its intercept, and then those of `names`."""
-    others = len(classes) - 1
+    others = len(classes) - 1  # Each class but the first has a block of coefficients.
     all_names = [name_in_class(label, name) for label in classes[1:] for name in (INTERCEPT, *names)]
     is_slope = np.tile(np.arange(1 + len(names)) > 0, others)
     to_coefficients = np.kron(np.eye(others), to_coefficients_of(columns))  # one block for each class
     start = np.log(counts[1:] / counts[0])
-    likelihood = partial(_multinomial, np.vstack([np.ones(len(labels)), columns.z]), labels, start)
+    ones_and_z = np.vstack([np.ones(len(labels)), columns.z])
+    likelihood = partial(_multinomial, ones_and_z, labels, start)
+    # `maximum_of` takes the slopes' names and conversion for its error if a slope grows without bound.
     slope_names = list(itertools.compress(all_names, is_slope))
     maximum = yield from maximum_of(member, likelihood, slope_names, to_coefficients[is_slope])
 
     estimates = times(to_coefficients, maximum.parameters)
     estimates[~is_slope] += start
-    is_estimated = np.tile(np.r_[True, columns.is_used], others)
+    is_estimated = np.tile(np.r_[True, columns.is_used], others)  # intercepts, and columns that are not redundant
     covariance = covariance_of(to_coefficients, maximum.covariance)
     coefficients = Coefficients(all_names, is_estimated, estimates, covariance, ratio="odds ratio")
     return ClassFit(coefficients, _figures(maximum, columns.rows, others))
@@ -94,12 +103,12 @@ def fit_ordinal(
 
     logit P(class <= k) is threshold k less the sum of the coefficients times the columns.
     """
-    cuts = len(classes) - 1
-    below = counts.cumsum()[:-1]
-    start = np.log(below / (counts.sum() - below))
+    cuts = len(classes) - 1  # the number of thresholds
+    rows_below = counts.cumsum()[:-1]
+    start = np.log(rows_below / (counts.sum() - rows_below))  # the thresholds of the model without columns
     # The parameters are the changes of the thresholds from `start`, and then the slopes of the whitened columns.
     to_slopes = np.c_[np.zeros((len(names), cuts)), columns.basis]
-    # The columns were centered, so each threshold moves by the score of their means.
+    # Whitening has subtracted the columns' means, so means times slopes is added back to each threshold.
     to_thresholds = np.eye(cuts, to_slopes.shape[1]) + times(columns.means, to_slopes)
     by_class = [columns.z[:, labels == label] for label in range(len(classes))]
     maximum = yield from maximum_of(member, partial(_ordinal, by_class, start), names, to_slopes)
@@ -119,9 +128,12 @@ def fit_ordinal(
 def _ordinal(by_class: Sequence[Array], start: Array, parameters: Array) -> Sums[list[Array]]:
     """Return the pooled likelihood, given the columns of each class's rows. The thresholds are the first parameters.
 
-    A row between the thresholds a < b, with the score s, has the chance
-    logistic(b - s) logistic(s - a) (1 - exp(a - b)).
-    In this form no two chances are subtracted, so rows far out lose no digits.
+    Let s be a row's score, slopes times columns, and let its class lie between the thresholds a < b. Its chance is
+
+        logistic(b - s) - logistic(a - s) = logistic(b - s) * logistic(s - a) * (1 - exp(a - b))
+
+    The product is used, because the difference loses digits for extreme scores. The first and the last class have only
+    one threshold, and so only one factor. The logarithms of the factors are added up with their derivatives.
     """
     cuts = len(start)
     thresholds = start + parameters[:cuts]
@@ -138,12 +150,13 @@ def _ordinal(by_class: Sequence[Array], start: Array, parameters: Array) -> Sums
         just_below, just_above = by_class[cut], by_class[cut + 1]
         for z, side in ((just_below, 1), (just_above, -1)):
             margin = side * (thresholds[cut] - parameters[slopes] @ z)
-            log_chance = -np.logaddexp(0, -margin)
-            missed = np.exp(log_chance - margin)  # 1 - chance
-            weights = missed * np.exp(log_chance)
+            log_chance = -np.logaddexp(0, -margin)  # log(logistic(margin))
+            # By the margin, log_chance has the derivative 1 - chance, and the second derivative -weights.
+            complement = np.exp(log_chance - margin)  # 1 - chance
+            weights = complement * np.exp(log_chance)
             value += log_chance.sum()
-            gradient[cut] += side * missed.sum()
-            gradient[slopes] -= side * (z @ missed)
+            gradient[cut] += side * complement.sum()
+            gradient[slopes] -= side * (z @ complement)
             information[cut, cut] += weights.sum()
             information[cut, slopes] -= z @ weights
             information[slopes, slopes] += (z * weights) @ z.T
@@ -151,11 +164,13 @@ def _ordinal(by_class: Sequence[Array], start: Array, parameters: Array) -> Sums
 
     # The third factor, which only the classes between two thresholds have.
     rows_between = np.array([z.shape[1] for z in by_class[1:-1]])
-    to_gaps = np.diff(np.eye(cuts), axis=0)
-    shares = -np.expm1(-gaps)
-    value += float(rows_between @ np.log(shares))
-    gradient[:cuts] += (rows_between * np.exp(-gaps) / shares) @ to_gaps
-    information[:cuts, :cuts] += (to_gaps.T * (rows_between * np.exp(-gaps) / shares**2)) @ to_gaps
+    factors = -np.expm1(-gaps)  # 1 - exp(a - b) of each such class
+    value += float(rows_between @ np.log(factors))
+    gradient_by_gap = rows_between * np.exp(-gaps) / factors
+    information_by_gap = rows_between * np.exp(-gaps) / factors**2
+    to_gaps = np.diff(np.eye(cuts), axis=0)  # gaps = to_gaps @ thresholds, for the chain rule
+    gradient[:cuts] += gradient_by_gap @ to_gaps
+    information[:cuts, :cuts] += (to_gaps.T * information_by_gap) @ to_gaps
     return add_up("newton", value, gradient, information)
 
 

@@ -1,4 +1,12 @@
-"""The study "crosstab": the counts of two categories against each other, with Pearson's test."""
+"""The study "crosstab": the counts of two categories against each other, with Pearson's test.
+
+A count is *small* if, for some member, the other members together have 1 to `min_rows` - 1 rows in it. The members find
+that out without learning the count, and small counts are hidden. That happens in two steps:
+
+1. If a whole level of a column is small, all its cells are hidden, also the empty ones. Otherwise, in a table of jobs
+   against defaults, a 0 under "no" beside a hidden "yes" would show that the few judges have all defaulted.
+2. Among the cells of the remaining, *large* levels, each small one is hidden.
+"""
 
 import itertools
 from collections.abc import Mapping
@@ -45,23 +53,22 @@ class Crosstab(Study):
             )
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:  # noqa: ARG002
-        """Return that members with release 0.2 may take part."""
+        """Return True: p2pfl 0.2 makes the same sums for this study, so members that run it may take part."""
         return True
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the counts, and the test if no cell of it is hidden."""
         down, across = (rows[name] for name in self.columns)
-        own = _own_counts(down, across)
-        # All cells of a small level are hidden, untested. "0, hidden" would say that the only judge has defaulted.
-        is_small_down, is_small_across = yield from small_cells_of(member, [own.sum(1), own.sum(0)])
+        own_counts = _own_counts(down, across)
+        is_small_down, is_small_across = yield from small_cells_of(member, [own_counts.sum(1), own_counts.sum(0)])
         is_in_small_level = is_small_down[:, None] | is_small_across
-        # These are 0 throughout a small level, and `HIDDEN_COUNT` in each small cell of the other levels.
-        large_level_counts = yield from counts_shown(member, np.where(is_in_small_level, 0, own))
+        # The pooled counts, without the rows of small levels. A small cell has `HIDDEN_COUNT`, which is negative.
+        large_level_counts = yield from counts_shown(member, np.where(is_in_small_level, 0, own_counts))
         if not (large_level_counts > 0).any():
             raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; {LOWER_MIN_ROWS}")
 
         counts = np.where(is_in_small_level, HIDDEN_COUNT, large_level_counts)
-        # A level without any row is not listed. (A hidden count is not 0.)
+        # The answer lists each level that has a count, hidden or not, and leaves out the empty ones.
         is_listed_down = large_level_counts.any(1) | is_small_down
         is_listed_across = large_level_counts.any(0) | is_small_across
         counts = counts[is_listed_down][:, is_listed_across]
@@ -89,7 +96,8 @@ def _independence_test(listed_counts: Array, large_level_counts: Array) -> tuple
     if min(height, width) < 2:
         return [], ["There is no test: it needs two values of each column."]
     # The test leaves out small and empty levels. With a hidden cell among the rest, it would give that cell away.
-    tested = large_level_counts[large_level_counts.any(1)][:, large_level_counts.any(0)]
+    is_tested_down, is_tested_across = large_level_counts.any(1), large_level_counts.any(0)
+    tested = large_level_counts[is_tested_down][:, is_tested_across]
     if (tested == HIDDEN_COUNT).any() or min(tested.shape) < 2:
         hidden_test = _test_table(HIDDEN, (height - 1) * (width - 1), HIDDEN)
         return [hidden_test], ["The test is hidden: it would give a hidden cell away."]
@@ -110,7 +118,7 @@ def _own_counts(down: Column, across: Column) -> Array:
 
 
 def _counts_table(corner: str, down: list[str], across: list[str], counts: Array) -> Table:
-    """Return the counts, with margins only if no cell is hidden: a margin less the open cells would be that one."""
+    """Return the counts, with margins only if no cell is hidden: one could subtract the others from a margin."""
     if (counts != HIDDEN_COUNT).all():
         counts = np.c_[counts, counts.sum(1)]
         counts = np.r_[counts, counts.sum(0)[None]]
