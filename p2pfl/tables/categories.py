@@ -1,11 +1,16 @@
-"""Finds each row's position among the charter's values of a category, or among the classes of the target.
+"""Encodes a categorical column, or a target with classes, as positions in the list of values that the charter gives.
 
-A text counts as a value also if it differs only in letter case or the like (`matching.folded`), or says yes or no in
-other words. If the terms allow *other* values, these share the position after the last value. A *mark* is a text such
-as "-", which mostly stands for a missing value.
+With the values ("north", "south"), the cells "south", "North" and "" become 1, 0 and `MISSING_CODE`. A text counts as a
+value also if it differs only in letter case or the like (`matching.folded`), or says yes or no in other words. If the
+column's terms allow *other* values, these share the position after the last value. A *mark* is a text such as "-",
+which mostly stands for a missing value.
+
+A `TextColumn` is dictionary-encoded: `values` has its distinct texts, and `codes` each row's index among these, or -1
+for an empty cell. So positions are found for the distinct texts, and then looked up for the rows.
 """
 
 from collections import Counter
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,25 +28,34 @@ MISSING_CODE, UNKNOWN_CODE = -1, -2
 """In place of a position: for a missing value, and for one that the terms refuse."""
 
 
-def read_codes(
-    columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool
-) -> tuple[NDArray[np.int64], NDArray[np.bool_], tuple[Fault, ...], tuple[Note, ...]]:
-    """Return the position of each row's value among those of a category; other values come after them.
+class EncodedColumn(NamedTuple):
+    """A categorical column as positions.
 
-    Returns:
-        The positions, int64 [rows], -1 if the row has none; which cells are missing, bool [rows]; what is wrong; and
-        how cells were read where that is not plain.
+    Attributes:
+        positions: int64 [rows]; `MISSING_CODE` if the row's value is missing or refused.
+        is_missing: bool [rows].
+        faults: what is wrong with the column.
+        notes: for the user, on cells that were not taken as they are written.
     """
+
+    positions: NDArray[np.int64]
+    is_missing: NDArray[np.bool_]
+    faults: tuple[Fault, ...]
+    notes: tuple[Note, ...]
+
+
+def read_codes(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bool) -> EncodedColumn:
+    """Encode the column `name` of a table by its terms."""
     what = subject(name, is_target=is_target)
     values = terms.values or ()
     try:
         column = columns.text(name, values=values)
     except NoText as error:
         fault = Fault(error.problem, error.advice)
-        return np.full(len(columns), MISSING_CODE), np.zeros(len(columns), np.bool_), (fault,), ()
-    places, notes = places_among(columns, column, terms)
-    missing = places == MISSING_CODE
-    unknown = places == UNKNOWN_CODE
+        return EncodedColumn(np.full(len(columns), MISSING_CODE), np.zeros(len(columns), np.bool_), (fault,), ())
+    positions, notes = places_among(columns, column, terms)
+    missing = positions == MISSING_CODE
+    unknown = positions == UNKNOWN_CODE
     faults: list[Fault] = []
     if missing.any() and terms.missing == "refuse":
         advice = missing_advice(is_target=is_target)
@@ -50,31 +64,41 @@ def read_codes(
         problem = f"{what}: {unknown_text(columns, column, unknown)}"
         reason = f"{what}: a value that the charter does not have"
         faults.append(Fault(problem, f"the charter has {listed(values)}", unknown, reason))
-    return places.clip(min=MISSING_CODE), missing, tuple(faults), tuple(notes)
+    return EncodedColumn(np.where(unknown, MISSING_CODE, positions), missing, tuple(faults), tuple(notes))
 
 
 def places_among(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tuple[NDArray[np.int64], list[Note]]:
-    """Return each row's position among a category's values, or one of the two codes above; and how cells were read."""
-    values = terms.values or ()
+    """Return each row's position, or `MISSING_CODE` or `UNKNOWN_CODE`; and notes on how cells were read."""
     respellings = _respellings(column.values, terms)
-    positions = _positions(column.values, terms, respellings)
+    position_of_text = _positions(column.values, terms, respellings)
+    # Empty cells have the code -1, so both lookups get a last entry for them.
+    position_of_row = np.array([*position_of_text, MISSING_CODE], np.int64)[column.codes]
+    is_mark_or_empty = np.array([*(text in MARKS for text in column.values), True])[column.codes]
+
     notes = [Note("spelling", _spelling_text(respellings))] if respellings else []
+    notes += _notes_on_marks(columns, column, terms, respellings, position_of_text)
+    other_position = len(terms.values or ())
+    is_other = (position_of_row == other_position) & ~is_mark_or_empty  # Marks have their own notes.
+    if is_other.any():
+        rows = columns.where(is_other)
+        notes.append(Note("other", f"a value that the charter does not list counts as other in {rows}"))
+    return position_of_row, notes
+
+
+def _notes_on_marks(
+    columns: Columns, column: TextColumn, terms: ColumnTerms, respellings: dict[str, str], position_of_text: list[int]
+) -> list[Note]:
+    """Say how each text was read that may stand for a missing value: a mark, or one of the terms' `missing_codes`."""
+    notes = []
     for code, text in enumerate(column.values):
-        is_unlisted_mark = text in MARKS and text not in values and text not in respellings
+        is_unlisted_mark = text in MARKS and text not in (terms.values or ()) and text not in respellings
         if text in (terms.missing_codes or ()) or is_unlisted_mark:
             rows = columns.where(column.codes == code)
-            if positions[code] == MISSING_CODE:
+            if position_of_text[code] == MISSING_CODE:
                 notes.append(Note("missing", f"{text!r} is read as missing in {rows}"))
             else:
                 notes.append(Note("other", f"{text!r} counts as other in {rows}"))
-    # The code of an empty cell is -1, which selects the last entry.
-    places = np.array([*positions, MISSING_CODE], np.int64)[column.codes]
-    is_mark = np.array([text in MARKS for text in column.values] + [True])[column.codes]
-    if (others := (places == len(values)) & ~is_mark).any():
-        notes.append(
-            Note("other", f"a value that the charter does not list counts as other in {columns.where(others)}")
-        )
-    return places, notes
+    return notes
 
 
 def _respellings(texts: tuple[str, ...], terms: ColumnTerms) -> dict[str, str]:
@@ -88,17 +112,17 @@ def _positions(texts: tuple[str, ...], terms: ColumnTerms, respellings: dict[str
     """Return the position of each text among the charter's values, or `MISSING_CODE` or `UNKNOWN_CODE`."""
     values = terms.values or ()
     missing_codes = frozenset(terms.missing_codes or ())
-    places = {value: place for place, value in enumerate(values)}
-    # Where the charter refuses missing values but has a place for others, a mark such as "-" is one of those.
-    empty = ALL_MISSING - MARKS if terms.other and terms.missing == "refuse" else ALL_MISSING
+    position_of_value = {value: position for position, value in enumerate(values)}
+    # Where the charter refuses missing values but allows others, a mark such as "-" counts as other.
+    missing_texts = ALL_MISSING - MARKS if terms.other and terms.missing == "refuse" else ALL_MISSING
 
     def position_of(text: str) -> int:
         if text in missing_codes:
             return MISSING_CODE
         value = respellings.get(text, text)
-        if value in places:
-            return places[value]
-        if text in empty:
+        if value in position_of_value:
+            return position_of_value[value]
+        if text in missing_texts:
             return MISSING_CODE
         return len(values) if terms.other else UNKNOWN_CODE
 
@@ -106,9 +130,9 @@ def _positions(texts: tuple[str, ...], terms: ColumnTerms, respellings: dict[str
 
 
 def code_patterns(terms: ColumnTerms) -> dict[int, str]:
-    """Return what `read_codes` does as a regular expression of RE2 for each position, for models in ONNX.
+    """Return for each position a regular expression (RE2) of the texts that `read_codes` puts there.
 
-    `MISSING_CODE` has a pattern, too. Other values match none.
+    With these, a model in ONNX encodes its inputs by itself. `MISSING_CODE` has a pattern too; other values match none.
     """
     values = terms.values or ()
     missing_codes = terms.missing_codes or ()
@@ -121,7 +145,7 @@ def code_patterns(terms: ColumnTerms) -> dict[int, str]:
         texts_at.setdefault(position, set()).add(text)
     patterns = {position: exact_pattern(each) for position, each in texts_at.items() if position < len(values)}
 
-    # Then their other spellings. But among AA, Aa and aa, only the exact spelling counts.
+    # Then their other spellings. But if the charter lists both AA and aa, each matches only its exact spelling.
     lookalikes = Counter(map(folded, {*values, *missing_codes}))
     value_of = {value: value for value in values} | yes_and_no
     for text, value in value_of.items():
@@ -157,12 +181,12 @@ def _spelling_text(respellings: dict[str, str]) -> str:
 
 def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_]) -> str:
     """Describe the values that are not in the charter, the most frequent first, with the first row of each."""
-    codes, firsts, counts = np.unique(column.codes[unknown], return_index=True, return_counts=True)
-    rows = columns.numbers_of_rows[unknown]
-    order = sorted(range(len(codes)), key=lambda each: (-counts[each], firsts[each]))
-    descriptions = [
-        f"{quoted(column.values[codes[each]])} in {counted(int(counts[each]), 'row')} (first row {rows[firsts[each]]})"
-        for each in order[:QUOTED_VALUES]
-    ]
+    codes, first_indices, counts = np.unique(column.codes[unknown], return_index=True, return_counts=True)
+    first_rows = columns.numbers_of_rows[unknown][first_indices]
+    order = sorted(range(len(codes)), key=lambda index: (-counts[index], first_indices[index]))
+    descriptions = []
+    for index in order[:QUOTED_VALUES]:
+        text = quoted(column.values[codes[index]])
+        descriptions.append(f"{text} in {counted(int(counts[index]), 'row')} (first row {first_rows[index]})")
     more = len(codes) - len(descriptions)
     return f"unknown {', '.join(descriptions)}" + (f" and {more} more" if more else "")

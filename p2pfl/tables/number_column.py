@@ -108,7 +108,7 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
     values = np.where(marks == ",", numerals.values[","], numerals.values["."])
     numbers = Numbers(values, (*currency_notes(numerals), *decimal_notes))
 
-    lacks_mark = numerals.is_open & (marks == NO_MARK)  # `is_open`: the text is ambiguous, like 1.234.
+    lacks_mark = numerals.is_ambiguous & (marks == NO_MARK)
     has_percent = numerals.has_percent
     is_mostly_text = np.isnan(values).mean() > 0.5
     if is_mostly_text and span is None:  # A column of names, of which a few look like numbers, raises no doubts.
@@ -140,7 +140,7 @@ def _decimal_marks(column: _Column) -> tuple[NDArray[np.str_], list[Note]]:
     """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`."""
     numerals = column.numerals
     file = column.file
-    is_ambiguous = numerals.is_open
+    is_ambiguous = numerals.is_ambiguous
     marks = np.full(len(is_ambiguous), NO_MARK, "U1")
     proven = [mark for mark, texts in numerals.proves.items() if texts.any()]  # "2,5" proves the comma.
     notes = [COMMAS_NOTE] if "," in proven else []
@@ -197,8 +197,8 @@ def _decided_by_others(decision: str, answer: str) -> str:
 
 def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
     """Return how texts like 1.234 were read with these decimal marks, [texts], where that is not plain."""
-    has_point = numerals.is_open & matches(numerals.bare, r"\.")
-    has_comma = numerals.is_open & ~has_point
+    has_point = numerals.is_ambiguous & matches(numerals.bare, r"\.")
+    has_comma = numerals.is_ambiguous & ~has_point
     notes = []
     if (has_point & (marks == ",")).any():
         notes.append(Note("decimal", "1.234 is read as 1234"))

@@ -4,14 +4,17 @@ These forms are read:
 
     plain                   12   -1.5   1,5   .5   1.5e3
     grouped thousands       1,234.56   1.234,56   1 234,56   1'234.56   12,34,567
-    open to both readings   1.234   1,234
+    ambiguous               1.234   1,234
     percent                 12%   12,5 %          (as 12 and 12.5, with `has_percent`)
     currency                $5   -$5   5 €   EUR 5   (`_CURRENCIES` lists them)
     accounting              (5) and 5- are -5;   5,- is 5;   $ - is 0
     lookalikes              the wide digits and signs of Chinese keyboards; typeset minus signs, apostrophes and spaces
 
-Here each text is read by itself. What a text leaves open is decided from its column in `number_column.py`, or by kept
-answers in `translate_numbers.py`.
+The *decimal mark* is a point or a comma. A text *proves* a mark if it is a number only with that one: 1,5 proves the
+comma, and 1,234 proves nothing. Here each text is read by itself, and an ambiguous one gets both values. The callers
+choose: `number_column.py` from the rest of the column, and `translate_numbers.py` from what the user has said before.
+
+Texts come as Arrow arrays, and the patterns are mostly run by Arrow, on a whole column at once.
 """
 
 import math
@@ -28,34 +31,39 @@ from p2pfl.tables.arrow import flags, floats, matches, text_array
 _SIGN, _EXPONENT = "[+-]?", r"(?:[eE][+-]?\d+)?"
 
 
-def _only(mark: str, other: str) -> str:
-    """Return a pattern of the numbers in which `mark` can only be the decimal mark, and `other` groups thousands."""
+def _proof_pattern(mark: str, other: str) -> str:
+    """Return a pattern of the texts that prove the decimal mark `mark`. `other` is the mark that groups thousands."""
     forms = (
         rf"\d{{1,3}}(?:{other}\d{{3}})+{mark}\d*",  # 1,234.5
         rf"\d{{1,3}}(?:{other}\d{{3}}){{2,}}",  # 1,234,567
         rf"\d{{1,2}}(?:{other}\d\d)+{other}\d{{3}}(?:{mark}\d*)?",  # 12,34,567, as in India
-        rf"\d*{mark}(?:\d{{0,2}}|\d{{4,}})",  # 1.5
-        rf"(?:0\d*|\d{{4,}}|){mark}\d+",  # 0.123
-        rf"\d+{mark}\d+[eE][+-]?\d+",
+        rf"\d*{mark}(?:\d{{0,2}}|\d{{4,}})",  # 1.5 and 1.2345: no group of three digits follows the mark
+        rf"(?:0\d*|\d{{4,}}|){mark}\d+",  # 0.123, 1234.567 and .123: no first group of thousands precedes it
+        rf"\d+{mark}\d+[eE][+-]?\d+",  # 1.234e5
     )
     return f"^{_SIGN}(?:{'|'.join(forms)}){_EXPONENT}$"
 
 
-PROOFS = {".": _only(r"\.", ","), ",": _only(",", r"\.")}
-"""The numbers that prove each decimal mark."""
+PROOFS = {".": _proof_pattern(r"\.", ","), ",": _proof_pattern(",", r"\.")}
+"""For each decimal mark, the pattern of the texts that prove it."""
 AMBIGUOUS = rf"^{_SIGN}[1-9]\d{{0,2}}[.,]\d{{3}}$"
 """1.234, which may be 1234."""
 _PLAIN_COMMAS = rf"^{_SIGN}(?:[1-9]\d{{0,2}}(?:\.\d{{3}})+|\d+)(?:,\d*)?$"
+"""A number with a decimal comma and nothing around it, such as 12, 1234,5 or 1.234,5."""
 WHOLE = rf"^{_SIGN}\d+{_EXPONENT}$"
 _CURRENCIES = {
     "€": "€|EUR|Euro", "$": r"\$|US\$|USD", "£": "£|GBP", "CHF": r"CHF|Fr\.", "¥": "¥|￥|元|円|CNY|RMB|JPY",
     "₹": r"₹|INR|Rs\.", "R$": r"R\$|BRL", "HK$": r"HK\$|HKD", "zł": "zł|PLN", "Kč": "Kč|CZK", "₩": "₩|KRW",
     "₽": "₽|RUB", "₺": "₺|TRY", "kr": r"kr\.?", **{code: code for code in ("AUD", "CAD", "DKK", "NOK", "SEK", "SGD")},
 }  # fmt: skip
+"""For the name of each currency, a pattern of the ways to write it."""
 _CURRENCY = "|".join(_CURRENCIES.values())
-_BEFORE, _AFTER = rf"^([+-]?)\s*(?:{_CURRENCY})\s*([+-]?\d)", rf"(\d[.,]?)\s*(?:{_CURRENCY})$"
-"""A currency beside a number; the codes alone are categories."""
+_CURRENCY_BEFORE = rf"^([+-]?)\s*(?:{_CURRENCY})\s*([+-]?\d)"
+"""A currency before a number, as in -$5. The two groups are what stands around it."""
+_CURRENCY_AFTER = rf"(\d[.,]?)\s*(?:{_CURRENCY})$"
+"""A currency after a number, as in 5 €. The group is the number's end. Without a digit, "EUR" is just a text."""
 _GROUPED = rf"^{_SIGN}\d{{1,3}}(?:[ ']\d{{3}})+(?:[.,]\d*)?$"
+"""Thousands that are grouped by spaces or apostrophes, as in 1 234,5."""
 _LOOKALIKES = {ord(each) + 0xFEE0: each for each in "0123456789.,%-"}
 """The wide forms of Chinese keyboards."""
 _LOOKALIKES |= {0x2212: "-", 0x2019: "'", 0xA0: " ", 0x2009: " ", 0x202F: " "}
@@ -67,14 +75,19 @@ YES = frozenset({
 NO = frozenset({
     "no", "n", "false", "f", "nein", "falsch", "non", "faux", "não", "nao", "falso", "否", "假", "нет", "nie",
 })  # fmt: skip
-"""In lower case."""
+"""Words for yes and no in several languages, in lower case."""
 ANSWERS = YES | NO | {"0", "1"}
 PROBE = 100
 """Cells that are looked at first for the decimal mark, which ends the search in most columns."""
-_PATTERNS = {mark: re.compile(pattern) for mark, pattern in PROOFS.items()}
+_COMPILED_PROOFS = {mark: re.compile(pattern) for mark, pattern in PROOFS.items()}
 _DASH = rf"^({_CURRENCY})\s*-$|^-\s*({_CURRENCY})$"
-"""How accountants write an amount of 0."""
+"""How accountants write an amount of 0: a dash and a currency, which is in one of the two groups."""
+_NO_CENTS = rf"(\d[.,])--?(\s*(?:{_CURRENCY}))?$"
+"""A dash in place of the cents, as in 5,- €. The two groups are what stands around it."""
+_NEGATIVE = rf"^({_CURRENCY})?\s*\((.*\d.*)\)$|^(\d.*)-$"
+"""A negative amount as $(5), with groups for the currency and the number; or as 5-, with the number in the third."""
 _PLAIN_CODE = re.compile(r"[-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
+"""A code for missing values that is a number, such as -9999."""
 
 
 @dataclass(frozen=True)
@@ -84,8 +97,8 @@ class Numerals:
     Attributes:
         written: the texts, with the usual digits and signs in place of their lookalikes.
         bare: the texts without currency and percent signs.
-        values: by decimal mark, the numbers; nan if a text is none. They differ only where `is_open`.
-        is_open: whether the text is like 1.234, which may be 1234.
+        values: by decimal mark, the numbers; nan if a text is none. They differ only where `is_ambiguous`.
+        is_ambiguous: whether the text is like 1.234, which may be 1234.
         proves: by decimal mark, whether the text allows only that one.
         has_percent: whether it ends with a percent sign, which `values` leave out.
         currency: the name of its currency, or "".
@@ -95,7 +108,7 @@ class Numerals:
     written: Any
     bare: Any
     values: Mapping[str, NDArray[np.float64]]
-    is_open: NDArray[np.bool_]
+    is_ambiguous: NDArray[np.bool_]
     proves: Mapping[str, NDArray[np.bool_]]
     has_percent: NDArray[np.bool_]
     currency: NDArray[np.str_]
@@ -119,38 +132,45 @@ def read_numerals(texts: Any) -> Numerals:
     bare = pc.utf8_rtrim(bare, " %")
     bare = pc.if_else(pc.match_substring_regex(bare, _GROUPED), pc.replace_substring_regex(bare, "[ ']", ""), bare)
 
-    certain = np.full(len(bare), np.nan)
-    is_whole = matches(bare, WHOLE)
-    certain[is_whole] = _cast(bare.filter(is_whole))
     has_digit = matches(bare, r"\d")
     proves = {mark: matches(bare, pattern) & has_digit for mark, pattern in PROOFS.items()}
-    for mark, chosen in proves.items():
-        certain[chosen] = _in_notation(bare.filter(chosen), mark)
-    is_open = matches(bare, AMBIGUOUS)
-    rest = np.isnan(certain) & ~is_open
-    certain[rest] = [_plain(text) for text in bare.filter(rest).to_pylist()]
-
-    values = {mark: certain.copy() for mark in PROOFS}
+    is_ambiguous = matches(bare, AMBIGUOUS)
+    unambiguous = _unambiguous_values(bare, proves, is_ambiguous)
+    values = {mark: unambiguous.copy() for mark in PROOFS}
     for mark, numbers in values.items():
-        numbers[is_open] = _in_notation(bare.filter(is_open), mark)
-    return Numerals(written, bare, values, is_open, proves, has_percent, currency, is_dash)
+        numbers[is_ambiguous] = _in_notation(bare.filter(is_ambiguous), mark)
+    return Numerals(written, bare, values, is_ambiguous, proves, has_percent, currency, is_dash)
+
+
+def _unambiguous_values(
+    texts: Any, proves: Mapping[str, NDArray[np.bool_]], is_ambiguous: NDArray[np.bool_]
+) -> NDArray[np.float64]:
+    """Return the number of each text that has only one reading; nan for ambiguous texts and those that are none."""
+    values = np.full(len(texts), np.nan)
+    is_whole = matches(texts, WHOLE)
+    values[is_whole] = _cast(texts.filter(is_whole))
+    for mark, is_proof in proves.items():
+        values[is_proof] = _in_notation(texts.filter(is_proof), mark)
+    is_unread = np.isnan(values) & ~is_ambiguous  # Python reads some that no pattern knows, such as "inf".
+    values[is_unread] = [_plain(text) for text in texts.filter(is_unread).to_pylist()]
+    return values
 
 
 def is_number(text: str) -> bool:
     """Return whether a cell holds a number in any notation."""
-    text = re.sub(_AFTER, r"\1", re.sub(_BEFORE, r"\1\2", text.strip())).removesuffix("%").strip()
+    text = re.sub(_CURRENCY_AFTER, r"\1", re.sub(_CURRENCY_BEFORE, r"\1\2", text.strip())).removesuffix("%").strip()
     return any(re.match(pattern, text) for pattern in (WHOLE, AMBIGUOUS, *PROOFS.values()))
 
 
 def decimal_mark(cells: Iterable[str]) -> str | None:
     """Return the decimal mark that some cells prove, or None if no cell does or they disagree."""
-    marks = {mark for cell in cells for mark, pattern in _PATTERNS.items() if pattern.match(cell.strip())}
+    marks = {mark for cell in cells for mark, pattern in _COMPILED_PROOFS.items() if pattern.match(cell.strip())}
     return marks.pop() if len(marks) == 1 else None
 
 
 def has_proof(cells: Any, mark: str) -> bool:
     """Return whether one of the first cells of a column proves its decimal mark."""
-    return any(cell is not None and _PATTERNS[mark].match(cell) for cell in cells.slice(0, PROBE).to_pylist())
+    return any(cell is not None and _COMPILED_PROOFS[mark].match(cell) for cell in cells.slice(0, PROBE).to_pylist())
 
 
 def read_decimal_commas(cells: Any) -> NDArray[np.float64] | None:
@@ -187,15 +207,17 @@ def _without_accounting(texts: Any) -> tuple[Any, NDArray[np.bool_]]:
     is_dash = matches(texts, _DASH)
     if is_dash.any():
         texts = pc.replace_substring_regex(texts, _DASH, r"0\1\2")
-    texts = pc.replace_substring_regex(texts, rf"(\d[.,])--?(\s*(?:{_CURRENCY}))?$", r"\1\2")  # 5,- is 5
-    return pc.replace_substring_regex(texts, rf"^({_CURRENCY})?\s*\((.*\d.*)\)$|^(\d.*)-$", r"-\1\2\3"), is_dash
+    texts = pc.replace_substring_regex(texts, _NO_CENTS, r"\1\2")
+    return pc.replace_substring_regex(texts, _NEGATIVE, r"-\1\2\3"), is_dash
 
 
 def _without_currency(texts: Any) -> tuple[Any, NDArray[np.str_]]:
     """Return the texts without signs of a currency, and the name of each one's currency, or ""."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    bare = pc.replace_substring_regex(pc.replace_substring_regex(texts, _BEFORE, r"\1\2"), _AFTER, r"\1")
+    bare = pc.replace_substring_regex(
+        pc.replace_substring_regex(texts, _CURRENCY_BEFORE, r"\1\2"), _CURRENCY_AFTER, r"\1"
+    )
     has_sign = flags(pc.not_equal(bare, texts))
     currency = np.full(len(texts), "", "U3")
     if has_sign.any():
@@ -210,6 +232,7 @@ def _currency_of(sign: str) -> str:
 
 
 def _in_notation(texts: Any, mark: str) -> NDArray[np.float64]:
+    """Read texts whose decimal mark is `mark`. The other mark groups thousands, and is dropped."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
     bare = pc.replace_substring(texts, "," if mark == "." else ".", "")

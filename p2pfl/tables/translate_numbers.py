@@ -182,7 +182,7 @@ def _read_texts(name: str, texts: Any, terms: ColumnTerms, answers: ColumnAnswer
 def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: ColumnAnswers) -> _Cells:
     """Read numbers with separators or signs, dates, and yes and no.
 
-    `numerals` has each text read twice, with a decimal point and with a decimal comma. A text `is_open` if the two
+    `numerals` has each text read twice, with a decimal point and with a decimal comma. A text is ambiguous if the two
     readings differ, as for 1.234.
     """
     low, high = _span_of(terms)
@@ -197,7 +197,7 @@ def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: Co
 
     problem = "a number like 1.234, which may be 1234,"
     advice = 'set reading.decimal = "." or ","'
-    cells.leave_out(_Misfit(numerals.is_open & (marks == NO_MARK), "unreadable", problem, advice, "decimal"))
+    cells.leave_out(_Misfit(numerals.is_ambiguous & (marks == NO_MARK), "unreadable", problem, advice, "decimal"))
     if answers.currency is not None:
         is_foreign = (numerals.currency != "") & (numerals.currency != answers.currency) & ~is_no_number
         cells.leave_out(_Misfit(is_foreign, "misfit", f"an amount that is not in {answers.currency}", GUESS_AGAIN))
@@ -215,7 +215,7 @@ def _read_spelled(name: str, numerals: Numerals, terms: ColumnTerms, answers: Co
 def _decimal_marks(numerals: Numerals, low: float, high: float, answers: ColumnAnswers) -> Any:
     """Return each text's decimal mark: that of the answers, or the only one that puts it in range, or `NO_MARK`."""
     if answers.decimal is not None:
-        return np.full(len(numerals.is_open), answers.decimal)
+        return np.full(len(numerals.is_ambiguous), answers.decimal)
     is_in_range = {mark: (low <= values) & (values <= high) for mark, values in numerals.values.items()}
     return mark_that_fits(is_in_range)
 
