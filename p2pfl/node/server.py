@@ -1,11 +1,13 @@
-"""The standing peer of `p2pfl serve`, version after version of the charter.
+"""The *standing peer* of `p2pfl serve`: the process that a member of a consortium keeps running, to take part in jobs.
 
-It owns the port and keeps the ledger. Each job, and the charter's own training, runs in a process of its own. It never
-imports torch.
+It owns the port and keeps the *ledger*, the log of proposals and approvals that all members share. Each job runs in a
+process of its own, so this one never imports torch. The *charter* is the members' signed agreement. It may describe a
+training itself, *the charter's own training*, which is no job but also gets a process. When the members sign a new
+*version* of the charter, the peer changes to it without a restart.
 
 Three parts last as long as the process: the *scheduler* starts the jobs, the *switchboard* lends their processes the
 connections, and the metrics describe both. The connections themselves, and the exchange of the ledger with the
-*neighbors*, are made anew for each version.
+*neighbors*, are made anew for each version. A method named `keep` is a part's background task: it runs until cancelled.
 """
 
 import logging
@@ -14,6 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -49,7 +52,7 @@ from p2pfl.node.upkeep.caretaker import Caretaker
 
 LONGEST_PAUSE = 60.0
 """The longest time before the charter's own training is started again after it has failed, in seconds."""
-LAST_WORDS = 0.3
+FLUSH_SECONDS = 0.3
 """Seconds for the last entries to leave before the connections are closed. The others can fetch them later, too."""
 
 Beside = Callable[[Home, Signer], Awaitable[None]]
@@ -68,7 +71,8 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     """
     tell = partial(_with_time, tell)
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
-        file = LedgerFile(take_up_version(config, tell, ()), is_sent=True, saves_memory=True)
+        current_home = take_up_version(config, tell, ())  # This changes to a next version, if one is in force.
+        file = LedgerFile(current_home, is_sent=True, saves_memory=True)
         file.create()
         peer = _StandingPeer(file, tell)
         with exclusive(file.folder, RUNNING, SERVE_LOCK):
@@ -85,6 +89,12 @@ def _with_time(tell: Tell, line: str) -> None:
 
 def _first(error: BaseException) -> BaseException:
     return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+
+
+class _NextVersion(NamedTuple):
+    """Says that a next version of the charter is in force. `absent` names the members that were away at that time."""
+
+    absent: frozenset[str]
 
 
 class _StandingPeer:
@@ -117,6 +127,7 @@ class _StandingPeer:
             self._tell(f"refused {name}: {reason}", logging.WARNING)
 
     async def run(self, beside: Sequence[Beside]) -> None:
+        """Start the parts that last as long as the process, and then serve the versions."""
         home = self._ledger.home
         monitoring = home.config.metrics
         listeners = await listen(monitoring.address, monitoring.port) if monitoring.port else []
@@ -124,51 +135,26 @@ class _StandingPeer:
             nursery.start_soon(self._stop_on_signal, nursery.cancel_scope)
             await nursery.start(self._switchboard.serve, home)
             if listeners:
-                nursery.start_soon(
-                    Endpoint(self._metrics.pages(), monitoring.address, monitoring.names).serve, listeners
-                )
+                endpoint = Endpoint(self._metrics.pages(), monitoring.address, monitoring.names)
+                nursery.start_soon(endpoint.serve, listeners)
             nursery.start_soon(self._scheduler.keep)
             nursery.start_soon(Caretaker(self._ledger, self._tell).keep)
             for task in beside:
                 nursery.start_soon(task, home, self._signer)
-            while (absent := await self._serve_version()) is not None:
-                with trio.CancelScope() as self._between_versions:
-                    await self._change_to_next_version(absent)
-                if self._is_stopping:
-                    await self._scheduler.stop()
-                    break
+            await self._serve_versions()
             nursery.cancel_scope.cancel()
 
-    async def _change_to_next_version(self, absent: frozenset[str]) -> None:
-        """Change to the next version. Jobs go on; their connections break for a moment."""
-        home = self._ledger.home
-        following = partial(take_up_version, home.path / home.file, self._print, absent)
-        while True:
-            try:  # in a thread, because members of a charter with a training first agree on its model
-                self._ledger.take_up(await trio.to_thread.run_sync(following, abandon_on_cancel=True))  # type: ignore[call-arg]
-                self._ledger.create()
+    async def _serve_versions(self) -> None:
+        """Serve one version after the other, until a signal arrives or this member has left."""
+        while (next_version := await self._serve_version()) is not None:
+            with trio.CancelScope() as self._between_versions:
+                await self._change_to_next_version(next_version.absent)
+            if self._is_stopping:  # A signal has arrived during the change.
+                await self._scheduler.stop()
                 return
-            except TransportError as error:
-                self._tell(str(error), logging.WARNING)
-            except InvalidConfig:
-                if not is_wrong(home.path / home.file):
-                    raise
-                # The scheduler tells of the slip, and the change goes on once that is mended.
-            await trio.sleep(LONGEST_PAUSE / 10)
 
-    async def _stop_on_signal(self, everything: trio.CancelScope) -> None:
-        """At a signal let the jobs stop at the end of their rounds; at a second one, kill them."""
-        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-            await anext(signals)
-            self._tell("stopping; the jobs go on after the next start")
-            self._is_stopping = True
-            self._version_ends.set()
-            self._between_versions.cancel()
-            await anext(signals)
-            everything.cancel()
-
-    async def _serve_version(self) -> frozenset[str] | None:
-        """Serve under the present version; return who is away when the next one begins, or None to end."""
+    async def _serve_version(self) -> _NextVersion | None:
+        """Connect to the other members, and serve until the present version ends. Return None if the peer is to end."""
         home = self._ledger.home
         signer = self._signer
         charter = load_any_charter(home.charter_path)
@@ -178,6 +164,7 @@ class _StandingPeer:
         self._version_ends = ends
         if self._is_stopping:
             ends.set()
+        # Among other things, the attendant watches for the next version, and sets `ends` when that is in force.
         attendant = Attendant(home, charter, signer, transport, others, ends.set, self._tell)
         async with transport.run(home.config.listen, _no_lane, self._on_refused) as bound:
             self._switchboard.connect(transport)
@@ -191,17 +178,17 @@ class _StandingPeer:
                         f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {', '.join(bound)}"
                     )
                     goes_on = await self._work(charter, attendant)
-                    await trio.sleep(LAST_WORDS)
+                    await trio.sleep(FLUSH_SECONDS)
                     nursery.cancel_scope.cancel()
             finally:
                 self._switchboard.connect(None)
                 self._metrics.connect(None)
-        return attendant.watcher.absent if goes_on else None
+        return _NextVersion(attendant.watcher.absent) if goes_on else None
 
     def _transport_under(self, charter: BaseCharter) -> Libp2pTransport:
         home = self._ledger.home
-        needs = Needs()  # of a connection through a relay
-        if isinstance(charter, Charter):
+        needs = Needs()  # how many bytes and seconds a relay must allow a connection
+        if isinstance(charter, Charter):  # A `Charter` has a training, whose model travels as float32.
             needs = Needs(data=4 * charter.model.parameters, seconds=charter.deadlines.round)
         site = Site.of(home.config, home.path)
         key = self._signer.identity.seed()
@@ -219,11 +206,11 @@ class _StandingPeer:
         return goes_on
 
     async def _train(self, home: Home, charter: Charter, stop: trio.Event) -> None:
-        """Run the charter's own training until it is done, as a service manager would run `p2pfl peer`."""
+        """Run the charter's own training until it is done. Restart it after a failure, with growing pauses."""
         pause = 1.0
         while not stop.is_set() and not has_finished(home.run_path, charter):
             try:
-                charge_own_training(self._ledger)
+                charge_own_training(self._ledger)  # to the privacy budget of this member's data
             except P2pflError as error:
                 self._tell(str(error), logging.ERROR)
                 return
@@ -242,7 +229,38 @@ class _StandingPeer:
                 await stop.wait()
             pause = min(2 * pause, LONGEST_PAUSE)
 
+    async def _change_to_next_version(self, absent: frozenset[str]) -> None:
+        """Change to the next version, trying until that works. Jobs go on, after a break in their connections."""
+        home = self._ledger.home
+        config = home.path / home.file
+        change = partial(take_up_version, config, self._print, absent)
+        while True:
+            try:
+                # This may take long: if the charter has a training, the members first agree on its starting model.
+                next_home = await trio.to_thread.run_sync(change, abandon_on_cancel=True)  # type: ignore[call-arg]
+                self._ledger.take_up(next_home)
+                self._ledger.create()
+                return
+            except TransportError as error:
+                self._tell(str(error), logging.WARNING)
+            except InvalidConfig:
+                # If `peer.toml` has a mistake, the scheduler reports it, and this waits for the operator to mend it.
+                if not is_wrong(config):
+                    raise
+            await trio.sleep(LONGEST_PAUSE / 10)
+
+    async def _stop_on_signal(self, everything: trio.CancelScope) -> None:
+        """At a signal let the jobs stop at the end of their rounds; at a second one, kill them."""
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+            await anext(signals)
+            self._tell("stopping; the jobs go on after the next start")
+            self._is_stopping = True
+            self._version_ends.set()
+            self._between_versions.cancel()
+            await anext(signals)
+            everything.cancel()
+
 
 async def _no_lane(_: LaneKind, lane: IncomingLane) -> None:
-    """Turn a member's training away while the charter's own training does not run here."""
+    """Refuse a stream (*lane*) that another member's training opens while the charter's own training is off here."""
     await lane.reset()

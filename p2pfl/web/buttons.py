@@ -1,7 +1,15 @@
-"""What the buttons do, and which role each needs. Every one of them signs in the member's name.
+"""Handles the buttons of the web page that propose, approve, refuse, withdraw or start a job.
 
-A proposal takes two requests. The first drafts the job and checks the table, and stops with `Unread` to show the
-result. The second sends the same form with a hash of what was shown, and signs. An approval stops so only for warnings.
+Each of these signs in the member's name, so each first checks the role of the person who is logged in: proposer or
+approver. A `Visit` is one request, with that person and the fields of the form.
+
+A proposal takes two requests, so that nobody signs what they have not seen:
+
+1. The first drafts the job and checks the member's table against it. Just before the signature, `_verify_read` raises
+   `Unread`, and the page shows what the job would reveal and what the check has found.
+2. The person confirms, which sends the same form again with a hash of what was shown. Now `_verify_read` passes.
+
+An approval takes two requests only if the check has warnings.
 """
 
 import hashlib
@@ -53,29 +61,31 @@ class Unread(Exception):
 
 
 class Buttons:
-    """The buttons that share something between requests."""
+    """The handlers for approvals and proposals, with the state that all requests share."""
 
     def __init__(self) -> None:
-        self._checking = Lock()
+        self._check_lock = Lock()
         """One check of data at a time: each may need much memory, and torch has one seed for all threads."""
-        self._checks_of: Counter[str] = Counter()
-        self._counting = Lock()
-        self._sent: dict[str, str] = {}
+        self._open_checks: Counter[str] = Counter()
+        """How many checks run or wait, by the person's name."""
+        self._open_checks_lock = Lock()
+        self._job_of_form: dict[str, str] = {}
         """The job that each form has proposed, by the form's random id. So a double click proposes one job."""
 
     @contextmanager
     def _turn_to_check(self, visit: Visit) -> Iterator[None]:
+        """Wait until no other check of data runs. Refuse if this person has too many waiting already."""
         name = visit.admission.person.name
         try:
-            with self._counting:
-                self._checks_of[name] += 1
-                if self._checks_of[name] > MAX_CHECKS:
+            with self._open_checks_lock:
+                self._open_checks[name] += 1
+                if self._open_checks[name] > MAX_CHECKS:
                     raise InvalidConfig("Your earlier checks are still running; try again when they have ended")
-            with self._checking:
+            with self._check_lock:
                 yield
         finally:
-            with self._counting:
-                self._checks_of[name] -= 1
+            with self._open_checks_lock:
+                self._open_checks[name] -= 1
 
     def answer(self, visit: Visit) -> Response:
         """Approve, refuse, withdraw or start a job."""
@@ -113,13 +123,19 @@ class Buttons:
         options = values_of(fields, visit.filled).get("options", {})
         with self._turn_to_check(visit):
             has_approved = visit.consortium.name in job.approved
-            if has_approved and not job.waits_for_you:
+            if has_approved and not job.waits_for_you:  # Nothing is left to sign.
                 _verify_same_approval(visit, job, dataset, options)
                 return
             job.approve(dataset or None, options=options, confirm=partial(_confirm_approval, visit))
 
     def propose(self, form: Callable[..., Response], arguments: Arguments, visit: Visit) -> Response:
-        """Show what a filled form would propose; once that has been read, propose it. See `proposing.py`."""
+        """Show what a filled form would propose; once that has been read, propose it.
+
+        Args:
+            form: renders the form again, with an HTTP status and an `error` or what is `unread`.
+            arguments: reads the form.
+            visit: the request.
+        """
         visit.verify_proposer()
         if visit.get("do") == "edit":
             return form(visit)
@@ -138,21 +154,22 @@ class Buttons:
 
     def _proposed_once(self, visit: Visit, arguments: Arguments, told: list[str]) -> str:
         """Return the id of the job that this form proposes, or has proposed."""
-        form_id = visit.get("once")[:64]
-        if form_id in self._sent:
-            return self._sent[form_id]
+        form_id = visit.get("once")[:64]  # a hidden field, drawn at random when the form was rendered
+        if form_id in self._job_of_form:
+            return self._job_of_form[form_id]
         proposal = arguments(visit)
         propose = partial(visit.consortium.propose, tell=told.append, confirm=partial(_confirm_proposal, visit))
         if visit.person().may_approve:
             job = propose(**proposal)
-        else:
+        else:  # A person who is no approver may propose only harmless jobs, and may not see errors that quote data.
             mere_proposer.verify_request(proposal)
             with mere_proposer.hidden_errors():
                 job = propose(**proposal)
         if form_id:
-            self._sent[form_id] = job.id
-        if len(self._sent) > MAX_SENT:
-            del self._sent[next(iter(self._sent))]
+            self._job_of_form[form_id] = job.id
+        if len(self._job_of_form) > MAX_SENT:
+            oldest = next(iter(self._job_of_form))
+            del self._job_of_form[oldest]
         return job.id
 
 
@@ -164,7 +181,10 @@ def sign_out(visit: Visit) -> Response:
 
 
 def _verify_same_approval(visit: Visit, job: JobHandle, dataset: str, options: dict[str, Any]) -> None:
-    """Let a double click pass. But a person whose colleague was quicker must not think that their choices count."""
+    """Raise if this member has approved the job already, but with other choices than those in this form.
+
+    A double click has the same choices, and passes. If a colleague was quicker, the person learns that theirs are lost.
+    """
     kept_options = JobFolder.of(visit.consortium.file.home, job.id).options
     if (dataset, options) != (job.dataset(), kept_options):
         raise InvalidConfig(

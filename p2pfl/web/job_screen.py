@@ -1,4 +1,8 @@
-"""The screen of one job: its verdict, the members' answers, its progress or its result, and its log."""
+"""The web page of one job: what it can reveal (its *verdict*), its approvals, its progress or result, and its log.
+
+`job_screen` collects the values for `templates/job.html`. They come from the *ledger*, the signed entries that all
+members share, and from the job's *terms*, the proposal's settings and files, which may not have arrived yet.
+"""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -8,6 +12,7 @@ from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve, End
+from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -26,16 +31,17 @@ MAX_LOG = 500
 
 @dataclass
 class Details:
-    """What the screen shows beyond the ledger. It is read in this order, and a `fault` leaves the rest empty.
+    """What the screen shows beyond the ledger. If reading one attribute fails, those after it stay empty.
 
     Attributes:
-        verdict: on the job's terms; None if they are not here.
+        verdict: what the job can reveal; None if its terms are not here.
         proposed: the proposal's files that people can read, by name.
         code: the lines of the proposer's code, by the file's name; None for a file that is too long.
-        is_scored: whether this member is a partner whose peer still answers the label holder's requests for scores.
+        is_scored: whether the job has trained a vertical model, and this member's peer still helps the member with the
+            labels to predict with it.
         outcome: the job's result, or its progress.
         fields, columns: the form of an approval, and the columns of the chosen data set.
-        fault: why the rest could not be read.
+        fault: the error that has stopped the reading; empty if there was none.
     """
 
     verdict: PlainVerdict | None = None
@@ -49,7 +55,7 @@ class Details:
 
 
 def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
-    """Show a job. `more` has an `error`, or the warnings that are `unread`."""
+    """Show a job. After a button, `more` may have its `error`, or as `unread` the warnings to confirm."""
     job = visit.job()
     view = job.view()
     file = visit.consortium.file
@@ -60,20 +66,30 @@ def job_screen(visit: Visit, status: int = 200, **more: Any) -> Response:
         _read_details(details, visit, job, dataset)
     except P2pflError as error:
         details.fault = str(error)
-    signers = {entry.author for entry, end in entries.of(End) if end.result == view.result} & {*view.members}
-    log = [(entry.body.at, entry) for entry in entries.entries] + JobFolder.of(file.home, job.id).log_lines()
     values = {
         "job": view,
         "dataset": dataset,
         "has_approved": entries.first(Approve, file.me) is not None,
-        "signers": len(signers),
-        "log": sorted(log, key=lambda line: line[0])[-MAX_LOG:],
+        "signers": _signer_count(entries, view),
+        "log": _log(entries, JobFolder.of(file.home, job.id)),
         "people": file.people(),
     }
-    # A reload would take an error away, or empty a form that is being filled.
+    # A live page reloads itself. That would take an error away, or empty a form that is being filled.
     has_form = view.waits_for_you and details.verdict is not None
     is_live = status == 200 and not has_form and _can_change(visit, view)
     return visit.show("job", status, is_live=is_live, **vars(details), **values, **more)
+
+
+def _signer_count(entries: JobEntries, view: JobView) -> int:
+    """Return how many of the job's members have signed the result that the page shows."""
+    signers = {entry.author for entry, end in entries.of(End) if end.result == view.result}
+    return len(signers.intersection(view.members))
+
+
+def _log(entries: JobEntries, folder: JobFolder) -> list[tuple[Any, Any]]:
+    """Return the newest ledger entries and lines of this member's own log, as pairs (time, item), the oldest first."""
+    from_ledger = [(entry.body.at, entry) for entry in entries.entries]
+    return sorted([*from_ledger, *folder.log_lines()], key=lambda pair: pair[0])[-MAX_LOG:]
 
 
 def approved_dataset(visit: Visit, job: JobHandle) -> str:
@@ -87,6 +103,7 @@ def approved_dataset(visit: Visit, job: JobHandle) -> str:
 
 
 def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) -> None:
+    """Fill `details` in place, so that the caller keeps what was read before an error."""
     view = job.view()
     terms = content.terms_of(job)
     details.verdict = plain_verdict(terms)
@@ -98,7 +115,8 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     elif view.state is State.RUNNING:
         details.outcome = content.progress_of(visit.consortium, job.id)
     elif view.waits_for_you and dataset:
-        if visit.request.method != "POST":  # A second approval must repeat the conditions of the first.
+        # If this member has to approve the job a second time, a fresh form starts with its earlier choices.
+        if visit.request.method != "POST":
             visit.filled = {**earlier_options(terms), **visit.filled}
         details.fields = option_fields(visit.consortium, terms, dataset)
         if view.kind == "vertical":

@@ -1,12 +1,17 @@
-"""Sees a job that all its members have signed to its end at this member. The scheduler has a `Runner` for each.
+"""Supervises one approved job at this member until it has ended. The scheduler has a `Runner` for each such job.
 
-Ordinarily the runner starts the job's process, the process writes its result into the job's folder, and the runner
-returns the `End` for the ledger. Between two processes it looks at the job anew, and the first case that holds decides:
+Ordinarily the runner starts the job's process, and the process writes its result into the job's folder. The runner then
+returns an `End`: the entry for the *ledger*, the log that all members share, which says how the job has ended here.
+
+A job that fails leaves two notes in its folder. The *problem* is a text for this member's operator. The *cause* is a
+coarse category, and is all that the other members learn (`failures.py`).
+
+Whenever no process runs, the runner checks these cases, and the first that holds decides:
 
 1. The result is in the folder: the job is `done`.
 2. This member has refused the job since: it has `left`.
 3. The peer is stopping: the job does not end, and goes on after the next start.
-4. Enough other members name one result: fetch it.
+4. All members get the same result in this kind of job, and enough others have it already: fetch it from them.
 5. Too many members have dropped out: the job has `failed`.
 6. All others have ended, or the approval is too old to begin: this member is `late`.
 7. Another member is up: run the process. If that dies too often, the job has `failed` or `crashed`.
@@ -17,7 +22,7 @@ import shutil
 import signal
 import time
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -37,13 +42,15 @@ from p2pfl.node.jobs.kind import OwnJob, Result, kind_named
 RESTARTS = 3
 """How often a job's process is started again after it has died, while the standing peer stays up."""
 GRACE = 60.0
-"""How long a process may go on after the others have ended, in seconds. A guess: it saves and evaluates its model."""
+"""Seconds that a process gets to finish after the others have ended, as to save and evaluate its model. A guess."""
 SHORT_GRACE = 5.0
 """How long a process may go on after too many members have failed. It may be about to find the same fault."""
 FULL_DISK_BYTES = 1 << 20
-"""With less free space, a process that has failed without noting why is taken to have had no room for that."""
+"""If a process has died without noting a cause, and fewer bytes than this are free, the cause is a full disk."""
 LOOK = 0.25
 """Seconds between two looks at the ledger and at the other members."""
+_ERROR_CODES = (FAILED, FINAL)
+"""The exit codes of a process that has caught an error and noted it as the problem. Other failures are crashes."""
 
 
 class Members(Protocol):
@@ -57,8 +64,24 @@ class Members(Protocol):
         """Try to fetch a job's shared result; return whether it is here now."""
 
 
+class _Fetchable(NamedTuple):
+    """A result that other members have: the `End` in which one of them gives its digest, and the names of all."""
+
+    end: End
+    holders: tuple[str, ...]
+
+
 class Runner:
-    """Runs one job. `departed` returns the members that are no longer in the consortium.
+    """Runs one job.
+
+    Args:
+        job: the job, with this member's folder for it.
+        entries: the ledger's entries about the job. More arrive while it runs.
+        participants: the members that take part.
+        signer: this member's keys, for the process.
+        members: the connections to the other members.
+        tell: logs a line.
+        departed: returns the members that are no longer in the consortium.
 
     Attributes:
         stopping: set it to stop the job's process without ending the job, which goes on after the next start.
@@ -98,7 +121,7 @@ class Runner:
             if self.stopping:
                 return None
             if (fetchable := self._fetchable_result) is not None:
-                await self._fetch(*fetchable)
+                await self._fetch(fetchable.end, fetchable.holders)
             elif self._is_hopeless:
                 return self._give_up()
             elif self._is_deserted:
@@ -107,7 +130,7 @@ class Runner:
             elif self._is_too_late:
                 self._folder.note_problem("it did not begin within 14 days of this member's approval")
                 return self._end("late")
-            elif self._members.linked & self._others:  # else it would use up its starts while the others are away
+            elif self._members.linked & self._others:  # Without any other member, a process would only waste a restart.
                 if (failure := await self._attempt()) is not None:
                     return failure
                 continue
@@ -119,10 +142,11 @@ class Runner:
         if code is None or code == 0:  # it was stopped, or has written its result
             return None
         self._deaths += 1
-        if code == FINAL or (self._deaths > RESTARTS and self._fetchable_result is None):
-            outcome = "failed" if code in (FAILED, FINAL) else "crashed"
+        is_restart_useless = code == FINAL
+        if is_restart_useless or (self._deaths > RESTARTS and self._fetchable_result is None):
+            outcome = "failed" if code in _ERROR_CODES else "crashed"
             return failed_end(self._job.id, outcome, self._cause_of_death(code))
-        # Not the problem's text: it may quote data, and logs are often sent elsewhere.
+        # The log does not get the problem's text: that may quote data, and logs are often sent elsewhere.
         how = f"signal {-code} ended it" if code < 0 else "`p2pfl jobs` says why"
         self._tell(f"its process has failed: {how}; it is started again")
         await trio.sleep(self._deaths - 1)
@@ -134,7 +158,8 @@ class Runner:
             values |= {"result": result.digest, "rounds": result.rounds, "figures": dict(result.figures)}
             values["digests"] = dict(result.digests)
             used = read_used_data(self._job.folder)
-            # Where a result has digests, release 0.2 warns unless all of them are equal at all members.
+            # A commitment to the data differs from member to member. It is left out if the result has digests of its
+            # own, because release 0.2 then warns unless all digests are equal at all members.
             if used is not None and not result.digests:
                 values["digests"]["data"] = used.commitment()
             self._folder.note_problem("")
@@ -150,11 +175,13 @@ class Runner:
         return failed_end(self._job.id, "failed", cause or Cause.MEMBERS)
 
     def _cause_of_death(self, code: int) -> Cause:
-        """Return the cause to share of a process that has ended with this exit code; see `failures`."""
+        """Return the cause that the other members learn, for a process that has ended with this exit code."""
         if (noted := self._folder.cause) is not None:
             return noted
         if shutil.disk_usage(self._job.home.path).free < FULL_DISK_BYTES:
             return Cause.DISK
+        # The system sends SIGKILL when memory runs out. But that may depend on the rows, about which a job with
+        # differential privacy must show nothing.
         return Cause.MEMORY if code == -signal.SIGKILL and not has_noise(self._job) else Cause.OTHER
 
     @property
@@ -179,13 +206,13 @@ class Runner:
         return not self._folder.has_begun and is_stale(self._entries, self._job.member, time.time())
 
     @property
-    def _fetchable_result(self) -> tuple[End, tuple[str, ...]] | None:
-        """The result that this member can fetch instead of computing it, and who has it."""
+    def _fetchable_result(self) -> _Fetchable | None:
+        """The result that this member can fetch instead of computing it; None if there is none."""
         if self._kind.shared_result is None:
             return None
-        return agreed_result(
-            self._entries, self._participants, self._job.member, self._kind.colluders(self._job.charter)
-        )
+        colluders = self._kind.colluders(self._job.charter)
+        agreed = agreed_result(self._entries, self._participants, self._job.member, colluders)
+        return None if agreed is None else _Fetchable(*agreed)
 
     @property
     def _is_deserted(self) -> bool:
@@ -205,37 +232,36 @@ class Runner:
             return
         code = await self._run_process(Work.FETCHED)
         has_process_failed = code is not None and self._folder.result is None
-        if has_process_failed:  # perhaps of the same broken data as the job did, so do without the data
+        if has_process_failed:  # This member's data may be broken, so keep the result without reading the data.
             self._folder.keep_result(self._kind.fetched(self._job, result, reads_data=False) or result)
 
     async def _run_process(self, work: Work) -> int | None:
         """Run the job's process once; return its exit code, or None if it was asked to stop."""
         stop = trio.Event()
         home = self._job.home
-
-        async def watch() -> None:
-            """Stop the process if the peer stops, this member leaves, or the others have ended a while ago."""
-            deadline = float("inf")
-            while not (self.stopping or self._has_left or trio.current_time() > deadline):
-                if work is Work.RUN and self._is_hopeless:
-                    deadline = min(deadline, trio.current_time() + SHORT_GRACE)
-                elif work is Work.RUN and (self._fetchable_result is not None or self._is_deserted):
-                    deadline = min(deadline, trio.current_time() + GRACE)
-                await trio.sleep(LOOK)
-            stop.set()
-
         self._folder.begin()
         self._folder.note_cause(None)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch)
+            nursery.start_soon(self._stop_when_needless, work, stop)
             code = await run_process(work, home, self._job.id, self._signer, stop, home.config.stop_seconds)
             nursery.cancel_scope.cancel()
-        if stop.is_set():
+        if stop.is_set():  # Whatever the process has noted while it was stopped is no failure of the job.
             self._folder.note_problem("")
             self._folder.note_cause(None)
             return None
-        has_noted_outcome = self._folder.result is not None or code in (FAILED, FINAL)  # a result, or a problem
-        if has_noted_outcome:
+        if self._folder.result is not None or code in _ERROR_CODES:
             return code
+        # The process has left neither a result nor a problem. That is a failure, even with the exit code 0.
         self._folder.note_problem(f"signal {-code} ended it" if code < 0 else f"it exited with code {code}")
-        return FAILED if code == 0 else code  # without a result, even 0 is a failure
+        return FAILED if code == 0 else code
+
+    async def _stop_when_needless(self, work: Work, stop: trio.Event) -> None:
+        """Set `stop` when the peer stops, this member leaves, or the others have ended a while ago."""
+        deadline = float("inf")
+        while not (self.stopping or self._has_left or trio.current_time() > deadline):
+            if work is Work.RUN and self._is_hopeless:
+                deadline = min(deadline, trio.current_time() + SHORT_GRACE)
+            elif work is Work.RUN and (self._fetchable_result is not None or self._is_deserted):
+                deadline = min(deadline, trio.current_time() + GRACE)
+            await trio.sleep(LOOK)
+        stop.set()

@@ -1,12 +1,15 @@
 """Reads the frames of a yamux connection (see `frames`), and passes their data to the streams. `yamux` runs it.
 
-Data arrives in *pieces*: over our own encrypted channel (`records`) a piece is one decrypted record. A piece can have
+A yamux connection carries many streams. Each frame has a header, which names its stream, and may have data. The task
+that reads from a stream is called its *consumer* here. A stream's *window* is how many bytes the sender may still send.
+
+Bytes arrive in *pieces*: over our own encrypted channel (`records`) a piece is one decrypted record. A piece can have
 several frames, or a part of one. It is read in one of three ways:
 
 * `_feed` can read anything.
 * `_feed_whole` is a shortcut for a piece that is exactly one frame.
-* `_place` is a shortcut for the data of a large frame: the channel decrypts it straight into the memory of the task
-  that reads the stream, and `_on_placed` only counts it.
+* The data of a large frame needs no copy. Before the channel decrypts a record, it calls `_place`, which may return the
+  buffer of a waiting consumer. The channel then decrypts straight into it, and `_on_placed` only counts the bytes.
 """
 
 from collections.abc import Callable, Coroutine, Mapping
@@ -66,7 +69,7 @@ class FrameReader:
         self._frame_ends_stream = False
         """Whether the peer closes its side of that stream with this frame."""
         self._was_placed = False
-        """Whether the last record was decrypted into the memory of that stream's reader."""
+        """Whether `_place` has returned a consumer's buffer for the record that was read last."""
 
     async def run(self) -> None:
         """Read until the connection ends, which raises.
@@ -76,15 +79,15 @@ class FrameReader:
             Violation: the peer broke the protocol.
         """
         if self._records is not None:
-            await self._feed(memoryview(self._records.leftover()))
+            await self._feed(memoryview(self._records.leftover()))  # bytes that earlier reads have left over
         while True:
-            # A large frame is under way, and its reader was just woken with a message's header. Let it run first:
-            # it will offer memory for the payload, which then needs no copy.
+            # If much of the frame is still to come, and its consumer was just woken by the start of a message, let the
+            # consumer run first. It will offer a buffer for the rest, which `_place` can then use.
             while self._deframer.left >= OWN_RECORD and self._destination is not None and self._destination.is_waking:
                 await trio.lowlevel.checkpoint()
             self._was_placed = False
-            piece = await self._receive()
-            if self._was_placed:  # the frame's header has counted as a sign of life
+            piece = await self._receive()  # This may call `_place`, which sets `_was_placed`.
+            if self._was_placed:  # The keep-alive is not told: the frame's header has just counted as a sign of life.
                 self._on_placed(len(piece))
                 continue
             self._pulse.hear(trio.current_time())
@@ -102,7 +105,7 @@ class FrameReader:
         return piece
 
     def _place(self, size: int) -> memoryview | None:
-        """Return the memory of a waiting reader, if the next record has only data for it."""
+        """Return a waiting consumer's buffer if the next record, of `size` bytes, has only data for it; else None."""
         place = None
         if self._destination is not None and size <= self._deframer.left:
             place = self._destination.get_buffer(size)
@@ -110,7 +113,7 @@ class FrameReader:
         return place
 
     def _on_placed(self, size: int) -> None:
-        """Count `size` bytes that were decrypted into the reader's memory."""
+        """Count `size` bytes that were decrypted into the consumer's buffer."""
         self._deframer.left -= size
         if self._destination is not None:
             self._destination.buffer_filled(size)
@@ -119,7 +122,8 @@ class FrameReader:
 
     def _feed_whole(self, piece: memoryview) -> bool:
         """Do what `_feed` does if `piece` is exactly one ordinary frame, as nearly all are; return whether it is."""
-        stream = self._streams.get(self._deframer.stream_of(piece))
+        number = self._deframer.stream_of(piece)  # For any other piece, this is a number that no stream has.
+        stream = self._streams.get(number)
         if stream is None or stream.has_ended or not self._allowance.has_room(FRAME_COST):
             return False
         self._allowance.note(FRAME_COST)
@@ -133,7 +137,8 @@ class FrameReader:
         for part in self._deframer.feed(piece):
             if isinstance(part, Frame):
                 self._on_frame(part)
-                if self._allowance.note(_cost(part)):
+                is_pause_due = self._allowance.note(_cost(part))
+                if is_pause_due:
                     await self._allowance.rest()
             elif self._destination is not None:
                 self._destination.deliver(part)
@@ -158,7 +163,7 @@ class FrameReader:
         if has_data and (stream is None or stream.has_ended):
             self._refuse_data(frame, stream)
             return
-        if stream is None:
+        if stream is None:  # The stream was refused, or has been closed since.
             return
         if has_data:
             stream.window.take(frame.length)
@@ -168,7 +173,7 @@ class FrameReader:
             stream.discard("the peer reset the stream")
             return
         self._frame_ends_stream = bool(frame.flags & frames.FIN)
-        if self._deframer.left:
+        if self._deframer.left:  # Data follows this header.
             self._destination = stream
         elif self._frame_ends_stream:
             stream.end()
