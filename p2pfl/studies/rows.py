@@ -120,23 +120,19 @@ class Column:
         """
         levels = self.listed_levels
         if positive:
-            if levels.count(positive) != 1:
-                raise self._unclear_event(f"has no value {positive!r}")
-            return positive
-        events = [level for level in levels if level.casefold() in EVENTS]
-        codes = [numeral(level) for level in levels if not math.isnan(numeral(level))]
-        has_other_code = any(code not in (0, 1) for code in codes)  # Of the codes 1 and 2, either may be the event.
-        if len(events) != 1 or len(levels) > 2 or has_other_code:
-            raise self._unclear_event("is not 0 or 1, or no or yes")
-        return events[0]
-
-    def _unclear_event(self, problem: str) -> InvalidConfig:
+            event = positive if levels.count(positive) == 1 else None
+            problem = f"has no value {positive!r}"
+        else:
+            event = _obvious_event(levels)
+            problem = "is not 0 or 1, or no or yes"
+        if event is not None:
+            return event
         advice = "name the event with --positive"
         # Three levels may mean 0/1 at one member and 1/2 at another. Then any --positive would give a wrong answer.
-        if len(self.listed_levels) > 2:
+        if len(levels) > 2:
             advice = f"check that all members code it alike, then {advice}"
-        listed = first_few(self.listed_levels, 5)
-        return InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
+        listed = first_few(levels, 5)
+        raise InvalidConfig(f"outcome {self.name!r} {problem}: the members' tables have {listed}; {advice}")
 
     def labels(self, positive: str) -> Array:
         """Return 1 for each row with the `event`, and 0 for the others."""
@@ -148,6 +144,16 @@ class Column:
         event = self.event(positive)
         others = [each for each in self.listed_levels if each != event]
         return others[0] if len(others) == 1 else f"not {event}", event
+
+
+def _obvious_event(levels: Sequence[str]) -> str | None:
+    """Return the one level that says yes, such as "1" or "died", among at most two; None if that is not clear."""
+    events = [level for level in levels if level.casefold() in EVENTS]
+    codes = [numeral(level) for level in levels if not math.isnan(numeral(level))]
+    has_other_code = any(code not in (0, 1) for code in codes)  # Of the codes 1 and 2, either may be the event.
+    if len(events) != 1 or len(levels) > 2 or has_other_code:
+        return None
+    return events[0]
 
 
 Rows = Mapping[str, Column]
