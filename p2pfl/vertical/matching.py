@@ -1,5 +1,10 @@
 """Finds the ids that all members have, or only their number. The steps are those of docs/design/matching.md.
 
+This is a private set intersection between the *label holder*, who runs `lead`, and its *partners*, who run `follow`.
+All run `greet` first. If the job's action is `count`, only the number of common ids comes out. The functions are
+generators (`Script`) that yield `Write` and `Read` for messages, and `Work` or `computed` for long computations. `side`
+is this member's view of the job: its terms, its name and its sources of randomness.
+
 An id's *tag* follows from the id and a partner's secret key. The label holder gets the tags of its own ids without
 showing them. Each partner sends a table in which the tag of each of its ids finds a *share*, and any other tag finds
 random bits. The partners' shares of one id cancel, so the label holder sees only which ids all have. It tells these to
@@ -100,7 +105,8 @@ def lead(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Arr
     if side.terms.has_transfer_tags:
         partners_ids = {partner: size.ids for partner, size in sizes.items()}
         xor_of_shares, digests = yield from transfer_matching.look_up(side, ids, partners_ids)
-        # A tag's name would show in which bin its id lies, and that depends on our other ids.
+        # Here the names are hashes of the ids, not of the tags. Transfers sort our ids into the bins of a hash table. A
+        # tag depends on its bin, and so would tell a partner something about our other ids.
         names_by_partner = dict.fromkeys(side.partners, digests.view(NAME_TYPE)[:, 0])
     else:
         xor_of_shares, names_by_partner = yield from _look_up_on_curve(side, ids, sizes)
@@ -123,7 +129,8 @@ def follow(side: Side, ids: Sequence[bytes], holder_ids: int) -> Script[Array | 
     Raises:
         Malformed: the label holder names common ids that this member does not have.
     """
-    # Secrets of two partners each. With them, the label holder could see its overlap with each partner.
+    # Each two partners agree on a key, from which they derive shares that cancel. The label holder must not learn these
+    # keys: with them, it could see its overlap with each single partner.
     pair_keys = []
     for other in side.partners:
         if other != side.name:
@@ -204,7 +211,8 @@ def _answer_on_curve(side: Side, ids: Sequence[bytes], holder_ids: int, pair_key
 
     # Multiply the label holder's points by our key.
     points = yield from receive_array(holder, f"V{POINT_BYTES}", holder_ids)
-    if shuffle_seed is not None:  # In their own order, the answers would tell it which ids are the common ones.
+    if shuffle_seed is not None:
+        # In a count, all partners shuffle the points alike. Else the label holder would see which ids are common.
         sort_keys = expanded(side.suite, shuffle_seed, (holder_ids,), "V16")
         points = points[(yield from computed(np.argsort, sort_keys))]
     parts = pieces(side.suite.name, holder_ids)
@@ -231,7 +239,8 @@ def _places_of(common_names: Array, own_names: Array) -> Array:
     order = np.argsort(_halves(own_names)[0])
     own_first, own_second = _halves(own_names.take(order))
     first, second = _halves(common_names)
-    # The candidate for each common name is the first of ours that begins alike. Very rarely, a later one is right.
+    # For each common name, start at the first of our names with the same first half. Very rarely two first halves are
+    # equal, and then a later name may be the right one.
     candidates = np.searchsorted(own_first, first)
     while True:
         if (candidates == len(order)).any() or (own_first[candidates] != first).any():

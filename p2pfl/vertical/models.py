@@ -1,4 +1,21 @@
-"""What each member keeps of a model. Training measures with the same methods that score later."""
+"""The stored models of vertical learning, in which members have different columns about the same people.
+
+The *label holder* has the target column, and keeps a `Model`. Each other member, a *partner*, keeps a `Part`. There are
+three kinds of joint model, which differ in what a partner contributes to the prediction for a person:
+
+- A linear model: the partner gives a *score*, the weighted sum of its own columns.
+- Trees whose leaves the label holder has: the partner gives an *answer*, left or right, to each `Question` (a split)
+  on its columns.
+- Trees with shared leaves: the leaves' values stay split into secret shares between the two members (`Turn`). The
+  partner's answers stay encrypted, and the label holder learns only the sum of the person's leaves.
+
+For predictions, a partner publishes a *table for scoring* (`scoring.py`), in which the label holder looks people up. It
+has a fixed number of 64-bit *words* for each person. Under shared leaves, these hold the answers packed into encrypted
+*entries* of `ENTRY_BITS` bits (`shared_scoring.py`).
+
+`x` is always a member's own columns, [columns, rows]. A *margin* is a prediction before the logistic function, if there
+is one. Training measures a model with the same methods that predict later.
+"""
 
 import math
 from collections.abc import Mapping
@@ -17,11 +34,11 @@ from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.newton import predictions_of
 
 SCORE_STEPS = 32
-"""A partner rounds a score to its deviation in training over this. Exact scores would identify its values."""
+"""Scores are rounded to their standard deviation in training, divided by this. Exact ones would reveal the columns."""
 WORD_BITS = 64
-"""Of a word in a table for scoring. It holds one score, or so many answers."""
+"""The size of a word in a table for scoring. A word holds one score, or 64 answers."""
 NAMED_COLUMNS = 3
-"""The most columns that a partner names as a person's reasons, if it has agreed to that."""
+"""A partner may agree to give *reasons*: up to this many of its columns that raise a person's score most."""
 CODE_BASE = 1024
 """These columns travel as the digits of one number in this base: each one's place plus 1, or 0 for none."""
 LEAF_FRACTION = 18
@@ -39,9 +56,12 @@ def rounded(scores: Array, unit: float) -> Array:
 
 
 def words_for(answers: int | None, *, has_reasons: bool = False) -> int:
-    """Return the words of a person in a partner's table for scoring, which gives so many answers, or for None a score.
+    """Return how many words a person has in a partner's table for scoring.
 
-    The first word is all zeros. For an unknown person the table gives random words, so it tells who is known.
+    `answers` is the number of the partner's answers for trees, and None for a linear model, where it gives a score.
+
+    One extra word comes first and is all zeros. Looking up a person whom the partner lacks gives random words, so this
+    word tells the label holder whether the partner has the person.
     """
     if answers is not None:
         return 1 + math.ceil(answers / WORD_BITS)
@@ -49,7 +69,10 @@ def words_for(answers: int | None, *, has_reasons: bool = False) -> int:
 
 
 def words_for_entries(entries: int) -> int:
-    """Return `words_for` a partner whose leaves stay shared. Its place and each of its entries take half a word."""
+    """Return how many words a person has in a partner's table for scoring, under shared leaves.
+
+    After the word of zeros come the person's position in the encrypted vectors and the entries, half a word each.
+    """
     return 1 + math.ceil((1 + entries) / 2)
 
 
@@ -65,7 +88,8 @@ def code_of_columns(effects: Array) -> Array:
     """Return for each row the code of the columns that raise its sum most, float64 [rows]."""
     strongest = np.argsort(-effects, axis=0, kind="stable")[:NAMED_COLUMNS]
     digits = np.where(np.take_along_axis(effects, strongest, 0) > 0, strongest + 1, 0)
-    return np.asarray(float(CODE_BASE) ** np.arange(len(digits)) @ digits)
+    digit_values = float(CODE_BASE) ** np.arange(len(digits))
+    return np.asarray(digit_values @ digits)
 
 
 def columns_in_code(code: float) -> list[int]:
@@ -97,7 +121,7 @@ class Trees(Settings):
 
 
 class Question(Settings):
-    """Whether a row goes right at a member's cut.
+    """A split of a tree on one member's column. It asks whether a row goes right.
 
     Attributes:
         column: the column's place in that member's `x`.
@@ -203,8 +227,12 @@ class _Stored(Settings):
 class Part(_Stored):
     """A partner's part of a joint model: a `score` that is rounded to `unit`, or its part of trees.
 
-    That is their `questions` if the label holder has the leaves, and its `turn` if these stay shared.
-    With `names_reasons`, it has agreed to tell with each score which of its columns raise that most.
+    Attributes:
+        score: its weighted sum of columns, in a linear model; else None.
+        unit: scores are rounded to multiples of this.
+        questions: the splits on its columns, in trees whose leaves the label holder has; else empty.
+        turn: its splits and its shares of the leaves, in trees with shared leaves; else None.
+        names_reasons: whether it has agreed to tell with each score which of its columns raise that most.
     """
 
     kind: Literal["part"] = "part"
@@ -229,7 +257,8 @@ class Part(_Stored):
         """The words of a person in that table."""
         if self.turn is not None:
             return words_for_entries(self.entries)
-        return words_for(len(self.questions) if self.score is None else None, has_reasons=self.names_reasons)
+        answers = len(self.questions) if self.score is None else None
+        return words_for(answers, has_reasons=self.names_reasons)
 
     def of(self, x: Array) -> Array:
         """Return all that the label holder gets about these rows: [1, rows] scores, or [questions, rows] answers.
@@ -294,7 +323,8 @@ class Model(_Stored):
     def additions(self, x: Array, given: Mapping[str, Array]) -> dict[str, Array]:
         """Return what each partner's turn adds to the margins of `alone` under shared leaves, float64 [rows].
 
-        If the joint trees do not continue `alone`, the first turn has that difference too.
+        The joint trees may start from another model than `alone`. The difference between the two is credited to the
+        first partner, so that `alone` and all additions sum to the joint margins.
         """
         additions = {partner: given[partner][0] for partner in self.widths}
         first = next(iter(additions))

@@ -1,8 +1,14 @@
-"""Circuits on shared bits: sums, comparisons, logarithms, tables and maxima. All use only `And`.
+"""Circuits on secret-shared bits: sums, comparisons, logarithms, tables and maxima.
 
-A *number in bits* is uint8 [width, ..., bytes]: its planes (`bits.py`), the lowest first, with a lane for each of many
-numbers. Numbers are unsigned. `x ^ roles.ones` inverts all bits. Since a round costs a delay of the network, each
-circuit has few rounds rather than few gates.
+A shared bit is the xor of the members' shares, so `^` is computed locally. An `And` needs a round of messages, which is
+why the functions are generators (`Circuit`, see `gates.py`). Since a round costs a delay of the network, each circuit
+has few rounds rather than few gates. `x ^ roles.ones` inverts shared bits: `roles.ones` is 255 at one member, and 0 at
+all others.
+
+Many unsigned numbers are computed at once, by bit slicing (`bits.py`). *Plane* k holds bit k of all of them, packed
+eight to a byte, and each number's position in a plane is its *lane*. A *number in bits* is uint8 [width, ..., bytes],
+with the lowest plane first. For example, the numbers 1, 2 and 3 have the planes (1, 0, 1) and (0, 1, 1). A *place* is a
+bit position in a number, and a *run* is a range of neighbouring places.
 """
 
 from collections.abc import Sequence
@@ -16,8 +22,8 @@ from p2pfl.crypto.shares.gates import And, Circuit, Roles, result_of
 MANTISSA = 4
 """The bits of a logarithm behind the point, so it counts sixteenths of an octave."""
 HEAT_SIZES = (4, 8, 16)
-"""How many candidates meet at once in `best`: first, then, and ever after. Gates grow with the square of the size, so
-heats are small while there are many."""
+"""How many candidates `best` compares with each other in one *heat*: in the tournament's first stage, its second, and
+all later ones. Gates grow with the square of the size, so heats are small while there are many."""
 
 
 def each_and(x: Array, y: Array) -> Circuit[Array]:
@@ -64,6 +70,7 @@ def add(x: Array, y: Array) -> Circuit[Array]:
     span = 1
     while span < len(generates):
         # Of each block of 2 * span places, those of the upper half join the run that ends at the top of the lower half.
+        # With span 2, `upper` is 2, 3, 6, 7, ... and `lower` is 1, 1, 5, 5, ...
         upper = np.flatnonzero(np.arange(len(generates)) & span)
         lower = upper - upper % span - 1
         is_last_round = 2 * span >= len(generates)
@@ -100,12 +107,18 @@ def carry_of_runs(generates: Array, propagates: Array) -> Circuit[Array]:
 
 
 def logarithm(roles: Roles, x: Array, mantissa: int = MANTISSA) -> Circuit[Array]:
-    """Return the place of the highest 1, with the next `mantissa` bits behind the point (Mitchell 1962).
+    """Return about log2(x): the place of the highest 1, with the next `mantissa` bits behind the point (Mitchell 1962).
 
-    The result has `mantissa` + log2(width) planes, and takes log2(width) rounds. The logarithm of 0 is 0.
+    For example, binary 101100 has its highest 1 at place 5, followed by 0110, which gives 5 + 6/16. The logarithm of 0
+    is 0. The result has `mantissa` + log2(width) planes, and takes log2(width) rounds.
 
-    Each run of places has a record: whether it has a 1, the bits below its highest 1, and that 1's place in the run.
-    Of two neighbouring runs the upper one's record counts if it has a 1, and that choice is the next bit of the place.
+    Each place begins as a run of its own, and each round joins neighbouring runs in pairs. A run has a *record* of
+    planes:
+
+        [whether it has a 1, the `mantissa` bits below its highest 1, the bits of that 1's place within the run]
+
+    A joined run takes the record of its upper half if that has a 1, and else that of its lower half. Which half it took
+    is appended as the next higher bit of the place. The last record, without its first plane, is the result.
     """
     padded = np.concatenate([np.zeros((mantissa, *x.shape[1:]), np.uint8), x])
     mantissas = [padded[bit : bit + len(x)] for bit in range(mantissa)]
@@ -115,9 +128,10 @@ def logarithm(roles: Roles, x: Array, mantissa: int = MANTISSA) -> Circuit[Array
         lower, upper = records[:, 0:paired:2], records[:, 1:paired:2]
         upper_has_one = upper[0]
         if_upper = upper.copy()
-        if_upper[0] = roles.ones
+        if_upper[0] = roles.ones  # It is chosen only if it has a 1.
         chosen = yield from choose(upper_has_one, if_upper, lower)
         joined = np.concatenate([chosen, upper_has_one[None]])
+        # An odd run at the top has no partner. It counts as a lower half, so its place gets the bit 0.
         unpaired = widened(records[:, paired:], len(joined))
         records = np.concatenate([joined, unpaired], axis=1)
     return records[1:, 0]
@@ -130,10 +144,11 @@ def lookup(roles: Roles, table: Sequence[int] | Array, width: int, index: Array)
     """
     if len(table) != 1 << len(index):
         raise ValueError(f"an index of {len(index)} bits needs a table of {1 << len(index)} entries, not {len(table)}")
-    flags = (np.asarray(table) >> np.arange(width)[:, None]) & 1
+    flags = (np.asarray(table) >> np.arange(width)[:, None]) & 1  # [plane, entry]: the bits of each entry
     entries = (255 * flags).astype(np.uint8)[..., None]  # [plane, entry, 1], the same in all lanes
     even, odd = entries[:, 0::2], entries[:, 1::2]
-    # While the entries are public, each holder can choose with its own share of the bit.
+    # The index's lowest bit chooses between even and odd entries. These are still public, so this is `choose` without a
+    # round: `even & roles.ones` is a share of `even`, and a public value times a share needs no message.
     entries = (even & roles.ones) ^ ((even ^ odd) & index[0])
     for bit in index[1:]:
         even, odd = entries[:, 0::2], entries[:, 1::2]
@@ -144,8 +159,11 @@ def lookup(roles: Roles, table: Sequence[int] | Array, width: int, index: Array)
 def best(roles: Roles, items: Array, width: int) -> Circuit[Array]:
     """Return for each group the first candidate with the highest score, as shared flags [planes, groups].
 
-    `items` are shared flags [planes, candidates, groups], not packed. The first `width` planes are the score, and the
-    others travel with it. It is a tournament in heats: 27 rounds for 512 candidates and a score of 12 bits.
+    `items` are shared flags [planes, candidates, groups]: one bit in each byte, not packed. The first `width` planes
+    are the score, and the others are data that is returned with it. The groups are independent of each other.
+
+    It is a tournament. Each stage divides the candidates into heats, in which each has a numbered *seat*, and keeps
+    each heat's winner. That takes 27 rounds for 512 candidates and a score of 12 bits.
     """
     sizes = iter(HEAT_SIZES)
     while items.shape[1] > 1:
@@ -154,7 +172,8 @@ def best(roles: Roles, items: Array, width: int) -> Circuit[Array]:
         # Fillers have the score 0 and come last, so they never win.
         filled = np.pad(items, ((0, 0), (0, -candidates % size), (0, 0)))
         heats = filled.shape[1] // size
-        by_seat = filled.reshape(depth, heats, size, groups).swapaxes(1, 2)
+        by_seat = filled.reshape(depth, heats, size, groups).swapaxes(1, 2)  # [planes, seats, heats, groups]
+        # Each heat of each group becomes a lane, so that all are decided at once.
         winners = yield from _winners(roles, pack(by_seat.reshape(depth, size, heats * groups)), width)
         items = unpack(winners, heats * groups).reshape(depth, heats, groups)
     return items[:, 0]
@@ -170,6 +189,7 @@ def _winners(roles: Roles, heats: Array, width: int) -> Circuit[Array]:
     beats[later, earlier] = later_is_higher
     beats[earlier, later] = later_is_higher ^ roles.ones  # So a tie goes to the earlier seat.
     is_opponent = ~np.eye(seats, dtype=bool)
+    # Without the diagonal, and as [opponent, seat, bytes]: a seat wins if it beats all opponents.
     wins = yield from all_of(beats[is_opponent].reshape(seats, seats - 1, size).swapaxes(0, 1))
     only_winner = yield from each_and(wins, heats)  # Exactly one seat beats all others.
     return np.asarray(np.bitwise_xor.reduce(only_winner, axis=1))

@@ -1,5 +1,10 @@
 """One turn: the label holder and one partner grow trees until the held-out loss no longer falls.
 
+The label holder has the target, and takes such a turn of gradient boosting with each partner, one after the other. Both
+members run the same code on additive secret shares. A `Circuit` is a generator that computes on shares, and
+`session.run` runs it within a `Script`, the generator that exchanges the messages. To *open* a shared value is to let a
+member see it. A *question* is a split of a tree, and a row's *joint sum* is the sum of its leaves so far.
+
 After every tenth tree and after the last, both learn one bit: whether that loss is the lowest so far. The trees up to
 the lowest loss stay, which may be none. In the end the label holder learns each held-out row's sum of their leaves.
 """
@@ -35,8 +40,9 @@ class Inputs:
     """What a member brings to a turn.
 
     Attributes:
+        sizes: the numbers of rows and of questions, which both members know.
         sample: its rows of the common people.
-        candidates: its questions.
+        candidates: the splits on its columns from which trees may choose.
         targets: the label holder's; at a partner, only their shapes.
         joint_sums: its shares of each row's sum of leaves in the earlier turns, uint32 [rows]; zeros in the first.
         earlier_turns: how many these are.
@@ -66,7 +72,8 @@ class Grown(NamedTuple):
 
 def take_turn(side: Side, session: Session, inputs: Inputs) -> Script[Grown]:
     """Grow a turn's trees. Both members run this, each with its own `inputs`."""
-    # Shares of zeros are not random, and only random shares are rounded without bias.
+    # `reshare` replaces shares by fresh random ones of the same values. In the first turn they are all zero, and only
+    # random shares are rounded without bias.
     sums_before = yield from session.run(reshare(inputs.joint_sums))
     turn, sums_after = Turn(), sums_before
     if inputs.sizes.questions_of(PARTNER):  # Else the label holder would only go on with what it has done alone.
@@ -82,28 +89,32 @@ def take_turn(side: Side, session: Session, inputs: Inputs) -> Script[Grown]:
 
 def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array) -> Script[tuple[Turn, Array]]:
     """Return the trees up to the lowest held-out loss, and the joint sums after them."""
-    party, targets, total = session.party, inputs.targets, side.terms.trees_of_a_turn(len(side.partners))
+    party = session.party
+    targets = inputs.targets
+    most_trees = side.terms.trees_of_a_turn(len(side.partners))
     preparing = columns_of(party, inputs.sizes, inputs.sample, inputs.candidates)
     columns = yield from session.run(preparing, "preparing the columns")
 
     largest_leaf = side.terms.rate * MAX_STEP
-    reach = inputs.earlier_turns * total * largest_leaf  # No joint sum is larger.
-    lowest_loss = yield from session.run(held_out_loss(party, targets, joint_sums, reach))
+    # A public bound on the size of the secret joint sums, from which the circuits see whether these could overflow.
+    sum_bound = inputs.earlier_turns * most_trees * largest_leaf
+    lowest_loss = yield from session.run(held_out_loss(party, targets, joint_sums, sum_bound))
     best_count = 0
     best_sums = joint_sums
     questions: list[tuple[Question | None, ...]] = []
     leaves: list[tuple[int, ...]] = []
-    for count in range(1, total + 1):
-        growing = _next_tree(side.terms, columns, targets, joint_sums, reach)
-        tree = yield from session.run(growing, "growing trees", count - 1, total)
+    for count in range(1, most_trees + 1):
+        growing = _next_tree(side.terms, columns, targets, joint_sums, sum_bound)
+        tree = yield from session.run(growing, "growing trees", count - 1, most_trees)
         questions.append(tree.questions)
         leaves.append(tuple(tree.leaves.tolist()))
         joint_sums = joint_sums + tree.values
-        reach += largest_leaf
-        if count % TREES_BETWEEN_CHECKS and count < total:
+        sum_bound += largest_leaf
+        is_check_due = count % TREES_BETWEEN_CHECKS == 0 or count == most_trees
+        if not is_check_due:
             continue
 
-        loss = yield from session.run(held_out_loss(party, targets, joint_sums, reach))
+        loss = yield from session.run(held_out_loss(party, targets, joint_sums, sum_bound))
         if (yield from session.run(_is_lower(party, loss, lowest_loss))):
             lowest_loss = loss
             best_count = count
@@ -114,9 +125,9 @@ def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array)
 
 
 def _next_tree(
-    terms: VerticalTerms, columns: Columns, targets: Targets, joint_sums: Array, reach: float
+    terms: VerticalTerms, columns: Columns, targets: Targets, joint_sums: Array, sum_bound: float
 ) -> Circuit[Tree]:
-    derivatives = yield from derivatives_at(columns.party, targets, joint_sums, reach)
+    derivatives = yield from derivatives_at(columns.party, targets, joint_sums, sum_bound)
     return (yield from grown_tree(columns, derivatives, terms.depth, terms.rate))
 
 

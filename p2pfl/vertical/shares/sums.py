@@ -1,12 +1,17 @@
-"""Sums over people: one member's clear matrix M times shared vectors v, as shares modulo 2^32.
+"""Multiplies one member's private matrix M with vectors v that two members hold as additive shares modulo 2^32.
 
-It is the encrypted product of `crypto/homomorphic/ring_lwe.py`, with its parameters and letters, but *without the
-answer*. The member that has the matrix is its *owner*.
+M has a column for each person. So with a `one_hot` matrix, M v sums the people's values in each bin of a histogram. The
+result is in shares again. The member that has M is its *owner*. The two members have the *places* 0 and 1, so `1 -
+place` is the other one. Functions that communicate are generators (`Circuit`), which both members run in step. Both
+yield the same `Send`; the receiver passes an empty array of the shape that it expects.
 
-1. Once, the owner sends the hint H for M, rounded to 32 bits.
-2. For each vector, the other member draws a new secret s, and sends a query: its share of v, encrypted.
-3. The owner adds its own share to the query, and computes the answer. It keeps that, as its share of M v.
-4. The other member's share is minus the top of H s, which is what it would have subtracted from the answer.
+The method is the encrypted product of `crypto/homomorphic/ring_lwe.py`, with its parameters and letters. There the
+owner sends back its *answer*, the encrypted M v. Here it keeps the answer:
+
+1. Once, the owner sends the *hint* H: M times public polynomials, hidden by noise, and rounded to 32 bits.
+2. For each vector, the other member draws a new secret s, and sends a *query*: its share of v, encrypted under s.
+3. The owner adds its own share to the query, and multiplies by M. That answer is its share of M v.
+4. Decrypting would subtract the upper 32 bits of H s from the answer. So minus these bits are the other's share.
 
 So only hints and queries travel. Both are samples of ring-LWE (Lyubashevsky, Peikert and Regev, Eurocrypt 2010), and
 neither member gets anything that the other has computed from its messages.
@@ -27,7 +32,8 @@ from p2pfl.crypto.shares.gates import Circuit, Send, result_of
 from p2pfl.vertical.shares.party import Party
 
 _FIXED_VARIANCE = 400
-"""Of each sum's error: 228 from the rounding of the hint, times the N entries of s, and 171 from the two floods."""
+"""The part of a sum's error variance that does not depend on M. 228 comes from the rounding of the hint, times the N
+entries of s, and 171 from the noise that `ring_lwe.py` adds to hide M (its two *floods*)."""
 
 
 def error_deviation(ones: float) -> float:
@@ -82,9 +88,11 @@ class OtherMatrix:
         secrets = np.empty((k, N), np.int8)
         for vector in range(k):
             secrets[vector], queries[vector] = self._cipher.encrypt(np.zeros(people))
-        # A query is a mask plus the vector, modulo 2^32. So an encryption of zeros takes any words by addition.
+        # A query is `KEY_WORDS` words of key, and then a mask plus the vector, modulo 2^32. So adding our share to an
+        # encryption of zeros encrypts the share.
         queries[:, KEY_WORDS:] += vectors.T
         yield from result_of(Send("queries", self._place, 1 - self._place, queries))
+        # Decryption is the answer minus H s. With zeros for the answer, it gives the share of step 4.
         no_answer = np.zeros((self._hint.shape[1], k), np.uint32)
         return self._cipher.decrypt(self._hint, secrets, no_answer).view(np.uint32)
 

@@ -1,5 +1,8 @@
 """Reads the table from which a partner answers, as it is now, and judges whether it still fits the model.
 
+After a vertical training, a *partner* keeps its `Part` of the joint model, and supplies scores for the people in its
+table whenever the label holder predicts. The table may have been edited or replaced since the training.
+
 A bad row costs only its person, who counts as unknown. A table that is bad as a whole is a *misfit*: the partner then
 answers about nobody, because each of its scores could be wrong.
 """
@@ -46,7 +49,8 @@ def read_partner_rows(job: OwnJob[VerticalCharter], part: Part, path: Path) -> P
     options = options_of(job.dataset.data)
     table = read_table(path, part.columns, options, texts=part.id, every_row=True)
     _, table = ids_to_score(path, table, terms, options)
-    # As in training, the rows with a placeholder have no id. They are no duplicates, however many they are.
+    # A placeholder is an id that stands for "not known" in many rows. As in training, `table_ids` gives such rows an
+    # empty id, so they do not count as duplicates.
     table = _with_duplicates_as_problems(table, table_ids(table.texts, terms, options).by_row)
 
     warnings = [without_charter(note) for note in table.notes if note.is_warning]
@@ -69,16 +73,25 @@ def _with_duplicates_as_problems(table: Table, ids: Sequence[bytes]) -> Table:
 
 
 def _misfit(monitor: Monitor, part: Part, table: Table, people: People) -> str:
-    """Return which columns that the model uses have shifted; empty if none has."""
+    """Return why the table no longer fits the model; empty if it fits. Only columns that the model uses count.
+
+    `monitor.reference` is a histogram of each column at the time of training. Models of release 0.2.0 have none.
+    """
     used = _used_columns(part)
     if monitor.reference is None:
-        raw = {name: table[name].values for name in used}
-        clipped = mostly_clipped({name: part.columns[name] for name in used}, raw)
-        return f"most numbers are outside the range of the training in {', '.join(clipped)}" if clipped else ""
+        return _out_of_range(part, table, used)
     counts = monitor.reference.count(people.x)
     shifted = [each for each in monitor.reference.shifted(counts) if each.column in used]
+    # The owner may have accepted a changed table before. A column that still looks like that one is no misfit.
     shifted = monitor.unaccepted(shifted, counts)
     return f"it differs from that of the training in {', '.join(map(str, shifted))}" if shifted else ""
+
+
+def _out_of_range(part: Part, table: Table, names: Sequence[str]) -> str:
+    """Return a text that says which of these columns are mostly outside their range in training; empty if none is."""
+    raw = {name: table[name].values for name in names}
+    clipped = mostly_clipped({name: part.columns[name] for name in names}, raw)
+    return f"most numbers are outside the range of the training in {', '.join(clipped)}" if clipped else ""
 
 
 def _used_columns(part: Part) -> list[str]:
