@@ -1,9 +1,12 @@
-"""How far an average may move a model's *statistics*, in their own units. The norm bound does not protect them.
+"""Limits how far one round's average may move a model's *statistics*, so that a dishonest member cannot ruin them.
 
 Statistics are values that are measured and not trained: the running moments of batch norm, or the moments of a table's
-columns. Under masks each is written into several *places* of the vector, like the digits of a number, and each place
-counts with a factor of up to 2^36 (`p2pfl.learning.trainers.ranges`). So a step that is tiny as an L2 norm could make a
-statistic millions. `group/bounds.py` and `overlay/bounds.py` apply this bound.
+columns. They are averaged in the same vector as the weights, but the bound on that vector's L2 norm does not protect
+them. Masked sums have a small range, so each statistic is spread over several *places* of the vector, like the digits
+of a number, and each place counts with a factor of up to 2^36 (`p2pfl.learning.trainers.ranges`). So a step that is
+tiny as an L2 norm could move a statistic by millions.
+
+`group/bounds.py` and `overlay/bounds.py` apply this bound.
 """
 
 from dataclasses import dataclass
@@ -17,8 +20,8 @@ SIZES = 4.0
 """By how many times its size a statistic may move in a round. Members whose variances differ by a factor of a thousand
 agree within five rounds."""
 FADING = 0.5
-"""A distance fades if it falls below this share of itself in a round. A false value that one member goes on from does:
-in each average it counts only with that member's weight."""
+"""A jump *fades* if the average's distance falls below this share of what it was a round before. That marks a false
+value which some member has adopted: each further average dilutes it, as it counts only with that member's weight."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,17 +77,24 @@ class Statistics:
         return limited
 
     def first(self, average: Vector, initial: Vector) -> Vector:
-        """Return the initial model with the moments of a table that an average brings, if they can be such moments."""
+        """Return the initial model with the statistics of the first average, unless these are implausible.
+
+        A table's moments are sent only once, so they are kept even from an average that is otherwise dropped. They are
+        plausible if none is more than 1 from its initial value, with a margin for rounding.
+        """
         if (np.abs(self.of(average) - self.of(initial)) > 1.001).any():
             return initial
         return self.replaced(initial, average)
 
 
 class Jumps:
-    """Tells a statistic that has jumped once from one that stays far away, as with a member whose data differ.
+    """Decides whether to follow a statistic whose average is beyond the bound.
 
-    The bound grows with the statistic. So a peer that followed a false value for a few rounds would be thousands of
-    times its size away, and the momentum of batch norm would need fifty rounds to undo that.
+    In the first such round it is a *jump*, and is not followed. If the jump then fades, it was a false value. If the
+    average stays far away, as it does when another member's data differ, the peer follows it within the bound.
+
+    Following at once would do harm, because the bound grows with the statistic. After a few rounds the peer would be
+    thousands of times its size away, and the momentum of batch norm would need fifty rounds to undo that.
     """
 
     def __init__(self, statistics: int) -> None:
@@ -99,8 +109,10 @@ class Jumps:
             limits: see `Statistics.allowed`.
         """
         is_beyond = distances > limits
-        # A statistic stays where it is if it was far before and that fades, or if it is far for the first time.
-        stays = np.where(self._distances > 0, distances < FADING * self._distances, is_beyond)
+        was_far = self._distances > 0
+        is_fading = distances < FADING * self._distances
+        # A statistic is frozen while an earlier jump fades, and in the round of a new jump.
+        is_frozen = np.where(was_far, is_fading, is_beyond)
         is_averaged = distances > 0  # A round may average only a part of the vector.
-        self._distances[is_averaged] = np.where(stays | is_beyond, distances, 0.0)[is_averaged]
-        return np.where(stays, 0.0, limits)
+        self._distances[is_averaged] = np.where(is_frozen | is_beyond, distances, 0.0)[is_averaged]
+        return np.where(is_frozen, 0.0, limits)

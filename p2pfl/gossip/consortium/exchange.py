@@ -1,7 +1,12 @@
-"""The machine that brings every entry of the ledger to every member.
+"""Replicates the *ledger*, the log of signed entries about jobs, among all members of a consortium.
 
-An entry belongs to one *version* of the consortium's charter, and lies in one of that version's *buckets* (`shelf.py`).
-A member sends its own new entries to all at once. Whatever that misses, comparing finds:
+`Exchange` is a state machine without I/O: `handle` takes an event, and returns the effects that the peer carries out.
+A message with a payload is a *bulk* message, which the receiver first accepts or refuses.
+
+An entry belongs to one *version* of the consortium's charter. A `Shelf` sorts one version's entries into *buckets*, by
+the first byte of their ids. An entry's *place* is its index in this member's ledger, which only grows.
+
+A member sends its own new entries to all at once. Whatever that misses, two members find by comparing:
 
     DIGEST   one hash over a version's entries; after each change, and every `PERIOD` seconds
     BUCKETS  the answer to a digest that differs: a hash for each first byte of the ids
@@ -9,7 +14,8 @@ A member sends its own new entries to all at once. Whatever that misses, compari
     ENTRIES  the answer: entries that it lacks
 
 Of an earlier version only `sign` and `end` are exchanged. The ledger holds only what is on the disk, so nothing is sent
-that a crash could lose.
+that a crash could lose. Each author has a daily *limit* of entries (`rules.allowance`). Entries beyond it are not
+accepted, so the ledgers of two members can differ for long if an author cheats.
 """
 
 from collections.abc import Callable
@@ -53,7 +59,7 @@ from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS, Shelf
 PERIOD, SILENCE = 5.0, 30.0
 """Seconds between two digests, and without any before a link counts as dead. Guesses."""
 PATIENCE = 20.0
-"""Seconds after which a link counts as compared in any case; see `_Neighbor`."""
+"""Seconds after which this member stops waiting to catch up with a linked one; see `_Neighbor.is_compared`."""
 SETTLE = 0.03
 """Seconds for each other member between a change and its digest, in which the entry itself usually reaches all. Many
 members write at once, and while their entries are under way, each digest would start a comparison."""
@@ -90,10 +96,11 @@ class _Neighbor:
         heard: when its last message came.
         messages: how many of its messages have come in this `PERIOD`; see `MAX_ANSWERS`.
         pulls: how often entries were requested of it, so that buckets take turns.
-        in_step_at: for each bucket of the present version, how long this ledger was when the member's bucket was last
-            seen to be the same. So the member has all entries of that bucket up to that place.
-        is_compared: whether it has had nothing that this member lacks, at some time since this machine began.
-            A link that has lasted `PATIENCE` counts too: else a liar's entries beyond the limit would stop all jobs.
+        in_step_at: for each bucket of the present version, the length of our ledger when both members last had the same
+            hash for that bucket. So the other member has each of our entries in that bucket with a lower place.
+        is_compared: whether we have caught up with its ledger at least once since this machine began. Jobs wait for
+            that. So it is also set once the link has lasted `PATIENCE`: else a liar's entries beyond the limit, which
+            we never accept, would stop all jobs.
     """
 
     name: str
@@ -312,7 +319,8 @@ class Exchange:
             if version == self._present:
                 neighbor.is_compared = True
             return []
-        # Buckets take turns. Else some that differ for good, by entries beyond the limit, would hide all others.
+        # Each pull begins further on in the list. Some buckets may differ for good, through entries beyond the limit,
+        # and if these were always pulled first, the others would never be.
         first = neighbor.pulls * BUCKETS_PULLED % len(differing)
         neighbor.pulls += 1
         chosen = (differing[first:] + differing[:first])[:BUCKETS_PULLED]

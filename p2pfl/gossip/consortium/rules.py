@@ -71,7 +71,7 @@ class Participants:
     Attributes:
         start: the start's id.
         members: who takes part, each with its approval.
-        signs: their valid signatures of one charter, by name.
+        signs: by member's name, its valid signature of the job's charter.
     """
 
     start: str
@@ -146,7 +146,8 @@ def _signs(
         member = version.member(author)
         if member is None or author not in members:
             continue
-        # A salt that is not the committed one would let its member choose the groups.
+        # The members' salts together seed the random draw of the job's groups. Each member has committed to its salt in
+        # its approval. If it could sign with another one, it could choose the groups.
         if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[author].commitment:
             by_charter.setdefault(sign.charter, {}).setdefault(author, sign)
     if not by_charter:
@@ -189,7 +190,11 @@ def job_states(ledger: Ledger, me: str) -> dict[str, State]:
 
 
 def _start_that_counts(ledger: Ledger, job: JobEntries, me: str) -> Participants | None:
-    """Return the start that a member has signed. If it has signed none, prefer one with it, and then one in force."""
+    """Return the start by which a member judges a job; None if there is none.
+
+    That is the one that it has signed. If it has signed none, a start that includes the member is preferred, and then
+    one that is in force.
+    """
     starts = valid_starts(ledger, job)
     own_sign = job.first(Sign, me)
     if own_sign is not None:
@@ -286,7 +291,8 @@ def duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: boo
     if participants is None:
         return _duty_before_start(ledger, job, status, me, now)
     if me not in participants.members:
-        # Its approval must end, or a second start could run a job that the member takes to be over.
+        # The job has started without this member. It must write an end, which voids its approval. Else the proposer
+        # could use that approval in a second start, when the member takes the job to be over.
         return Duty.LAPSE
     if participants.is_in_force:
         if status.state is State.REFUSED:
@@ -351,6 +357,7 @@ def _is_committed_to(ledger: Ledger, job: JobEntries, me: str) -> bool:
 def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
     """Return a member's proposals that wait for answers, in the order of their arrival."""
     unended = (job for job in ledger.unended_with(Propose, proposer) if job.version == ledger.present)
+    # The empty name asks for the state that an outsider sees.
     return [job for job in unended if job_status(ledger, job, "").state in (State.WAITING, State.SIGNING)]
 
 
@@ -372,7 +379,10 @@ def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str)
 
 
 def allowance(ledger: Ledger, version: str, author: str, now: float) -> int:
-    """Return how many more entries of an author a member takes at its own time `now`."""
+    """Return how many more entries of an author this member accepts, at its own time `now`.
+
+    The limit keeps a dishonest member from filling the others' disks. It grows by `ENTRIES_A_DAY` with each day.
+    """
     days = 1 + int(max(0.0, now - ledger.versions[version].since) // DAY)
     return days * ENTRIES_A_DAY - ledger.counts[version, author]
 
@@ -381,7 +391,11 @@ def allowance(ledger: Ledger, version: str, author: str, now: float) -> int:
 
 
 def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:
-    """Return the entries that show how a job ran, in the order of their arrival: at most one of a type by an author."""
+    """Return the entries that show how a job ran, in the order of their arrival: at most one of a type by an author.
+
+    They are the proposal, the start with its approvals, the valid signatures, each participant's first end, and each
+    member's first refusal and withdrawal.
+    """
     start = next(content for entry, content in job.of(Start, job.proposer) if entry.id == participants.start)
     ids = {job.id, participants.start, *start.approvals}
     for name, counted in participants.signs.items():
@@ -396,7 +410,10 @@ def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:
 def agreed_result(
     job: JobEntries, participants: Participants, me: str, colluders: int
 ) -> tuple[End, tuple[str, ...]] | None:
-    """Return the result that more than `colluders` other members name, or all of them, and who names it."""
+    """Return an end whose result enough other members report, and their names; None if there is no such result.
+
+    Up to `colluders` members may lie together, so one more must agree. If there are not so many others, all must.
+    """
     others = participants.members.keys() - {me}
     by_result: dict[str, dict[str, End]] = {}
     for name, end in job.firsts(End).items():

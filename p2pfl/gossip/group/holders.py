@@ -1,12 +1,14 @@
-"""Which members hold the last average, the one with which all end after training. `ending.py` and `inbox.py` use it.
+"""Tracks which members provably hold the *last average*, the common model with which all end after training.
 
-A goodbye could be a lie, so a member sends evidence with it. What that is depends on how the last average comes about:
+`ending.py` and `inbox.py` use it. A member that has finished sends a *goodbye*. That could be a lie, so it also sends
+evidence that it holds the average. The strongest evidence is a `Proof`, the signed statements of those who computed the
+average; a checked one is a `Released`. Which evidence is needed depends on how the last average comes about:
 
-    in one group of all     the member's own signature that it adopted the average, or else the whole proof
-    in a committee          the whole proof, which the committee's members have signed
-    in the first release    none if the member is in the average's sum, or else the whole proof
+- All members average in one group: the member's own signed `Adopted` statement is enough.
+- The members are too many for that (`plan.combines`), and a drawn *committee* averages for all: a proof is needed.
+- The protocol is that of p2pfl's first release, without `Adopted`: it is enough that the member is in the sum.
 
-Once a member has sent a proof, that alone decides.
+In every case, once a member has sent a proof, that alone decides. A *session* identifies one attempt at a sum.
 """
 
 from collections import Counter
@@ -64,9 +66,11 @@ class Holders:
         self._checked.setdefault((released.round, released.session, released.results), released)
         self._holder_counts[released.session] += 1
         member = self._members[place]
-        # The member is past that round. `CatchUp` asks those first that are furthest.
+        # `claim` is the latest round that a member says it is in. The proof shows that it is past this one, and a peer
+        # that has to catch up asks the members with the latest rounds first.
         member.claim = max(member.claim, Round(released.round + 1))
-        # Split end: a liar may hold the only proof of an average that the committee gave up, and show it to a few.
+        # One holder is not enough. A liar may have the only proof of an average that the committee gave up, and show it
+        # to a few members, so that they would end with another model than the rest.
         if self.settled is None and self._holder_counts[released.session] > self._plan.colluders:
             self.settled = released
 
@@ -89,7 +93,7 @@ class Holders:
     def has_left_with(self, place: int, common: Released) -> bool:
         """Return whether a member has said goodbye, and there is evidence that it holds the average `common`."""
         member = self._members[place]
-        # False agreement: a goodbye alone does not show that a member holds the last average.
+        # `left_after` is the last round that the member takes part in, according to its goodbye.
         if member.left_after is None or member.left_after < common.round:
             return False
         has_sent_proof = place in self._proofs

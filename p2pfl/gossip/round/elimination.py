@@ -1,9 +1,11 @@
-"""Elimination: find out who lies about the length of its update, from several sessions in which somebody did.
+"""Finds, by elimination, the member that lies about the length (the norm) of its masked update.
 
-Such a lie voids a round, and nothing shows whose it was. But two members or more have signed who was in the session
-(`Mismatch`), and the liar was. From then on one member is suspended in each round: it adopts the sum, and adds
-nothing to it. Those that may have lied take turns. So whenever the liar lies again, it clears the suspended member.
-When all others are cleared, these signatures convict the liar. Among n members that takes at most n void rounds,
+A *session* is one masked sum of several members' updates. A check on the sum shows that somebody lied, but not who. The
+round is then *void*, and members sign a `Mismatch` statement that lists who was in the session.
+
+The *suspects* are the members that were in every void session. In each later round one of them, in turn, is
+*suspended*: it adopts the sum, but adds nothing to it. If that round is void too, the suspended member is no longer a
+suspect. When one suspect is left, the signed statements convict it. Among n members that takes at most n void rounds,
 however the liar spreads them.
 
 All of this assumes a single liar. If two lie in turns, no member is left that was in all sessions. Then nobody is
@@ -19,7 +21,7 @@ from p2pfl.core.statements import Mismatch, Statement
 SIGNERS = 2
 """So many signatures include an honest member's."""
 MEMORY = 1000
-"""For how many rounds a void one counts. After that, somebody's broken computer does no harm any more."""
+"""A void round is forgotten after this many rounds, so that a passing fault does not suspend members for ever."""
 
 
 def suspects(sessions: Iterable[frozenset[int]]) -> frozenset[int]:
@@ -36,7 +38,7 @@ class _VoidRound(NamedTuple):
 
 
 class Elimination:
-    """What one peer knows of such sessions."""
+    """One peer's record of void rounds, from which it derives whom to suspend or convict. Members are numbered."""
 
     def __init__(self) -> None:
         self._void_rounds: dict[Round, _VoidRound] = {}
@@ -54,9 +56,10 @@ class Elimination:
         self._void_rounds = {
             void_round: each for void_round, each in self._void_rounds.items() if void_round > round - MEMORY
         }
-        before = self._suspects
+        earlier_suspects = self._suspects
         for members, statements in by_members.items():
-            is_news = not before or not before <= set(members)  # the first void round, or one that clears a suspect
+            clears_suspect = not earlier_suspects <= set(members)
+            is_news = not earlier_suspects or clears_suspect
             if len(statements) >= SIGNERS and is_news:
                 self._void_rounds[round] = _VoidRound(frozenset(members), tuple(statements[:SIGNERS]))
 

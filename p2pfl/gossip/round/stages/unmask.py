@@ -1,10 +1,18 @@
-"""Unmask: reveal what takes the masks off the certified sum, and off no other.
+"""The stage of secure aggregation in which members reveal the secrets that take the masks off their sum.
 
-The *survivors* are the members in the sum, and a *certificate* is the votes that say who they are.
+Each member has hidden its vector under a *self mask*, and under a *pair mask* for each other member. The pair masks of
+two members cancel if both are in the sum. Each member has also *dealt* secret shares of its self mask's seed to the
+others. The *survivors* are the members in the sum, and a *certificate* is the votes that say who they are.
 
-Each survivor reveals the seed of its self mask, and its pair keys with the members that are not in the sum. If a
-survivor stays silent, the others return their shares of its seed. All of that comes from `Secrets`, which serve one
-certificate, and a second one only if nobody but liars is missing in it.
+1. Each survivor reveals the seed of its self mask, and its pair keys with the members that are not in the sum.
+2. If a survivor is still silent at the deadline `Wait.REVEALS`, the others *return* (publish) their shares of its seed.
+3. If these shares prove that it dealt false ones, the others vote again, for a second certificate without it.
+
+Revealing for two different sets of survivors could expose one member's vector. So `Secrets`, which holds all that is
+revealed, accepts a second certificate only if it differs from the first by leaving out proven liars.
+
+In a *star*, one member, the *center*, sums for all others, its *leaves*. One leaf, the *witness*, gets the center's own
+masked vector, so that the sum can be checked.
 """
 
 from collections.abc import Mapping
@@ -59,14 +67,16 @@ class Unmask:
         # Once the masks are known, all that is left is to return shares, when the wait for reveals is over.
         if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
             return []
-        # Split view: with reveals for two sets of survivors, colluders would get both secrets of one member.
+        # An attacker may show members different sets of survivors. With reveals for two sets, colluders could remove
+        # both the self mask and the pair masks of one member.
         has_voted_for_others = voted is not None and voted != certificate.survivors
         if has_voted_for_others and not certificate.is_second:
             return []
         effects: list[Effect] = []
         reveals, _ = context.revealed(certificate)
-        witness = certificate.witness  # In a star, the leaf that gets the center's upload; else None.
-        # A star's center must not see the sum before its leaves know its upload, or it could fit that to any result.
+        witness = certificate.witness
+        # Leaves reveal nothing until the center has committed to its own vector. If it saw the sum first, it could
+        # choose that vector so as to get any result.
         committed = context.statements.of(Commitments, certificate.enrolled.id)
         is_star = witness is not None
         if is_star and context.terms.center not in committed:
@@ -104,7 +114,10 @@ class Unmask:
         return self._accuse_dealers()
 
     def _forget_false(self) -> None:
-        """Forget false reveals, so that this peer asks again. Members that have the true ones return no shares."""
+        """Drop reveals that do not match their sender's commitment, so that this peer asks for them again.
+
+        Other members may have received the true reveal. They then return no shares, so waiting would not help.
+        """
         reveals, _ = self.context.revealed(self.certificate)
         for who in reveals.keys() & self._secrets.silent(reveals):
             self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
@@ -121,7 +134,9 @@ class Unmask:
             advert = context.statements.signed(Advert, enrolled.attempt)[who]
             deal = context.statements.signed(Deal, enrolled.id)[who]
             proof = [context.enrollment_of(enrolled), advert, deal, *sorted(returned, key=lambda each: len(each.body))]
-            while not fits_proof(proof):  # T shares are enough, and the dealer can pad those that it returns itself.
+            # A proof has a size limit, and the dealer may have padded its own statement to exceed it. A threshold of
+            # shares is enough, so the longest statements are dropped.
+            while not fits_proof(proof):
                 proof.pop()
             with suppress(RemoteError):  # too few of the shares are signed yet
                 context.accuse(proof)
