@@ -1,4 +1,8 @@
-"""Adapts the common model to one member's data, and compares it with the common model and with training alone."""
+"""Adapts the common model to one member's data, and compares it with the common model and with training alone.
+
+The *common* model is the result of a federated training, whose settings are in its *charter*. The model *alone* is
+trained from the start on this member's data only.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,8 +28,8 @@ from p2pfl.report.trained_model import FINETUNED_FILE, TrainedModel, load_traine
 from p2pfl.tables.notes import changes_in
 
 ROUNDS_DIVISOR = 10
-"""By default, fine-tuning has one round for so many of the charter. A guess: with many more, it forgets what the other
-members have taught."""
+"""By default, fine-tuning has the federated training's number of rounds, divided by this. It is a guess: with many more
+rounds, the model forgets what the other members have taught."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +41,7 @@ class FineTuned:
         path: its file.
         rounds: for how many rounds it was trained.
         figures: the metrics on the member's held-out data, by name, of `common`, `fine-tuned` and `alone`.
-        lower_is_better: see `Task`.
+        lower_is_better: the task's own metrics for which a lower value is the better one.
         warnings: say so if the member's data has changed since the training.
     """
 
@@ -97,6 +101,8 @@ def _adapted(
         copy_of(trained.task), data, local_steps=terms.local_steps, batch_size=terms.batch_size,
         clip_norm=terms.clip_norm, seed=config.seed, device=device_of(config.device),
     )  # fmt: skip
+    # A model passes to and from the trainer as a flat vector of its floats. `share_the_rest` hands over the tensors
+    # that are not in that vector, such as integer buffers.
     share_the_rest(trained.model, trainer.model)
     if only:
         _freeze(trainer.model, only)
@@ -111,12 +117,13 @@ def _adapted(
 
 
 def _freeze(model: nn.Module, only: Sequence[str]) -> None:
-    """Take the gradient from all other parameters. Optimizers skip those that have none."""
+    """Freeze all parameters but those of the layers in `only`. Optimizers skip parameters without a gradient."""
     trainable = {name: p for name, p in model.named_parameters(remove_duplicate=False) if p.requires_grad}
     chosen: set[int] = set()
     for layer in only:
         in_layer = [id(parameter) for name, parameter in trainable.items() if f"{name}.".startswith(f"{layer}.")]
         if not in_layer:
+            # For the message: each layer's name once, the last layer first.
             layers = list(dict.fromkeys(name.rpartition(".")[0] or name for name in reversed(trainable)))
             raise InvalidConfig(
                 f"--only {layer}: the model trains nothing of this name; its last layers are {some(layers)}"

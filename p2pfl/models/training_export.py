@@ -29,11 +29,13 @@ def save_for_torch(path: Path, trained: TrainedModel) -> None:
         _save_pretrained(path, trained)
         return
     charter = trained.run.charter
+    # A digest of the task and the model's size. It is stored in the file, to tell later which task the model is for.
     purpose = purpose_of(charter.task, charter.model.parameters)
     save_model(path, trained.model, metadata_of(trained) | {CREATED_FOR: purpose}, every_name=True)
 
 
 def _carries_files(trained: TrainedModel) -> bool:
+    """Return whether the metadata holds files of a `transformers` folder. Their keys begin with `FILE`."""
     return any(key.startswith(FILE) for key in carried_by(trained.task))
 
 
@@ -49,9 +51,9 @@ def export_lines(path: Path, trained: TrainedModel) -> list[str]:
 
 def _warning(peer: PeerRun) -> str:
     """Return why a member's model is not known to be that of all members; empty if it is."""
-    if peer.outcome.reason:
+    if peer.outcome.reason:  # The peer has recorded a failure or a warning itself.
         return printable(peer.outcome.reason)
-    if peer.outcome.agreed:
+    if peer.outcome.agreed:  # Its model is known to be within the tolerance of the others'.
         return ""
     if peer.outcome.kind != "done":
         return "the peer was stopped before the end, so the others can have another model"
@@ -59,10 +61,11 @@ def _warning(peer: PeerRun) -> str:
     absent = sorted(rounds[-1].absent) if rounds else []
     if not absent:
         return "the members' models can differ by more than the charter's tolerance; this is only one of them"
-    heard = {name for ended in rounds for name in ended.heard}
-    lacks_first_rounds = peer.first_round > 0  # Then the trace cannot show that somebody never took part.
+    contributors = {name for ended in rounds for name in ended.heard}
+    # If the peer's log of rounds begins later than the training, it cannot show that somebody never took part.
+    lacks_first_rounds = peer.first_round > 0
     absences = [
-        f"{name} missed the end" if name in heard or lacks_first_rounds else f"{name} never took part"
+        f"{name} missed the end" if name in contributors or lacks_first_rounds else f"{name} never took part"
         for name in absent
     ]
     return f"{', '.join(absences)}; who lacks the model gets it with p2pfl fetch"

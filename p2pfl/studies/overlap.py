@@ -1,7 +1,11 @@
-"""Finds studies whose rows differ by few: the difference of their answers would be about these rows.
+"""Finds studies whose rows differ by only a few, because subtracting their results would reveal those rows.
 
-A member keeps, for each column and group of each study, how many of its values fall into each of 256 buckets of a hash.
-That does not depend on the order of rows or on other columns, and holds no row.
+A *study* is a statistical analysis over the members' tables. For each study, a member keeps a *sketch* of its own rows:
+it hashes each cell into one of 256 buckets, and counts the cells in each bucket, for each column and each group of
+rows. A sketch holds no row, and does not depend on the order of rows or on other columns. `closest` compares two
+sketches.
+
+A categorical column has a list of *levels*, and its values are positions in that list.
 """
 
 import hashlib
@@ -35,7 +39,11 @@ def _code(level: str) -> float:
 
 
 def as_listed(rows: Rows, levels: Mapping[str, Sequence[str]]) -> Rows:
-    """Return the rows as they are with shorter lists of values, such as those of before the others' approvals."""
+    """Return the rows with some categorical columns recoded to earlier, shorter lists of `levels`, by column.
+
+    Other members may add levels when they approve a study. Undoing that lets a member compare its rows with those at
+    its own approval. All levels that are not listed get the one position after the list.
+    """
     columns = dict(rows)
     for name, listed in levels.items():
         places = {folded(level): at for at, level in enumerate(listed)}
@@ -53,7 +61,7 @@ def digest_of(rows: Rows) -> str:
 
 
 def sketch_of(rows: Rows, by: str) -> Sketch:
-    """Return the sketch of a study's rows."""
+    """Return the sketch of a study's rows. `by` names the column that divides them into groups; empty for none."""
     if by:
         group_of_row = rows[by].values.astype(int)
         groups = len(rows[by].levels)
@@ -62,18 +70,23 @@ def sketch_of(rows: Rows, by: str) -> Sketch:
         groups = 1
     sketch = {}
     for name, column in {_ROWS: Column(_ROWS, np.zeros(count(rows))), **rows}.items():
-        if not name.isprintable():  # A study has added this column itself.
+        if not name.isprintable():  # Helper columns that a study adds itself have names such as "\0score".
             continue
         bucket_of_row = (_hashes(column) % BUCKETS).astype(int)
-        cells = (group_of_row * BUCKETS + bucket_of_row)[~np.isnan(column.values)]
-        by_group = np.bincount(cells, minlength=groups * BUCKETS).reshape(groups, BUCKETS)
+        flat_index = group_of_row * BUCKETS + bucket_of_row  # into [groups, buckets]
+        has_value = ~np.isnan(column.values)
+        by_group = np.bincount(flat_index[has_value], minlength=groups * BUCKETS).reshape(groups, BUCKETS)
         whole = by_group.sum(0, keepdims=True)
         sketch[name] = np.r_[whole, by_group] if by else whole
     return sketch
 
 
 def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -> int:
-    """Return by how many rows two studies differ, if that is 1 to `min_rows` - 1 for some column and groups; else 0."""
+    """Return the smallest dangerous difference between two studies, in rows; 0 if there is none.
+
+    In each common column, every group of one study is compared with every group of the other. A difference is dangerous
+    if it is at least 1 and below `min_rows`, the fewest rows that a result may be about.
+    """
     shared = sorted((one.keys() & other.keys()) - {_ROWS})
     if not shared and is_same_table:  # Without a common column, only the numbers of rows can be compared.
         shared = [_ROWS]
@@ -83,6 +96,7 @@ def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -
 
 def _distances(first: Array, second: Array, min_rows: int) -> list[int]:
     """Return a lower bound on the rows that differ, for each pair of groups with nearly the same size above 0."""
+    # Both arguments are counts [groups, buckets]. `is_near` is [groups of the first, groups of the second].
     first_sizes = first.sum(1)[:, None]
     second_sizes = second.sum(1)
     is_near = (np.abs(first_sizes - second_sizes) < min_rows) & (first_sizes > 0) & (second_sizes > 0)

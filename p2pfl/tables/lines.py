@@ -1,7 +1,8 @@
-"""Reads a text file line by line, so that no line changes how another is read.
+"""Reads a CSV-like text file line by line, so that a damaged line, such as one with a stray quote, spoils no other.
 
-The separator and the header come from the answers that the member keeps about the file (`answers.py`). A *record* is
-the lines of one row: one, unless a quoted cell has line breaks.
+Nothing is guessed here. The file's layout comes as `answers` (`answers.py`): the separator, whether there are quotes,
+and the header's position, from below line `above` to line `header`. A *record* is the lines of one row: one, unless a
+quoted cell has line breaks.
 """
 
 import codecs
@@ -36,7 +37,7 @@ class Lines:
         names: of all columns.
         table: an Arrow table of the chosen columns, which are named by their position.
         ragged: the numbers of the rows that have more or fewer cells than the header, and are not in the table.
-        others: what each line has that belongs to no table, by its number.
+        others: the lines that are no part of the table, such as remarks: by number, a description of each.
         has_line_breaks: whether a cell has one.
     """
 
@@ -77,9 +78,11 @@ def read_names(path: Path, encoding: str, answers: TextAnswers) -> tuple[str, ..
     rows = list(reader)
     header = rows[-1] if rows else [""]
     names = [name_of(cell) for cell in header]
-    if answers.spare == ONLY_HEADER:
+    if answers.spare == ONLY_HEADER:  # The header ends with a separator that the rows lack.
         names = names[:-1]
-    return ("", *names) if answers.row_names else tuple(names)
+    if answers.row_names:  # Each row begins with a cell that has no name in the header.
+        return ("", *names)
+    return tuple(names)
 
 
 def read_lines(
@@ -92,7 +95,8 @@ def read_lines(
 ) -> Lines:
     """Read the columns at the positions that `choose` gives for the names.
 
-    With `trusts_pairs`, a quoted cell may also hold lines that look like rows.
+    Two stray quotes can enclose several rows, and make them look like one cell. So lines that each look like a row are
+    not joined, unless `trusts_pairs` says that every pair of quotes is meant as such.
     """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
@@ -146,15 +150,14 @@ def _records(
             yield "", []
         elif answers.quotes and '"' in line:
             cells = _cells([line], answers.delimiter)
-            record = []
-            if answers.line_breaks and _is_open(cells):
+            if answers.line_breaks and _is_open(cells):  # A quoted cell may go on in the next lines.
                 record = _up_to_closing_quote(line, lines, ahead, answers.delimiter)
-            if _is_one_row(record, answers.delimiter, width, trusts_pairs):
-                for _ in record[1:]:  # These lines are used up.
-                    ahead.popleft()
-                yield "\n".join(record), _cells(record, answers.delimiter)
-            else:
-                yield line, cells
+                if _is_one_row(record, answers.delimiter, width, trusts_pairs):
+                    for _ in record[1:]:  # These lines are used up.
+                        ahead.popleft()
+                    yield "\n".join(record), _cells(record, answers.delimiter)
+                    continue
+            yield line, cells
         elif line:
             yield line, line.split(answers.delimiter)
 
@@ -191,6 +194,7 @@ def _up_to_closing_quote(
 
 
 def _is_one_row(record: Sequence[str], delimiter: str, width: int, trusts_pairs: bool) -> bool:
+    """Return whether several lines form one row of `width` cells, and are not rows between two stray quotes."""
     if not record or not pair_up([f"{line}\n" for line in record], delimiter):
         return False
     cells = _cells(record, delimiter)

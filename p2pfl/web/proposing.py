@@ -1,6 +1,9 @@
 """The two forms that propose a job: that of a kind of job, and "propose again". `buttons.py` sends them.
 
 Each has a function that shows it, and one that reads it into the arguments of `p2pfl.Consortium.propose`.
+
+`forms.EXPOSED` is the field for a *consent*. If a study has other members than earlier ones, comparing the results can
+expose some members' totals. The field has a box for each member, which the proposer ticks to agree to that.
 """
 
 import secrets
@@ -28,7 +31,11 @@ def kinds(visit: Visit) -> Response:
 
 
 def new_form(visit: Visit, status: int = 200, **more: Any) -> Response:
-    """Show the form of a kind of job. `more` has an `error`, or what is `unread`."""
+    """Show the form of a kind of job.
+
+    If a submitted form is shown again, `more` says why: it has an `error`, or under `unread` the warnings that the
+    person must confirm first.
+    """
     visit.verify_proposer()
     kind = _kind(visit)
     form = forms.FORMS[kind]
@@ -47,11 +54,11 @@ def new_arguments(visit: Visit) -> dict[str, Any]:
 
 
 def again_form(visit: Visit, status: int = 200, **more: Any) -> Response:
-    """Show the form that proposes an earlier job's terms again. `more` is as above."""
+    """Show the form that proposes an earlier job's terms again. For `more`, see `new_form`."""
     visit.verify_proposer()
     job = visit.job()
     if visit.request.method != "POST":
-        # A consent is given anew for each job.
+        # On first showing, fill in the earlier job's choices. The consent is left out: it is given anew for each job.
         earlier = {
             key: each for key, each in earlier_options(content.terms_of(job)).items() if key != forms.EXPOSED.key
         }
@@ -83,6 +90,7 @@ def _again_fields(visit: Visit) -> list[Field]:
 
 
 def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, Any]) -> Response:
+    """Render a form, with the data set's columns for the fields that choose among them."""
     columns: tuple[str, ...] = ()
     try:
         if any(field.kind in ("column", "columns", "ordered") for field in values["fields"]):
@@ -91,7 +99,8 @@ def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, 
             columns += content.derived_columns_of(visit.consortium, dataset)
     except P2pflError as error:
         values.setdefault("error", str(error))
-    return visit.show("form", status, dataset=dataset, columns=columns, once=secrets.token_hex(8), **values)
+    form_id = secrets.token_hex(8)  # With it, a form that is sent twice proposes only one job.
+    return visit.show("form", status, dataset=dataset, columns=columns, once=form_id, **values)
 
 
 def _kind(visit: Visit) -> str:

@@ -1,4 +1,8 @@
-"""One request that the guard has admitted, as screens and buttons get it."""
+"""`Visit`: one HTTP request to a member's web page, with what its handler needs to answer it.
+
+A request first passes the *guard* (`guard.py`), which authenticates the person. It then goes to a *screen*, which shows
+a page, or to a *button*, which acts on a submitted form. Both kinds of handler get a `Visit`.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -30,7 +34,15 @@ class NotAllowed(LocalError):
 
 @dataclass
 class Visit:
-    """A request, with a reader of the ledger. `filled` has the fields of its form, or else of its address."""
+    """An authenticated request.
+
+    Attributes:
+        request: the HTTP request.
+        admission: what the guard has established: who asks, and the beginning of that person's addresses.
+        consortium: the member's access to its jobs.
+        language: that of the page.
+        filled: by name, the values of the submitted form, or else those of the address's query.
+    """
 
     request: Request
     admission: Admission
@@ -89,13 +101,13 @@ class Visit:
             "person": self.admission.person,
             "root": self.admission.root,
             "base": self.base,
-            "here": quote(self.request.scope["path"].split("/", 2)[2]),  # what follows /LANGUAGE/
+            "here": quote(self.request.scope["path"].split("/", 2)[2]),  # the path after /LANGUAGE/
             "kept": urlencode({key: self.get(key) for key in KEPT_KEYS if self.get(key)}),
             "me": consortium.name,
             "charter": consortium.file.charter,
             "contacts": consortium.contacts,
             "error": "",
-            "unread": None,
+            "unread": None,  # warnings that the person must confirm before a button acts
             "waiting": [view for view in open_job_views(consortium.file) if view.waits_for_you],
             "is_live": is_live,
             "is_paused": is_paused,

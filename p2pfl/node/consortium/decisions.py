@@ -1,6 +1,9 @@
 """What a member decides about jobs. Each function checks under the ledger's lock, and then adds entries.
 
-Commands, notebooks, the page and the peer all come here, so every rule holds for all of them. A job's steps:
+The *ledger* is the log of signed entries about jobs that all members share; `file` is always this member's copy on the
+disk. The member's *peer* is its running process. A *policy* is a rule in its settings that approves without a person.
+
+Commands, notebooks, the web page and the peer all come here, so every rule holds for all of them. A job's steps:
 
 1. One member calls `propose`. It can `withdraw` the proposal until the job runs.
 2. Each invited member calls `approve`, after a check of its own data, or `refuse`.
@@ -50,7 +53,7 @@ from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atom
 from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Request, kind_named
 
 RESERVE = 100
-"""Entries of a day that people cannot use up: the peer needs them for the jobs that are open."""
+"""A member may write only so many entries a day. This many are kept for the peer, to sign and end the open jobs."""
 
 _NO_ID_YET = "0" * 64
 """Stands for the id of a job that is being drafted. Its id is the hash of the proposal, which is signed last."""
@@ -126,7 +129,8 @@ def propose(
             continues=earlier,
             tell=tell,
             min_members=fewest,
-            # Every later peer sends a contact, even an empty one.
+            # Peers after release 0.2 always send their contact details, even if these are empty. So a member that has
+            # sent none may still run 0.2.
             maybe_0_2=tuple(sorted({*invited} - {file.me, *read_peer_state(file).contacts})),
         )
         proposal = _draft(file, request, drafting)
@@ -361,7 +365,10 @@ def _verify_daily_entries(file: LedgerFile) -> None:
 
 
 def _check(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) -> Checked:
-    """Make all checks before an approval. For a policy they read no row."""
+    """Check the budget, the data and the members before an approval; return the notes, warnings and conditions.
+
+    The *conditions* are values that go into the approval's entry. If a policy approves, no row is read.
+    """
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
     _verify_budget(file, job.dataset, cost)
@@ -372,12 +379,13 @@ def _check(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) ->
     if cost:
         warnings += missing_spending(file, job.dataset.name)
     notes = [*checked.notes]
-    if RHO in cost:
+    is_noisy_study = RHO in cost  # Only these have a cost in zero-concentrated differential privacy.
+    if is_noisy_study:
         # The approval may ask for more colluders than the terms, and then fewer members' noise counts.
-        approved = kind.cost(kind.charter(job.charter.terms(), job.proposer, {job.member: checked.conditions}))
-        notes.append(spending_with(file, job.dataset, approved))
+        as_approved = kind.charter(job.charter.terms(), job.proposer, {job.member: checked.conditions})
+        notes.append(spending_with(file, job.dataset, kind.cost(as_approved)))
         warnings += unseen_jobs_without_noise(file, job.dataset.name)
-    if not is_by_policy:  # whoever wrote the policy has chosen its data set, and the doctor warns of that
+    if not is_by_policy:  # A policy's author has chosen its data set, and `p2pfl doctor` gives this warning there.
         warnings += unlimited_names(file, job.dataset.name)
     try:
         kind.verify_members(job)
@@ -386,14 +394,18 @@ def _check(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) ->
             raise
         warnings.append(f"if all who are invited take part: {error}")
     conditions = dict(checked.conditions)
-    # The charge is a part of the approval's entry, and so on the disk before that leaves.
+    # Policies have a privacy limit of their own, and the *charge* is what this job takes of it. It is stored in the
+    # approval itself, so no approval can reach other members without having been counted.
     if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
         conditions[CHARGE] = divergences
     return replace(checked, notes=tuple(notes), warnings=tuple(warnings), conditions=conditions)
 
 
 def _verify_budget(file: LedgerFile, dataset: Dataset, cost: Mapping[str, float], but: str = "") -> None:
-    """Check that a data set's budget, if it has one, covers `cost` too. See `spent_on` for `but`."""
+    """Check that a data set's privacy budget, if it has one, covers `cost` on top of what has been spent.
+
+    `but` is the hash of a charter's version whose own training does not count as spent, because `cost` is for it.
+    """
     if dataset.limits.epsilon is not None:
         verify_budget(spent_on(file, dataset.name, but), cost, dataset.name, dataset.limits.epsilon)
 

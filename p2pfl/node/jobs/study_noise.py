@@ -1,7 +1,12 @@
-"""What is special about a noisy study as a job: its summary, its checks, and how a member's rows reach the gate.
+"""The parts of a study's job that differ if it has noise for differential privacy: its cost, checks and sums.
 
-Others see whether, when and how a member approves, and how its job ends. So nothing here but `noisy_sums` reads a row,
-and there no row can cause an error. The guards of exact studies, which compare rows with earlier ones, are off.
+A study is a statistical analysis from sums over the members' tables. In a noisy study, each sum passes the `Gate`,
+which clips the rows and adds this member's noise. *rho* is the study's privacy cost in zero-concentrated differential
+privacy. *colluders* is how many members may conspire; only the noise of the remaining, *honest* members counts.
+
+Others see whether, when and how a member approves, and how its job ends, so none of that may depend on a row. Hence
+only `noisy_sums` reads rows, and there no row can cause an error. For the same reason, rows are not compared with those
+of earlier studies, as they are for studies without noise.
 """
 
 from collections.abc import Callable, Mapping
@@ -33,8 +38,8 @@ class _Conditions(Settings):
     """What the approval of a noisy study says. The ledger's account of the budget reads both; see `costs.py`.
 
     Attributes:
-        rho: that of the terms.
-        colluders: that of the terms, or the data set's if that is higher. The highest among all members holds.
+        rho: the study's rho, as proposed.
+        colluders: the proposed number, or that in the data set's settings if higher. The highest of all members holds.
     """
 
     rho: float
@@ -42,13 +47,13 @@ class _Conditions(Settings):
 
 
 class OwnSums(NamedTuple):
-    """A member's part in one start of a study.
+    """What a member brings to one attempt at a study. After an interruption, a study starts again.
 
     Attributes:
-        begin: begins the study's sums anew.
+        begin: returns a new generator that runs the study's sums.
         start: how often the study has started before.
         table_bytes: the size of the rows.
-        secret: that of a study on shares; see `study_shares.py`.
+        secret: only for a study that computes on secret shares; see `study_shares.py`.
     """
 
     begin: Callable[[StudyMember], Sums[Answer]]
@@ -69,6 +74,7 @@ def cost_of(charter: StudyCharter) -> Cost:
     if charter.rho is None:
         return {}
     honest = honest_members(len(charter.members), charter.study.colluders)
+    # "example" is the key of the epsilon for one row or person.
     return {"example": study_epsilon(charter.rho), RHO: charter.rho, HONEST: honest}
 
 
@@ -123,18 +129,23 @@ def check_noisy(job: OwnJob[StudyCharter]) -> Checked:
 def verify_settings(job: OwnJob[StudyCharter]) -> None:
     """Check that a study keeps to its data set's settings, which may have changed since the approval."""
     person_column(job.dataset)
-    floor = job.dataset.limits.colluders
-    has_started = bool(job.datasets)  # Before that, this member's approval raises the number.
-    has_too_few = job.charter.study.colluders < min(floor, len(job.charter.members) - 1)
+    least_colluders = job.dataset.limits.colluders
+    # `datasets` is empty until the job starts. Until then a low number does no harm: this member's approval raises it.
+    has_started = bool(job.datasets)
+    has_too_few = job.charter.study.colluders < min(least_colluders, len(job.charter.members) - 1)
     if has_started and has_too_few:
         raise InvalidConfig(
             f"the study has colluders = {job.charter.study.colluders}, and the data set {job.dataset.name} needs "
-            f"{floor}; refuse the job, and have it proposed again"
+            f"{least_colluders}; refuse the job, and have it proposed again"
         )
 
 
 def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
-    """Read this member's rows, and count a start. The rows may have changed: the journal has what was sent."""
+    """Read this member's rows, count one more start of the study, and return what runs its sums.
+
+    The rows may have changed since an earlier start. That reveals nothing: the *journal* on the disk keeps each noisy
+    sum that was sent, and the gate sends the same again.
+    """
     from p2pfl.studies.noisy.files import read_strictly  # noqa: PLC0415 - a standing peer reads no tables
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 

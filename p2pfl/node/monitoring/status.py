@@ -1,5 +1,9 @@
 """The status of a member, from its folder alone: nothing here uses the network.
 
+`p2pfl status` shows it. A member's *peer* is its process, which either runs the one training in the *charter* (the
+signed agreement of all members), or stands by for jobs under `p2pfl serve`. A running process shows by its file locks:
+`is_held` tests the lock of a training's run folder, and `has_peer` that of either kind of peer.
+
 How the other members are doing is known only while the peer runs, from the status file that it keeps.
 """
 
@@ -44,7 +48,9 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         home: its folder.
         free: returns the number of free bytes for a path.
     """
-    home = home if is_held(home.run_path) else upcoming(home)
+    if not is_held(home.run_path):
+        # No training runs. So if a newer charter is fully signed, show that one: the next start will use it.
+        home = upcoming(home)
     status = _without_advice(home, DiskStatus(free(home.run_path), bytes_in(home.run_path)))
     if not status.running and has_peer(home):
         return replace(status, next=STARTING)
@@ -54,7 +60,7 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
 
 
 def _without_advice(home: Home, disk: DiskStatus) -> Status:
-    """Return all of a status but `next`."""
+    """Return a status that lacks only `next`, the advice on what to do next."""
     name, run = home.config.name, home.run_path
     status = Status(name, str(home.path), running=is_held(run), model=_model_status(run / MODEL_FILE), disk=disk)
     try:
@@ -85,15 +91,15 @@ def _with_training(status: Status, home: Home, charter: Charter) -> Status:
     except InvalidConfig as error:
         status = replace(status, charter_fault=str(error))
     try:
-        peer = read_progress(home.run_path / STATUS_FILE)
+        progress = read_progress(home.run_path / STATUS_FILE)
     except InvalidConfig as error:
         return replace(status, charter_fault=str(error))
-    if peer is None or peer.charter != charter.hash().hex():  # it has not run under this charter
+    if progress is None or progress.charter != charter.hash().hex():  # it has not run under this charter
         return status
     if is_held(home.run_path):
-        peer = _with_missing(peer, charter)
-        status = replace(status, members={name: peer.members.get(name, "unknown") for name in status.members})
-    return replace(status, peer=peer, first_round=trace_begins(home.run_path / TRACE_FILE))
+        progress = _with_missing(progress, charter)
+        status = replace(status, members={name: progress.members.get(name, "unknown") for name in status.members})
+    return replace(status, peer=progress, first_round=trace_begins(home.run_path / TRACE_FILE))
 
 
 def _readable_charter(home: Home) -> BaseCharter | None:
@@ -104,7 +110,10 @@ def _readable_charter(home: Home) -> BaseCharter | None:
 
 
 def _with_missing(peer: Progress, charter: Charter) -> Progress:
-    """Note for whom a round waits, also before the peer itself gives up on them: that takes `deadlines.round`."""
+    """Return the progress with the absent members as `waiting`, if too few are left for a masked sum.
+
+    The peer reports that itself only after the round's deadline has passed. The status should say it at once.
+    """
     away = tuple(sorted(name for name, presence in peer.members.items() if presence == "away"))
     averaging = charter.averaging
     is_in_round = peer.state in (State.TRAINING, State.AVERAGING, State.SETTLING)
@@ -116,7 +125,12 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
 
 
 def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:
-    """Return the draft that `next` names, unless it is closed or void; or else an open one with this member."""
+    """Return the status of the charter that is to follow the present one; None if there is none.
+
+    `changes` are the drafts of new charters that this member has. The draft that the setting `next` in `peer.toml`
+    names comes first, unless it was closed without becoming binding. Otherwise it is the first open draft that has this
+    member.
+    """
     path = home.path / home.config.next
     of_next = next((change for change in changes if change.store.path == path), None)
     is_closed = of_next is not None and of_next.state != "open"

@@ -8,6 +8,9 @@ sums over all events, the statistic of Grambsch and Therneau is U' S⁻¹ U, whe
     S = Σ g² V - (Σ g V) (Σ V)⁻¹ (Σ g V)     its variance, given that the model's coefficients are estimated
 
 The test of one term takes that term's part of U and of S.
+
+The rows are spread over several members, who each run this code on their own. A function that returns `Sums` is a
+generator: each `yield from` in it adds values up securely over all members, and gives back the pooled result.
 """
 
 import itertools
@@ -35,10 +38,12 @@ Transform = Literal["km", "identity", "log"]
 
 
 def event_scale(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit, transform: Transform) -> Sums[Array]:
-    """Return the function of time at this member's event `times`, with pooled mean 0 and variance 1.
+    """Return g at this member's event `times`, scaled to a pooled mean of 0 and a variance of 1.
+
+    `transform` chooses g: the time itself, its logarithm, or for "km" 1 less the Kaplan-Meier survival.
 
     Raises:
-        NoAnswer: few events would decide the test. Its sums would be their columns.
+        NoAnswer: a few events would dominate the sums, which would then reveal these people's columns.
     """
     if transform == "km":
         scale = yield from _share_with_event(member, rows._replace(weights=None), times, fit)
@@ -59,7 +64,11 @@ def event_scale(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit, 
 
 
 def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit) -> Sums[Array]:
-    """Return 1 less the pooled survival just before these times, from a life table with intervals."""
+    """Return 1 less the pooled survival just before each of these times.
+
+    Members do not share exact event times. So the Kaplan-Meier curve is approximated from a pooled life table, which
+    counts the events in intervals of time; `table.times` are the intervals' ends.
+    """
     (ends,) = yield from interval_ends(member, [rows], np.array([[fit.columns.rows, fit.events]]), [np.zeros(0)])
     table = yield from interval_table(member, rows, ends)
     if not len(table.times):
@@ -70,11 +79,13 @@ def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: Co
     at_ends = survival_of(table)
     at_begins = np.r_[1, at_ends[:-1]]
 
-    # Just before an end, the curve lacks the events of that very time: at least one, and in whole years all.
-    interval = table.times.searchsorted(times)
+    # Estimate the survival just before each interval's end. If no member has an event earlier in the interval, as with
+    # times in whole years, it is still that of the beginning. Otherwise assume that one event is at the very end, and
+    # take its step back.
+    interval = table.times.searchsorted(times)  # for each time; `len(begins)` if it is after the last interval
     is_before_end = ~np.isin(times, table.times)
     own_earlier = np.bincount(interval[is_before_end], minlength=len(begins) + 1)[:-1]
-    has_earlier = yield from has_rows(member, own_earlier)
+    has_earlier = yield from has_rows(member, own_earlier)  # [intervals], over all members
     one_step = (at_begins - at_ends) / table.events
     before_ends = np.where(has_earlier, at_ends + one_step, at_begins)
 
@@ -91,10 +102,10 @@ def hazards_test(risk_sets: RiskSets, fit: CoxFit, scale: Array, design: Design,
     """Return the table "zph", with a test for each term that has an estimate, and one for all.
 
     Args:
-        risk_sets: this member's.
+        risk_sets: this member's rows at risk at each event.
         fit: the model.
         scale: g, the `event_scale`, [events] in the order of `risk_sets.event_rows`.
-        design: the model's.
+        design: the model's terms, each with its columns.
         mean_weight: what the fit has divided the weights by.
     """
     risks = risk_sets.risks(fit.columns.z, fit.maximum.parameters)
@@ -107,6 +118,7 @@ def hazards_test(risk_sets: RiskSets, fit: CoxFit, scale: Array, design: Design,
     score = to_columns @ score
     whitened_variance = information - joint @ fit.maximum.covariance @ joint  # S; the covariance is (Σ V)⁻¹
     variance = to_columns @ whitened_variance @ to_columns.T
+    # A column whose variance is zero, but for rounding, cannot be tested.
     is_informed = np.diag(variance) > 1e-9 * np.diag(to_columns @ information @ to_columns.T)
 
     used = list(itertools.compress(design.columns, fit.columns.is_used))

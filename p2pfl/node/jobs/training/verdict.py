@@ -1,8 +1,15 @@
-"""The verdict on the terms of a training, as a job or as a charter's own. Loads no torch.
+"""Judges what a training can reveal about one row of a member's data, so that people see it before they agree.
 
-A training is safe if each member's own program adds noise for each row, under intact masks. Without noise no settings
-are safe: a unit that one row alone switches on moves by a multiple of that row. `tests/node/test_verdict.py` says of
-each setting whether it is harmless or bounded.
+The judgment follows from the charter alone, which holds the training's settings; torch is not loaded. It has a verdict,
+a sentence that explains it, and a `Weakness` for each setting that gives up some protection. The verdict is `BOUNDED`
+(by noise) if one of two kinds of differential privacy has a small enough epsilon and delta:
+
+- `privacy.examples`: each member adds noise in its local steps, which protects single rows.
+- `privacy`: the sums of updates have noise, which protects a member's data as a whole.
+
+Otherwise it is `PEOPLE`: the training can show single people. Without noise no settings are safe, because if only one
+row activates a neuron, the update of that neuron's weights is a multiple of the row. `tests/node/test_verdict.py` says
+of each setting whether it is harmless or bounded.
 """
 
 from collections.abc import Iterator
@@ -19,6 +26,7 @@ TABLE_TRAINING = TrainingTerms(local_steps=4, batch_size=256)
 """How `p2pfl propose --epsilon none` trains on a table."""
 
 _without_noise = partial(Weakness, lacks_noise=True)
+"""Makes a weakness that enough noise would render harmless."""
 
 
 def judge_training(charter: Charter) -> Judgment:
@@ -44,20 +52,24 @@ def has_several_groups(charter: Charter) -> bool:
     return group_count(max(1, charter.size), charter.averaging) > 1
 
 
-def _is_bound(epsilon: float, delta: float) -> bool:
+def _is_strong_enough(epsilon: float, delta: float) -> bool:
     return epsilon <= SAFE_EPSILON and delta <= SAFE_DELTA
 
 
 def _mixes_rows(charter: Charter) -> bool:
-    """Versions 1 and 2 of `tabular` hold rows out by their places, and one cell can make them refuse a table."""
+    """Return whether one row can change how other rows are used, which noise for single rows does not cover.
+
+    That is so in versions 1 and 2 of the built-in task `tabular`. They choose the held-out rows by position, and one
+    cell can make them refuse the whole table.
+    """
     return charter.task.source == "tabular" and not charter.task.is_tabular_3
 
 
 def _bypasses_noise(charter: Charter) -> bool:
     """Return whether a proposer can learn a cell of a table in a way that the noise does not cover.
 
-    Under `samples_min`, others learn how many rows are trained on. The proposer chooses the target and its classes, and
-    so which rows these are: perhaps one person's.
+    With the setting `privacy.examples.samples_min`, others learn how many rows a member trains on. The proposer chooses
+    the target and its classes, and so can make that number depend on one person's cell.
     """
     shows_count = charter.example_budget is not None and not charter.hides_examples
     return _mixes_rows(charter) or (charter.task.is_tabular_3 and shows_count)
@@ -66,7 +78,7 @@ def _bypasses_noise(charter: Charter) -> bool:
 def _claim_for_rows(charter: Charter) -> str:
     """Return what the noise in local steps guarantees; empty if it gives no bound."""
     terms = None if charter.privacy is None else charter.privacy.examples
-    if terms is None or not _is_bound(terms.epsilon, terms.delta) or _bypasses_noise(charter):
+    if terms is None or not _is_strong_enough(terms.epsilon, terms.delta) or _bypasses_noise(charter):
         return ""
     secret = "whether any one of your rows was used" if terms.rate is None else "whether any one row is in your table"
     claim = (
@@ -81,7 +93,7 @@ def _claim_for_rows(charter: Charter) -> str:
 def _claim_for_members(charter: Charter) -> str:
     """Return what the noise in sums guarantees; empty if it gives no bound."""
     budget = charter.budget
-    if budget is None or not _is_bound(budget.epsilon, budget.delta) or _bypasses_noise(charter):
+    if budget is None or not _is_strong_enough(budget.epsilon, budget.delta) or _bypasses_noise(charter):
         return ""
     claim = (
         f"Unless {charter.averaging.colluders + 1} or more members cooperate, the averages reveal at most "
