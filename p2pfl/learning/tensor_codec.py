@@ -48,9 +48,14 @@ def encode(values: dict[str, object], what: str) -> bytes:
     Raises:
         InvalidConfig: there is a value of another type.
     """
+    return b"".join(encode_in_parts(values, what))
+
+
+def encode_in_parts(values: dict[str, object], what: str) -> list[bytes | memoryview]:
+    """Return the bytes of `encode` in parts, without a copy: they share the memory of the processor's tensors."""
     tensors: list[Tensor] = []
     head = json.dumps(_packed(values, tensors, what)).encode()
-    return _joined(head, tensors)
+    return _parts(head, tensors)
 
 
 class Encoding:
@@ -74,7 +79,11 @@ class Encoding:
 
 
 def _joined(head: bytes, tensors: list[Tensor]) -> bytes:
-    return b"".join([struct.pack("<I", len(head)), head, *map(_memory, tensors)])
+    return b"".join(_parts(head, tensors))
+
+
+def _parts(head: bytes, tensors: list[Tensor]) -> list[bytes | memoryview]:
+    return [struct.pack("<I", len(head)), head, *map(_memory, tensors)]
 
 
 def _memory(tensor: Tensor) -> memoryview:

@@ -79,7 +79,7 @@ def test_a_module_has_no_random_keys_in_it_and_its_optimizer_is_kept():
     train(model, optimizer)
     restarted, its_optimizer, its_weights = made()
     its_weights.write(weights.read(weights.shapes()))
-    its_weights.restore(weights.kept_state())
+    its_weights.restore(b"".join(weights.kept_state()))
     train(model, optimizer)
     train(restarted, its_optimizer)
     assert (model.layers[1].bias[...] == restarted.layers[1].bias[...]).all()

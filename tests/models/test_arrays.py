@@ -104,7 +104,7 @@ def test_a_restarted_script_gets_back_what_it_kept_and_still_the_average(tmp_pat
     [([{"m": np.zeros(3)}], "array 0.m in keep is missing, new, or of another"), ([], r"had \[dict\] before")],
 )
 def test_other_kept_objects_are_refused_after_a_restart(keep, told):
-    state = weights_of({"w": np.zeros(1)}, [{"m": np.zeros(2)}]).kept_state()
+    state = b"".join(weights_of({"w": np.zeros(1)}, [{"m": np.zeros(2)}]).kept_state())
     with pytest.raises(InvalidConfig, match=told):
         weights_of({"w": np.zeros(1)}, keep).restore(state)
 
@@ -139,7 +139,9 @@ def test_a_model_with_other_arrays_is_refused(other):
 
 def test_a_kept_number_that_began_as_an_integer_comes_back_with_its_fraction():
     kept = {"scale": 1, "steps": 0}
-    weights_of({"w": ZEROS}, [kept]).restore(weights_of({"w": ZEROS}, [{"scale": 0.5, "steps": 3}]).kept_state())
+    weights_of({"w": ZEROS}, [kept]).restore(
+        b"".join(weights_of({"w": ZEROS}, [{"scale": 0.5, "steps": 3}]).kept_state())
+    )
     assert repr(kept) == "{'scale': 0.5, 'steps': 3}"
 
 
@@ -164,7 +166,7 @@ def test_an_object_that_claims_every_attribute_is_kept_as_what_it_is():
             return None
 
     kept = Streams(count=0)
-    weights_of({"w": ZEROS}, [kept]).restore(weights_of({"w": ZEROS}, [Streams(count=2)]).kept_state())
+    weights_of({"w": ZEROS}, [kept]).restore(b"".join(weights_of({"w": ZEROS}, [Streams(count=2)]).kept_state()))
     assert kept == {"count": 2}
 
 

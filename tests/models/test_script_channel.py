@@ -16,7 +16,7 @@ def test_models_that_grow_and_shrink_pass_both_ways():
     sender, receiver = map(Channel, socket.socketpair())
     for size in (0, 3, 5000, 0, 4000, 10, 10):
         sent = {"flags": np.arange(size) % 2 == 0, "values": np.arange(size, dtype=np.float64)}
-        sender.send({"tensors": {name: RawTensor.of(array) for name, array in sent.items()}, "kept": b"x", "n": size})
+        sender.send({"tensors": {name: RawTensor.of(array) for name, array in sent.items()}, "kept": [b"x"], "n": size})
         message = receiver.receive()
         assert (message["n"], message["kept"]) == (size, b"x")
         assert all(np.array_equal(message["tensors"][name].numbers(), array) for name, array in sent.items())

@@ -3,6 +3,7 @@
 Each function also takes an ordinary tensor, which is its own only shard.
 """
 
+import functools
 import math
 import sys
 from collections.abc import Iterable, Mapping
@@ -27,8 +28,9 @@ def is_sharded(value: object) -> bool:
 
 def shard_of(tensor: Any) -> Tensor:
     """Return this rank's part of a tensor. It shares the tensor's memory."""
-    shard: Tensor = tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
-    return shard
+    with torch.no_grad():  # Detaching the `DTensor` itself would take many times as long.
+        shard: Tensor = tensor.to_local() if is_sharded(tensor) else tensor
+    return shard.detach()
 
 
 def whole(tensor: Any) -> Tensor:
@@ -57,13 +59,24 @@ def whole_at_rank_0(tensor: Any) -> Tensor:
 
 def _is_divided_by_rows(tensor: Any) -> bool:
     """Return whether a sharded tensor has the default layout of `fully_shard`: all ranks have rows, in their order."""
-    has_all_ranks = tensor.device_mesh.mesh.tolist() == list(range(dist.get_world_size()))
+    has_all_ranks = _ranks_in(tensor.device_mesh) == list(range(dist.get_world_size()))
     return bool(has_all_ranks and tensor.placements == (sys.modules[_MODULE].Shard(0),))
+
+
+@functools.lru_cache(maxsize=16)
+def _ranks_in(mesh: Any) -> list[Any]:
+    """Return the ranks of a `DeviceMesh`, with a level of lists for each dimension. torch would compute them anew."""
+    ranks: list[Any] = mesh.mesh.tolist()
+    return ranks
 
 
 def copy_into(tensor: Any, values: Tensor) -> None:
     """Overwrite this rank's part of a tensor, given all its values."""
-    if is_sharded(tensor):
+    if is_sharded(tensor) and _is_divided_by_rows(tensor):  # much faster than the general way below
+        rows = math.ceil(len(values) / dist.get_world_size())
+        first_row = dist.get_rank() * rows
+        values = values[first_row : first_row + rows]
+    elif is_sharded(tensor):
         mesh = tensor.device_mesh
         # From a tensor that every rank has, a rank takes its shard without a message.
         replicated = sys.modules[_MODULE].DTensor.from_local(values, mesh, run_check=False)
@@ -118,4 +131,4 @@ def _rebuilt(state: Any, tensor_by_layout: Mapping[str, Any]) -> Any:
 
 def _layout(tensor: Any) -> str:
     """Return how a sharded tensor is divided, and among which ranks."""
-    return f"{tensor.placements} on {tensor.device_mesh.mesh.tolist()}"
+    return f"{tensor.placements} on {_ranks_in(tensor.device_mesh)}"

@@ -19,11 +19,11 @@ from p2pfl.learning.constants import checksum
 from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.learning.trainers.kept_state import load_into, state_of
 from p2pfl.node.script import shards
 from p2pfl.node.script.jump_watch import JumpWatch
-from p2pfl.node.script.weights import Evaluate
+from p2pfl.node.script.weights import Evaluate, Parts
 
 OF_RANKS = "ranks"
 """If the ranks' kept states differ, `ranks/link.py` stores them as a list under this key."""
@@ -110,12 +110,12 @@ class TorchWeights:
             module.training = was_training
         return metrics
 
-    def kept_state(self) -> bytes:
+    def kept_state(self) -> Parts:
         """Return the classes and states of the objects in `keep`."""
         if not self._keep:
-            return b""
+            return []
         states = [shards.with_plain_shards(state_of(each)) for each in self._keep]
-        return encode({"kinds": self._kinds(), "states": states}, "p2pfl.join: the state of what is kept")
+        return encode_in_parts({"kinds": self._kinds(), "states": states}, "p2pfl.join: the state of what is kept")
 
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""

@@ -11,6 +11,8 @@ from p2pfl.learning.raw_tensor import RawTensor
 
 Evaluate = Callable[[Any], Mapping[str, Any]]
 """The user's function from the model to its metrics by name."""
+Parts = list[bytes | memoryview]
+"""Bytes in several pieces. An optimizer's state is larger than the model, and joining the pieces would copy it."""
 
 
 class Weights(Protocol):
@@ -43,8 +45,8 @@ class Weights(Protocol):
     def metrics(self, evaluate: Evaluate) -> object:
         """Return what the user's function says of the model."""
 
-    def kept_state(self) -> bytes:
+    def kept_state(self) -> Parts:
         """Return the states of the objects in `keep`, in any format; empty if there are none. The peer stores them."""
 
     def restore(self, kept_state: bytes) -> None:
-        """Give the objects in `keep` the states that `kept_state` returned before a restart."""
+        """Give the objects in `keep` the states that `kept_state` returned before a restart, in one piece."""

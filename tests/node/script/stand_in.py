@@ -50,7 +50,7 @@ class StandIn:
         if is_after_round:
             trained = {name: tensor_of(raw).clone() for name, raw in answer["tensors"].items()}
             self.tensors |= {name: self.average(name, tensor) for name, tensor in trained.items()}
-            self.answers.append({**answer, "tensors": trained, "kept": bytearray(answer["kept"])})
+            self.answers.append({**answer, "tensors": trained, "kept": bytearray().join(answer["kept"])})
             self.numbers.pop(0)
         if not self.numbers:
             return None

@@ -39,7 +39,7 @@ def one_round(peer, kept_of):
         ranks = link.RanksLink(group, peer if group.rank == 0 else None)
         loaded = {}
         request = ranks.exchange({}, loaded.update)
-        answer = {"tensors": {"bias": raw_of(torch.ones(2))}, "loss": group.rank, "kept": kept_of(group.rank)}
+        answer = {"tensors": {"bias": raw_of(torch.ones(2))}, "loss": group.rank, "kept": [kept_of(group.rank)]}
         ranks.exchange(answer, loaded.update)
         return request["round"], request["kept"], tensor_of(loaded["bias"]).tolist()
 

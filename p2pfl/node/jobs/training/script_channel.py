@@ -3,7 +3,8 @@
 The two speak in turns. A message is a dict of what JSON can hold, and two entries that travel apart from that:
 
     tensors   a `RawTensor` by name, in shared memory (`shared_tensors`)
-    kept      bytes that only the script can read: the states of its optimizer and the like
+    kept      bytes that only the script can read: the states of its optimizer and the like. They are sent as a list
+              of parts, which spares the sender a copy, and arrive in one piece
 """
 
 import json
@@ -49,7 +50,7 @@ class Channel:
         """Send a message. Its tensors overwrite those of the last one that was received."""
         values = dict(message)
         tensors = values.pop("tensors", {})
-        kept = values.pop("kept", b"")
+        kept_parts = values.pop("kept", [])
         layout, size = layout_of(tensors)
         head = json.dumps(values | {"tensors": layout}).encode()
         descriptors = [] if self._shared.suits(size) else [new_memory(size)]
@@ -61,9 +62,9 @@ class Channel:
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
-        self._socket.sendall(_SIZES.pack(len(head), len(kept)) + head, _NO_SIGNAL)
-        if kept:
-            self._socket.sendall(kept, _NO_SIGNAL)
+        self._socket.sendall(_SIZES.pack(len(head), sum(map(len, kept_parts))) + head, _NO_SIGNAL)
+        for part in filter(len, kept_parts):
+            self._socket.sendall(part, _NO_SIGNAL)
 
     def is_silent_for(self, seconds: float) -> bool:
         """Wait for the next message to begin, or the connection to end. Return True if neither happens in this time."""

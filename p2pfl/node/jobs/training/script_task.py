@@ -159,7 +159,7 @@ class JoinedScript(LoopTask):
         answer = None
         while answer is None:
             link.wait()
-            kept = self._kept if link.needs_kept_state else b""
+            kept = [self._kept] if link.needs_kept_state else []
             link.needs_kept_state = False
             answer = link.ask(
                 {"round": round, "tensors": self._tensors(model), "kept": kept, "warnings": link.warnings}

@@ -20,7 +20,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.script.arrays.holders import holder_of
 from p2pfl.node.script.arrays.kept import Kept
 from p2pfl.node.script.arrays.leaves import has_fractions, shape_of, values_of
-from p2pfl.node.script.weights import Evaluate
+from p2pfl.node.script.weights import Evaluate, Parts
 
 AVERAGE_NOT_TAKEN = (
     "p2pfl.join: round {round} has set federation.model without reading it, so it may not have trained from the "
@@ -119,9 +119,9 @@ class ArrayWeights:
         """Call the user's evaluation function on the model, and return its result."""
         return evaluate(self._holder.value)
 
-    def kept_state(self) -> bytes:
+    def kept_state(self) -> Parts:
         """Return the states of the objects in `keep`."""
-        return self._kept.state()
+        return [self._kept.state()]
 
     def restore(self, kept_state: bytes) -> None:
         """Give the objects in `keep` their states from before a restart."""

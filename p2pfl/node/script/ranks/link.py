@@ -22,10 +22,11 @@ import torch
 from blake3 import blake3
 
 from p2pfl.learning.raw_tensor import RawTensor
-from p2pfl.learning.tensor_codec import decode, encode
+from p2pfl.learning.tensor_codec import decode, encode_in_parts
 from p2pfl.node.script.peer_link import Load, PeerLink, Terms
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.torch_weights import OF_RANKS, other_number_of_ranks
+from p2pfl.node.script.weights import Parts
 
 _BATCH_BYTES = 1 << 25
 """Tensors are loaded as soon as so many bytes have arrived, so that no rank but the first holds a whole model."""
@@ -91,9 +92,12 @@ class RanksLink:
         if self._peer is not None:
             self._peer.disconnect()
 
-    def _loss_and_kept_state(self, loss: float | None, kept: bytes) -> dict[str, Any]:
+    def _loss_and_kept_state(self, loss: float | None, kept: Parts) -> dict[str, Any]:
         """Return the mean of the ranks' losses, and at rank 0 the kept state of all."""
-        own = _SUMMARY.pack(loss is not None, loss or 0.0, len(kept), blake3(kept).digest())
+        kept_hash = blake3()
+        for part in kept:
+            kept_hash.update(part)
+        own = _SUMMARY.pack(loss is not None, loss or 0.0, sum(map(len, kept)), kept_hash.digest())
         summaries = [_Summary(*_SUMMARY.unpack(packed)) for packed in self._group.all_gather(own)]
         losses = [summary.loss for summary in summaries if summary.has_loss]
         mean_loss = sum(losses) / len(losses) if losses else None
@@ -103,14 +107,15 @@ class RanksLink:
             kept = self._gather_kept_states(kept, [summary.kept_size for summary in summaries])
         return {"loss": mean_loss, "kept": kept}
 
-    def _gather_kept_states(self, kept: bytes, sizes: list[int]) -> bytes:
+    def _gather_kept_states(self, kept: Parts, sizes: list[int]) -> Parts:
         """Send each rank's kept state to rank 0. Return all of them packed together there, and nothing elsewhere."""
-        own = np.frombuffer(bytearray(kept), np.uint8)  # torch wants memory that it could write to
+        own = np.frombuffer(bytearray().join(kept), np.uint8)  # torch wants memory that it could write to
         if self._peer is None:
             self._group.send(own, 0)
-            return b""
+            return []
         others = [self._group.receive(sizes[rank], rank) for rank in range(1, self._group.size)]
-        return encode({OF_RANKS: [torch.from_numpy(state) for state in (own, *others)]}, "the ranks' states")
+        states = [torch.from_numpy(state) for state in (own, *others)]
+        return encode_in_parts({OF_RANKS: states}, "the ranks' states")
 
     def _send_request(self, request: dict[str, Any] | None) -> dict[str, Any] | None:
         """At rank 0, pass a request on: its plain values, its tensors, and to each rank that rank's kept state.
