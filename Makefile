@@ -129,6 +129,7 @@ bench: venv
 	$(BIN)/python benchmarks/scoring.py
 	$(BIN)/python benchmarks/ranks.py
 	$(BIN)/python benchmarks/script_passing.py
+	$(BIN)/python benchmarks/lost_averages.py
 
 clean:
 	rm -rf $(VENV)

@@ -18,6 +18,7 @@ TINY = {
     "gpu": "--device cpu --peers 10 --repeats 1",
     "jobs": "--parameters 100000 --rounds 3 --only training",
     "leaks": "--only credits --seeds 1 --rows 600 --rounds 3",
+    "lost_averages": "--rounds 3",
     "masks": "--parameters 100000 --repeats 1",
     "members": "--members 8",
     "moshpit": "--restarts 2",

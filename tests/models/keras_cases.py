@@ -3,6 +3,7 @@
 import keras
 import numpy as np
 import pytest
+import torch
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
@@ -10,6 +11,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.script.frameworks import weights_of
 from tests.models.test_arrays import rounds_that_add
 from tests.models.test_join import act, banks  # noqa: F401 - a fixture
+from tests.node.script.stand_in import StandIn
 
 INPUTS = np.arange(16, dtype=np.float32).reshape(8, 2)
 
@@ -62,3 +64,19 @@ def test_bfloat16_passes_exactly():
 def test_a_model_that_is_not_built_is_refused():
     with pytest.raises(InvalidConfig, match="has no weights yet"):
         weights_of(keras.Sequential([keras.layers.Dense(1)]), [])
+
+
+def test_a_script_that_sets_its_own_weights_in_each_round_is_reported():
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(16, use_bias=False, kernel_initializer="zeros")])
+    model.compile(keras.optimizers.SGD(0.001), "mse")
+    start = torch.nn.Sequential(torch.nn.ParameterDict({"kernel": torch.zeros(2, 16)}))
+    own = model.get_weights()
+    with (
+        pytest.warns(UserWarning, match="in round 2 the model jumped back"),
+        StandIn(start, 3, lambda _, trained: trained / 3).as_peer(),
+        p2pfl.join("bank", model) as federation,
+    ):
+        for _ in federation:
+            model.set_weights(own)
+            model.fit(INPUTS, np.ones((8, 16)), verbose=0)
+            own = model.get_weights()

@@ -30,6 +30,7 @@ from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
 from p2pfl.node.script.peer_link import Link
+from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.weights import Evaluate, Weights
 
@@ -100,6 +101,8 @@ class Joined:
         self._digests = digests
         self._loss: float | None = None
         self._has_warned_of_no_change = False
+        self._has_warned_of_training_alone = False
+        self._progress = ProgressWatch()
         self._read_charter()
 
     @property
@@ -147,7 +150,9 @@ class Joined:
             self._read_charter()  # The members may have signed a new version meanwhile.
             yield from self._answer_requests()
             self.disconnect()
-        self._link.load_last_average(self._load)
+        last_model = self._link.load_last_average(self._load)
+        if last_model and self._progress.has_fallen_back(self._link.initial_model(), last_model):
+            warnings.warn(FALLEN_BACK, stacklevel=2)  # the user's `for`
 
     def _answer_requests(self) -> Iterator[int]:
         """Answer the peer until it ends. For a request to train, yield the round, so that the user's loop does it."""
@@ -165,6 +170,7 @@ class Joined:
                     yield request["round"]
                 message = self._trained(frozen_before)
                 self._warn_if_unchanged(request, message)
+                self._warn_if_alone(request, message)
             else:
                 message = {"metrics": self._metrics()}
 
@@ -225,6 +231,13 @@ class Joined:
         if is_unchanged(request["tensors"], answer["tensors"], self._terms.buffers):
             self._has_warned_of_no_change = True
             warnings.warn(UnchangedModel(request["round"]), stacklevel=4)  # the user's `for`
+
+    def _warn_if_alone(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+        self._progress.note_round(request["round"], request["tensors"], answer["tensors"], self._terms.buffers)
+        has_warned = self._has_warned_of_training_alone or self._weights.has_warned
+        if self._progress.trains_alone and not has_warned:
+            self._has_warned_of_training_alone = True
+            warnings.warn(TRAINS_ALONE.format(round=request["round"]), stacklevel=4)  # the user's `for`
 
 
 def _number(value: Any) -> float:

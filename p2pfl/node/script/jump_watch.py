@@ -9,6 +9,8 @@ gets there step by step. So a hook samples a few parameters in each backward pas
 * After the *first* step, the model is much nearer to its old weights than to the average (`_has_jumped`).
 * An optimizer has a *stale copy* of a parameter, which still had the old weights after the average, and at the end of
   the round the parameter equals that copy (`was_overwritten_by_copy`). This also works in rounds of a single step.
+
+These signs are sure and early, but only torch has the hook. `progress_watch.py` has a slower rule for all frameworks.
 """
 
 import warnings
@@ -38,13 +40,13 @@ class JumpWatch:
     def __init__(self, state: Callable[[], Mapping[str, Tensor]], keep: Sequence[Any]) -> None:
         self._state = state
         self._optimizers = [each for each in keep if isinstance(each, torch.optim.Optimizer)]
-        self._has_warned = False
+        self.has_warned = False
         self._samples_before_average = self._samples()
 
     @contextmanager
     def round(self, number: int) -> Iterator[None]:
         """Watch the training of a round, at whose start the model has the average."""
-        probes = [] if self._has_warned else self._probes()
+        probes = [] if self.has_warned else self._probes()
         hooks = [probe.hook() for probe in probes]
         try:
             yield
@@ -81,7 +83,7 @@ class JumpWatch:
         return probes
 
     def _warn(self, round: int, advice: str) -> None:
-        self._has_warned = True
+        self.has_warned = True
         warnings.warn(
             f"p2pfl.join: in round {round} the model jumped back to its weights from before the average, so this "
             f"member trains alone; {advice} at the start of each round",

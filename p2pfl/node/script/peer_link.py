@@ -69,8 +69,11 @@ class Link(Protocol):
     def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
         """Send an answer. Load the tensors of the peer's next request, and return that; None if the peer has ended."""
 
-    def load_last_average(self, load: Load) -> None:
-        """Load the model with which the peer has ended."""
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        """Load the model with which the peer has ended, and return it. Of several ranks, only the first returns it."""
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        """Return the charter's initial model. Of several ranks, only the first gets it."""
 
     def disconnect(self) -> None:
         """End the connection, if there is one."""
@@ -160,8 +163,8 @@ class PeerLink:
             f"p2pfl status {quoted(self._peer.home().path)} says who is missing\n"
         )
 
-    def load_last_average(self, load: Load) -> None:
-        """Load the model with which the peer has ended, and show the peer's warning about it.
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        """Load the model with which the peer has ended, show the peer's warning about it, and return it.
 
         Raises:
             InvalidConfig: its file cannot be read.
@@ -177,6 +180,11 @@ class PeerLink:
         load(tensors)
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
             warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
+        return tensors
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        """Return the charter's initial model. Its file is mapped, and so takes no memory."""
+        return read_raw_tensors(Path(self.terms().initial))
 
     def disconnect(self) -> None:
         """End the connection, if there is one."""

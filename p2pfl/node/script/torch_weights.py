@@ -96,6 +96,11 @@ class TorchWeights:
         """Return a context that warns if the model jumps back to its weights from before the average."""
         return self._jump_watch.round(round) if self.is_first_rank else nullcontext()
 
+    @property
+    def has_warned(self) -> bool:
+        """Whether `watch_round` has warned."""
+        return self._jump_watch.has_warned
+
     def frozen_checksums(self) -> dict[str, int]:
         """Return by key the checksum of each parameter that requires no gradient, summed over its shards."""
         frozen = {key: tensor for key, tensor in self._state().items() if _is_frozen(tensor)}

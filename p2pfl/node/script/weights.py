@@ -39,6 +39,10 @@ class Weights(Protocol):
     def watch_round(self, round: int) -> AbstractContextManager[None]:
         """Return a context for a round's training. At its end it warns if the script has not kept the average."""
 
+    @property
+    def has_warned(self) -> bool:
+        """Whether `watch_round` has warned."""
+
     def frozen_checksums(self) -> dict[str, int]:
         """Return a checksum of each frozen tensor, by key. Such a tensor travels to the peer only if it changes."""
 

@@ -31,6 +31,7 @@ class StandIn:
 
     def __init__(self, model, rounds, average=lambda name, trained: trained, crash_before=None):
         self.tensors = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        self.initial = dict(self.tensors)
         self.buffers = [name for name, _ in model.named_buffers()]
         self.rounds = rounds
         self.numbers = list(range(rounds))
@@ -63,7 +64,12 @@ class StandIn:
         return {"round": self.numbers[0], "tensors": tensors, "kept": kept}
 
     def load_last_average(self, load):
-        load({name: raw_of(tensor) for name, tensor in self.tensors.items()})
+        tensors = {name: raw_of(tensor) for name, tensor in self.tensors.items()}
+        load(tensors)
+        return tensors
+
+    def initial_model(self):
+        return {name: raw_of(tensor) for name, tensor in self.initial.items()}
 
     def disconnect(self):
         pass

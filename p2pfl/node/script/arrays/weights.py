@@ -54,7 +54,7 @@ class ArrayWeights:
         self._integer_keys: set[str] = set()
         """The keys of the arrays that the charter's model has as integers. These are never averaged."""
         self._average = _Average.READ
-        self._has_warned = False
+        self.has_warned = False
 
     @property
     def model(self) -> Any:
@@ -107,8 +107,8 @@ class ArrayWeights:
         """Warn if the training in this context replaces the average without having read it."""
         self._average = _Average.UNREAD
         yield
-        if self._average is _Average.REPLACED_UNREAD and not self._has_warned:
-            self._has_warned = True
+        if self._average is _Average.REPLACED_UNREAD and not self.has_warned:
+            self.has_warned = True
             warnings.warn(AVERAGE_NOT_TAKEN.format(round=round), stacklevel=1)
 
     def frozen_checksums(self) -> dict[str, int]:

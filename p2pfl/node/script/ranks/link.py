@@ -75,17 +75,22 @@ class RanksLink:
         request = self._peer.exchange(answer, load)
         return self._send_request(request)
 
-    def load_last_average(self, load: Load) -> None:
-        """Give all ranks the model with which the peer has ended."""
+    def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
+        """Give all ranks the model with which the peer has ended. Return it at rank 0, and no tensors elsewhere."""
+        tensors: dict[str, RawTensor] = {}
         if self._peer is None:
             self._receive_tensors(load)
         else:
-            tensors: dict[str, RawTensor] = {}
             self._peer.load_last_average(tensors.update)
             self._send_tensors(tensors)
             load(tensors)
         # Wait for all: a rank that leaves closes its connections, and what it has sent may still be on the way.
         self._group.all_gather(b"\0")
+        return tensors
+
+    def initial_model(self) -> Mapping[str, RawTensor]:
+        """Return the charter's initial model at rank 0, and no tensors elsewhere. One rank may call this alone."""
+        return {} if self._peer is None else self._peer.initial_model()
 
     def disconnect(self) -> None:
         """End rank 0's connection to the peer."""

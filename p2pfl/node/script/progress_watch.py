@@ -1,0 +1,161 @@
+"""Warns if a script's training or the federation's is lost, in any framework. `Joined` shows it each round's models.
+
+It keeps only *samples*, a few thousand values of a model, and looks for two faults:
+
+* The script ignores each average, and trains on from its own weights (`_follows_own_weights`).
+* The last model has fallen back to the initial one (`has_fallen_back`). Members that do not train follow each average
+  only as far as their norm bound allows. If they are the majority, all end with their model.
+
+One round cannot show the first fault: where members' data differ, honest training also returns to where it was. So the
+rule compares the moves from round to round. It rather misses a fault than blames an honest script.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.learning.raw_tensor import RawTensor
+
+TRAINS_ALONE = (
+    "p2pfl.join: in round {round} the model jumped back to its weights from before the average, to judge by its "
+    "moves, so this member trains alone; does the script train a copy of the weights? Copy the model into it at the "
+    "start of each round"
+)
+FALLEN_BACK = (
+    "p2pfl.join: the last model has lost most of the training, and is nearly the initial one; most members may train "
+    "little or not at all, so ask them what their scripts have warned of, and train again"
+)
+
+_WATCHED_TENSORS = 16
+_SAMPLE_SIZE = 256
+_FEWEST_VALUES = 8
+"""Smaller models are not judged by `_follows_own_weights`."""
+_MANY_VALUES = 24
+"""Among fewer values, two moves often point the same way by chance. Such a *small* model needs more evidence."""
+
+Vector = NDArray[np.float64]
+Samples = dict[str, Vector]
+"""Evenly spaced values of some tensors, by name."""
+
+
+class _Round(NamedTuple):
+    """The samples of the average that a round began with, and of the script's model at its end."""
+
+    number: int
+    average: Samples
+    trained: Samples
+
+
+class ProgressWatch:
+    """Watches the rounds of one script. A rank that gets no tensors sees no fault."""
+
+    def __init__(self) -> None:
+        self._rounds: list[_Round] = []
+        """The last three rounds, or fewer if one was skipped or repeated."""
+        self._suspicious_rounds = 0
+        """How many rounds in a row have followed the script's own weights."""
+
+    def note_round(
+        self, number: int, average: Mapping[str, RawTensor], trained: Mapping[str, RawTensor], buffers: Collection[str]
+    ) -> None:
+        """Take samples of a round's largest parameters, given the tensors before and after it, by name."""
+        names = [name for name, raw in trained.items() if raw.is_floating and name in average and name not in buffers]
+        names.sort(key=lambda name: trained[name].data.size, reverse=True)
+        watched = names[:_WATCHED_TENSORS]
+        if self._rounds and self._rounds[-1].number != number - 1:
+            self._rounds = []
+        self._rounds = [*self._rounds[-2:], _Round(number, _samples(average, watched), _samples(trained, watched))]
+        with np.errstate(all="ignore"):  # A training may have diverged.
+            is_suspicious = len(self._rounds) > 1 and _follows_own_weights(self._rounds)
+        self._suspicious_rounds = self._suspicious_rounds + 1 if is_suspicious else 0
+
+    @property
+    def trains_alone(self) -> bool:
+        """Whether the script has ignored the last averages. A single round of an honest one can look so."""
+        values = sum(sample.size for sample in self._rounds[-1].trained.values())
+        needed_rounds = 2 if values >= _MANY_VALUES else 3
+        return self._suspicious_rounds >= needed_rounds
+
+    def has_fallen_back(self, initial: Mapping[str, RawTensor], last: Mapping[str, RawTensor]) -> bool:
+        """Return whether the last model is less than half as far from the initial one as the average before it was."""
+        if not self._rounds:
+            return False
+        average = self._rounds[-1].average
+        names = [name for name in average if name in last and name in initial]
+        names = [name for name in names if last[name].shape == initial[name].shape]  # A personal one may differ.
+        start, before, end = _vectors(_samples(initial, names), average, _samples(last, names))
+        with np.errstate(all="ignore"):
+            return _length(end - start) < _length(before - start) / 2
+
+
+def _follows_own_weights(rounds: list[_Round]) -> bool:
+    """Return whether the last of two or three rounds has gone on from the script's own weights.
+
+    Three moves are compared: of the trained weights in this round, of those in the round before, and of the average.
+    Honest training starts from the average, and so its result moves with that. The limits were chosen on simulated
+    trainings; docs/gpus-and-trainers.md says what they find.
+    """
+    previous, present = rounds[-2:]
+    oldest = rounds[0].trained if len(rounds) == 3 else previous.average
+    vectors = _vectors(oldest, previous.average, previous.trained, present.average, present.trained)
+    earlier_trained, old_average, old_trained, average, trained = vectors
+    is_averaged = average != old_trained  # unlike personal values
+    if np.count_nonzero(is_averaged) < _FEWEST_VALUES:
+        return False
+    move = (trained - old_trained)[is_averaged]
+    earlier_move = (old_trained - earlier_trained)[is_averaged]
+    move_of_average = (average - old_average)[is_averaged]
+    update = (trained - average)[is_averaged]
+
+    # A tiny move is that of a training that has converged, and would end there from any start.
+    ends_near_old_weights = 0.02 * _length(update) < _length(move) < 0.9 * _length(update)
+    keeps_direction = _cosine(move, earlier_move) > 0.25
+    drops_the_others = _share_of_others(move, earlier_move, move_of_average) < 0.1
+    if not (ends_near_old_weights and keeps_direction and drops_the_others):
+        return False
+    # All that is also true of honest training that forgets quickly. But that neither outruns the average, nor leaves
+    # its direction.
+    outruns_average = _length(move) > 1.25 * _length(move_of_average)
+    leaves_average = _cosine(move, earlier_move) > _cosine(move, move_of_average) + 0.1
+    return outruns_average or (leaves_average and move.size >= _MANY_VALUES)
+
+
+def _share_of_others(move: Vector, earlier_move: Vector, move_of_average: Vector) -> float:
+    """Return how much a move has of what the others have added: the average's move, at right angles to the own one."""
+    along_own = earlier_move * (move_of_average @ earlier_move) / (earlier_move @ earlier_move)
+    of_others = move_of_average - along_own
+    if _length(of_others) <= 1e-3 * _length(move_of_average):  # only errors of rounding
+        return 0.0
+    return float(move @ of_others / (of_others @ of_others))
+
+
+def _cosine(one: Vector, other: Vector) -> float:
+    lengths = _length(one) * _length(other)
+    return float(one @ other) / lengths if lengths else 0.0
+
+
+def _length(vector: Vector) -> float:
+    return float(np.linalg.norm(vector))
+
+
+def _vectors(*models: Samples) -> list[Vector]:
+    """Return the samples of each model as one vector, of the tensors that all of them have."""
+    names = [name for name in models[0] if all(name in model for model in models)]
+    return [np.concatenate([np.empty(0), *(model[name] for name in names)]) for model in models]
+
+
+def _samples(tensors: Mapping[str, RawTensor], names: Collection[str]) -> Samples:
+    return {name: _sample(tensors[name]) for name in names}
+
+
+def _sample(tensor: RawTensor) -> Vector:
+    """Return evenly spaced values. They are picked as bytes, because `numbers` would copy all values of bfloat16."""
+    size = math.prod(tensor.shape)
+    if not size:
+        return np.empty(0)
+    stride = (size // _SAMPLE_SIZE) | 1  # odd, so that the sample does not stay in one column of a matrix
+    picked = tensor.data.reshape(size, -1)[::stride]  # a row of bytes for each value
+    return RawTensor(tensor.dtype, (len(picked),), picked.flatten()).numbers().astype(np.float64)
