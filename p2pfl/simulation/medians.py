@@ -1,7 +1,11 @@
-"""The invariant that nobody adopts a median or a mean that is not one over the groups' averages.
+"""Checks in a simulation that peers combine the averages of several groups correctly, by median or by mean.
 
-Both classes extend `AveragesComputed`, which knows each session's results, and checks each *base*: the average that a
-peer adopts and writes into its checkpoint. They add a base to `_released`, the accepted ones, if it is right.
+In each round, members sum their models in groups; one group's sum is a *session*. Normally a peer adopts its own
+group's average, and `AveragesComputed` checks that. Under some charters it adopts the median or the mean of several
+groups' averages instead, and the two subclasses here accept these, too.
+
+The simulator calls `_checkpoint` whenever a peer writes the model that it has adopted, its *base*, to disk. If the base
+is a correct median or mean, the subclass adds it to `_released`, the set of bases that the parent class accepts.
 """
 
 from collections.abc import Iterator
@@ -17,14 +21,13 @@ from p2pfl.simulation.invariants import InvariantViolated, PeerView
 
 
 class MediansComputed(AveragesComputed):
-    """The same as `AveragesComputed`, where members take the median over the groups' averages.
+    """Accepts a base that is the median of the groups' averages, parameter by parameter.
 
-    Each value of such a base is the median of that value over the averages of more than half of the round's groups.
-    Peers may differ in which groups these are.
+    Each value must be the median over more than half of the round's groups. Peers may differ in which groups these are.
 
     Attributes:
         groups: how many groups there are in a round.
-        training: the number of rounds with medians.
+        training: how many rounds, from the first on, use medians.
     """
 
     groups = 0
@@ -33,17 +36,19 @@ class MediansComputed(AveragesComputed):
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
         base = checkpoint.base.tobytes()
         before = self._bases.get(peer.place, self._initial)
-        is_from_training = 0 <= checkpoint.released < self.training  # `released` is the round of the base.
-        if is_from_training and base not in {before.tobytes(), *self._released}:
-            averages = [facts.average() for facts in self._complete_sessions(checkpoint.released)]
+        round = checkpoint.released  # The round in which the base was adopted; negative for the initial model.
+        if 0 <= round < self.training and base not in {before.tobytes(), *self._released}:
+            averages = [session.average() for session in self._complete_sessions(round)]
             if not self._is_median(checkpoint.base, averages):
-                raise InvariantViolated(f"{peer.name} adopts a base in round {checkpoint.released} that is no median")
+                raise InvariantViolated(f"{peer.name} adopts a base in round {round} that is no median")
             self._released.add(base)
         super()._checkpoint(peer, checkpoint)
 
     def _is_median(self, base: Vector, averages: list[Vector]) -> bool:
+        """Return whether each value of `base` is the median over some majority of the groups. Each may have its own."""
         is_median = np.zeros(len(base), bool)
-        for count in range(len(averages), self.groups // 2, -1):
+        majority = self.groups // 2 + 1
+        for count in reversed(range(majority, len(averages) + 1)):
             for chosen in combinations(averages, count):
                 is_median |= np.median(np.stack(chosen), axis=0) == base
                 if is_median.all():
@@ -52,11 +57,11 @@ class MediansComputed(AveragesComputed):
 
 
 class MeansComputed(AveragesComputed):
-    """The same as `AveragesComputed`, where members take the weighted mean of the averages of some groups.
+    """Accepts a base that is the weighted mean of the averages of some of the round's groups.
 
     Attributes:
         rounds: the rounds with means.
-        is_masked: whether the weight in a result is an integer.
+        is_masked: whether sums are masked. They then have a group's weight as an integer, and else as a float.
     """
 
     rounds: frozenset[int] = frozenset()
@@ -75,10 +80,10 @@ class MeansComputed(AveragesComputed):
     def _possible_means(self, round: int) -> Iterator[NDArray[np.float64]]:
         """Yield the weighted mean, float64 [parameters], over each set of a round's groups, the largest sets first."""
         sessions = self._complete_sessions(round)
-        averages = np.array([facts.average() for facts in sessions])
-        # A group's weight is the first word in the bytes of its first chunk.
+        averages = np.array([session.average() for session in sessions])
+        # A group's weight is the first 32-bit word of its sum, which `results` has in chunks.
         word = "<u4" if self.is_masked else "<f4"
-        weights = np.array([np.frombuffer(facts.results[0].data, word, 1)[0] for facts in sessions], np.float64)
+        weights = np.array([np.frombuffer(session.results[0].data, word, 1)[0] for session in sessions], np.float64)
         groups = range(len(sessions))
         sets = chain.from_iterable(combinations(groups, size) for size in range(len(groups), 0, -1))
         for chosen in map(list, islice(sets, self._TRIED)):

@@ -1,4 +1,12 @@
-"""How an entry is signed, and what a member checks of one entry alone before it keeps it."""
+"""Signs and verifies single entries of the ledger, and builds a job's charter from them.
+
+The *ledger* is the log that all members of a consortium share. An *entry* is one member's signed statement about a job,
+such as `Propose`, `Approve` or `Sign`. The checks here need no other entry; `rules.py` has those that do.
+
+A *charter* is a signed contract that lists members and their keys. The consortium has one, in numbered versions, and
+each job gets one of its own. For a job's charter, each member contributes a secret *salt* to the randomness from which
+groups are drawn. It commits to that salt in its approval, and reveals it when it signs.
+"""
 
 import base64
 from collections.abc import Mapping
@@ -12,6 +20,9 @@ from p2pfl.crypto.charter.signing import CHARTER_DOMAIN
 from p2pfl.crypto.keyring import Signer, verify_statement
 
 DOMAIN = "p2pfl/ledger-entry/1"
+"""The prefix of what is signed, so that an entry's signature is valid for no other purpose."""
+_JOB_CHARTER_VERSION = 1
+"""A job's charter never changes, so it has only this version."""
 
 
 def sign_entry(body: Body, signer: Signer) -> Entry:
@@ -28,10 +39,10 @@ def sign_entry(body: Body, signer: Signer) -> Entry:
 
 
 def verify_entry(entry: Entry, version: BaseCharter) -> None:
-    """Check that a member of this version of the consortium's charter signed an entry, and may say what it says.
+    """Check an entry's signatures against a version of the consortium's charter, and whom a proposal invites.
 
     Raises:
-        RemoteError: it did not.
+        RemoteError: the author is no member, a signature is wrong, or the list of invited members is not allowed.
     """
     member = version.member(entry.author)
     content = entry.body.content
@@ -40,25 +51,31 @@ def verify_entry(entry: Entry, version: BaseCharter) -> None:
         raise NotAMember(f"entry {entry.id[:8]} is by {entry.author}, who is no member of version {version.version}")
     try:
         verify_statement(suite, member, DOMAIN, *entry.signed)
-        if isinstance(content, Sign):
+        if isinstance(content, Sign):  # This entry also carries the author's signature of the job's charter.
             signature = base64.b64decode(content.signature, validate=True)
             verify_statement(suite, member, CHARTER_DOMAIN, bytes.fromhex(content.charter), signature)
     except (BadSignature, ValueError) as error:
         raise BadSignature(f"entry {entry.id[:8]} has no valid signature of {entry.author}") from error
-    # The proposer must be among the invited, and these among the members.
-    if isinstance(content, Propose) and not {entry.author} <= {*content.invited} <= {*version.names()}:
-        raise Malformed(f"proposal {entry.id[:8]} invites somebody who is no member, or leaves its proposer out")
+    if isinstance(content, Propose):
+        invited = set(content.invited)
+        if entry.author not in invited or not invited.issubset(version.names()):
+            raise Malformed(f"proposal {entry.id[:8]} invites somebody who is no member, or leaves its proposer out")
 
 
 def charter_name(job: str) -> str:
-    """Return the name of a job's charter. Salts follow from it, so a proposer that chose it could know them."""
-    return f"job-{job[:56]}"
+    """Return the name of a job's charter, which is made from the job's id.
+
+    Each member derives its salt from its key and this name. If the proposer could choose the name, it could reuse that
+    of an earlier charter, whose salts have been revealed.
+    """
+    return f"job-{job[:56]}"  # Shortened, since the length of a name is limited.
 
 
 def commitment_for(job: str, signer: Signer) -> str:
     """Return a member's commitment to its salt for a job."""
     name = charter_name(job)
-    return commitment_to(salt_of(signer.identity, name, 1), name, 1, signer.identity.peer_id)
+    salt = salt_of(signer.identity, name, _JOB_CHARTER_VERSION)
+    return commitment_to(salt, name, _JOB_CHARTER_VERSION, signer.identity.peer_id)
 
 
 def charter_values(
@@ -70,17 +87,19 @@ def charter_values(
         version: the consortium's charter. Keys, addresses, suite and relays come from it, never from the proposer.
         job: the job's id.
         terms: the proposal's terms.
-        members: who takes part, each with its approval; None before the start.
+        members: the approval of each member that takes part, by name. The approvals are None if the job has not
+            started yet, and the charter then has no commitments to salts.
 
     Raises:
         InvalidConfig: the terms have a key that only the consortium may set.
     """
     if reserved := terms.keys() & BaseCharter.model_fields.keys():
         raise InvalidConfig(f"the job's terms set {min(reserved)}, which only the consortium's charter may set")
-    entries = []
+    member_values = []
     for member in sorted(version.members, key=lambda each: each.name):
         if member.name in members:
             approval = members[member.name]
-            entries.append(member.model_dump() | {"salt_commitment": None if approval is None else approval.commitment})
-    shared = version.model_dump(include={"security", "relays"})
-    return {**terms, **shared, "name": charter_name(job), "members": entries}
+            commitment = None if approval is None else approval.commitment
+            member_values.append(member.model_dump() | {"salt_commitment": commitment})
+    from_consortium = version.model_dump(include={"security", "relays"})
+    return {**terms, **from_consortium, "name": charter_name(job), "members": member_values}

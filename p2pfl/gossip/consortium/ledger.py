@@ -1,4 +1,12 @@
-"""The ledger: a set of entries that only grows, sorted by job. `rules` says what follows from it."""
+"""Holds a member's copy of the ledger, and looks its entries up by job, type and author.
+
+The *ledger* is the log that all members of a consortium share, and it only grows. An *entry* is one member's signed
+statement about a job, such as `Propose`, `Approve` or `End`. A job's id is the id of the entry that proposes it. Each
+entry is written under one *version* of the charter, the contract that lists the consortium's members.
+
+Entries arrive in any order. An entry's *place* is its position in the order of arrival at this member. This module only
+stores them; `rules.py` derives a job's state from them.
+"""
 
 from bisect import insort
 from collections import Counter
@@ -25,10 +33,11 @@ class Version:
 
 @dataclass
 class JobEntries:
-    """All entries about one job under one version. The proposal may be missing yet.
+    """All entries about one job under one version. The proposal may not have arrived yet.
 
-    Every entry counts. If some were dropped, their order of arrival would decide which; or, with any other choice, a
-    dishonest member could push its own signature out after the job has begun.
+    No entry is ever dropped, even if a dishonest member writes many of one type. Keeping only those that arrive first
+    would make members disagree. And keeping those that sort first would let a member displace its own signature, after
+    the job has begun, with a new entry.
 
     Attributes:
         entries: in the order of their arrival. Rules read them through `of`, whose order is the same at all members.
@@ -40,6 +49,7 @@ class JobEntries:
     proposal: Propose | None = None
     proposer: str = ""
     _by_type: dict[type, dict[str, list[Entry]]] = field(default_factory=dict, repr=False)
+    """The entries by type and author, each list sorted by time and id."""
 
     def add(self, entry: Entry) -> None:
         """Add an entry about this job that is not here yet."""
@@ -52,7 +62,10 @@ class JobEntries:
             self.proposer = entry.author
 
     def of(self, kind: type[C], author: str | None = None) -> Iterator[tuple[Entry, C]]:
-        """Yield the entries of one type with their contents, of one author or of all: by author, its time, and id."""
+        """Yield (entry, content) for the entries of one type, by one author or by all.
+
+        They are sorted by the author's name, then by the time that the author states, then by id.
+        """
         by_author = self._by_type.get(kind, {})
         for name in sorted(by_author) if author is None else (author,):
             for entry in by_author.get(name, ()):
@@ -80,16 +93,16 @@ class Store(Protocol):
 class Ledger:
     """The entries that a member has on its disk.
 
-    Whoever holds one of its `JobEntries` sees each entry that is added to that job later.
+    A `JobEntries` that this class has returned stays up to date: later entries of that job are added to it.
 
     Args:
-        store: keeps the entries outside the memory. A job is then in memory only while somebody holds it, and is read
-            again after that. Without a store, all stays in memory, which is quicker.
+        store: keeps the entries on the disk. A job is then in memory only while a caller has a reference to it, and is
+            read again after that. Without a store, everything stays in memory, which is quicker.
 
     Attributes:
         versions: the versions under which this member has served, by their hashes.
         present: the hash of the newest of them.
-        index: what is known of the entries without reading them.
+        index: each entry's id, version, author, type and job, for lookups that need not read the store.
         counts: how many entries there are, by version and author.
         last: the id of the newest entry, by version and author.
     """
@@ -132,7 +145,7 @@ class Ledger:
 
     def job(self, job: str) -> JobEntries | None:
         """Return the entries about a job whose proposal is here."""
-        place = self.place(job)
+        place = self.place(job)  # That of the proposal, whose id is the job's.
         if place is None:
             return None
         key = JobKey(self.index.headings[place].version, job)
@@ -147,7 +160,7 @@ class Ledger:
         return LazyList(self._load, [key for key in self.index.jobs if kind in self.index.types_by(author, key)])
 
     def unended_with(self, kind: type[Content], author: str) -> Iterator[JobEntries]:
-        """Yield those of the `proposals` about which an author has written an entry of a type, and no end."""
+        """Yield the proposed jobs for which an author has written an entry of this type, but no `End` yet."""
         for key in self.index.proposals():
             written = self.index.types_by(author, key)
             if kind in written and End not in written:

@@ -1,10 +1,20 @@
-"""Checks the proofs of lies that need the secrets of a masked session: about deals, shares, headers and lengths.
+"""Checks a proof that a member has cheated in a masked sum (secure aggregation, Bonawitz et al. 2017).
 
-`accusations.py` has checked the signatures, and calls the method for the proof's kind. That returns who is convicted,
-or raises `Malformed` if the proof shows nothing. Most checks guard against *framing* an honest member.
+In a *session*, which is one such sum, each member hides its vector under a *self mask*, made from a secret seed, and
+under a *pair mask* with each other member, made from their mask keys. A *proof* is a list of signed statements:
 
-An *advert* has a member's public keys, and the *enrollment* names the adverts of all members of a session. A *deal*
-gives each member a share of the dealer's two secrets: the seed of its self mask, and its private mask key.
+- An `Advert` has a member's public *mask key*, its public *wrap key* for encrypting shares, and a commitment to its
+  seed. The `Enrollment` lists the adverts of all members of the session.
+- A `Deal` gives each member an encrypted Shamir share of the dealer's seed and private mask key.
+- A `Complaint` says that a deal was wrong, and shows the complainer's private keys, so that anybody can decrypt it.
+- `ReturnedShares` are the shares that a member reveals after their dealer has fallen silent.
+- `Headers` are a few masked numbers that precede each chunk of a vector, such as the member's weight. An `Opening`
+  has the keys that unmask one member's headers, but not its vector.
+- A `Projection` is a random projection of a member's update, from which its length can be estimated.
+
+`accusations.py` has checked the signatures and the order of the statements, and calls the method for the proof's kind.
+That returns who is convicted, or raises `Malformed` if the proof shows nothing. Anybody may send a proof, so most
+checks prevent *framing*: combining an honest member's statements so that they look like a lie.
 """
 
 from collections.abc import Sequence
@@ -41,7 +51,13 @@ from p2pfl.gossip.round.statement_store import content_as
 
 
 class MaskedAccusation:
-    """One accusation in a session with masks."""
+    """One proof, with the public facts of its session. Each public method checks one kind of proof.
+
+    Attributes:
+        enrolled: the session: its id, its members as numbers, and its terms.
+        masks: how the session masks vectors.
+        setting: checks the session's deals and commitments.
+    """
 
     def __init__(self, terms: Terms, masks: MaskTerms, enrollment: Enrollment, proof: tuple[Statement, ...]) -> None:
         self.enrolled = enrolled = Enrolled.of(terms, masks, enrollment)
@@ -50,24 +66,13 @@ class MaskedAccusation:
         attempt = about_attempt(terms.charter, terms.round, enrollment.attempt)
         self.setting = Setting(masks.suite, terms.roster, attempt, enrolled.id, enrolled.members, opens_headers=True)
         self._advert_digests = dict(zip(enrollment.members, enrollment.adverts, strict=True))
-        """By member, as the enrollment names them."""
-
-    def _advert(self, statement: Statement) -> Advertised:
-        # Framing with the keys of another attempt.
-        if self._advert_digests.get(statement.signer) != statement.digest():
-            raise Malformed("sent a proof with an advert that the session does not name")
-        return Advertised.read(self.masks.suite, content_as(Advert, statement).keys)
-
-    def _verify_session(self, session: bytes) -> None:
-        # Framing with a statement that is replayed from another session.
-        if session != self.enrolled.id:
-            raise Malformed("sent a proof with a statement of another session")
-
-    def _conviction(self, who: int, lie: Lie) -> Conviction:
-        return Conviction(who, lie, self.enrolled.terms.round, self.proof)
+        """The digest of each member's advert in this session."""
 
     def complaint(self) -> Conviction:
-        """Open the deal that a member complained about, with the private keys that it shows."""
+        """Convict the dealer if its deal for the complainer is wrong, and else the complainer.
+
+        The proof is: Enrollment, the dealer's Advert, the complainer's Advert, Deal, Complaint.
+        """
         suite = self.masks.suite
         agreement = self.masks.suite.agreement
         _, *adverts, dealt, complained = self.proof
@@ -75,42 +80,49 @@ class MaskedAccusation:
         deal = content_as(Deal, dealt)
         complaint = content_as(Complaint, complained)
         accused = dealt.signer
-        signer = complained.signer
+        accuser = complained.signer
         for content in (deal, complaint):
             self._verify_session(content.session)
-        # Framing: under a third member's keys, a right deal would not open.
-        if [each.signer for each in adverts] != [accused, signer] or accused == signer:
+        # A right deal would not decrypt under a third member's keys, which would frame the dealer.
+        if [each.signer for each in adverts] != [accused, accuser] or accused == accuser:
             raise Malformed("sent a complaint with the adverts of other members")
-        # Framing of the complainer: its complaint is shown with another deal, which is right.
+        # A dealer could sign a wrong deal and a right one, and frame the complainer by showing the right one.
         if complaint.deal != dealt.digest():
             raise Malformed("sent a complaint with another deal than it is about")
         shown = agreement.public_key(complaint.mask_key), agreement.public_key(complaint.wrap_key)
-        # Slander: with false keys, a right deal would not open.
+        # A right deal would not decrypt under false private keys either, so showing such keys is itself a lie.
         if shown != (complainer.mask_key, complainer.wrap_key):
-            return self._conviction(signer, Lie.COMPLAINT)
+            return self._conviction(accuser, Lie.COMPLAINT)
         roster = self.setting.roster
         session = self.enrolled.id
         shared = agreement.shared_secret(complaint.mask_key, dealer.mask_key)
-        pair_key = pair_mask_key(suite, shared, session, roster[signer], roster[accused])
+        pair_key = pair_mask_key(suite, shared, session, roster[accuser], roster[accused])
         wrap = agreement.shared_secret(complaint.wrap_key, dealer.wrap_key)
         try:
-            self.setting.open_deal(accused, deal, signer, pair_key, wrap)
+            self.setting.open_deal(accused, deal, accuser, pair_key, wrap)
         except RemoteError:
             return self._conviction(accused, Lie.DEAL)
-        return self._conviction(signer, Lie.COMPLAINT)
+        return self._conviction(accuser, Lie.COMPLAINT)
 
     def length(self) -> Conviction:
-        """Measure the projection that a member signed."""
+        """Convict a member whose signed projection shows that its update is longer than the charter allows.
+
+        The proof is: Projection, Enrollment.
+        """
         signed = self.proof[0]
         content = content_as(Projection, signed)
         self._verify_session(content.session)
-        signed_length = length(add_up([np.frombuffer(each, "<u4") for each in content.projections]))
+        by_chunk = [np.frombuffer(each, "<u4") for each in content.projections]
+        signed_length = length(add_up(by_chunk))
         if not self.enrolled.terms.max_update or signed_length <= longest_projection(self.masks, self.enrolled):
             raise Malformed("sent an accusation of a member whose update is short enough")
         return self._conviction(signed.signer, Lie.LENGTH)
 
     def shares(self) -> Conviction:
-        """Put together the shares that members returned, and compare the secret with the dealer's commitment."""
+        """Convict a dealer whose shares do not recover the secret that it committed to.
+
+        The proof is: Enrollment, the dealer's Advert, its Deal, and the ReturnedShares of several members.
+        """
         _, advertised, dealt, *returned = self.proof
         dealer = self._advert(advertised)
         deal = content_as(Deal, dealt)
@@ -118,21 +130,22 @@ class MaskedAccusation:
         members = self.enrolled.members
         suite = self.masks.suite
         self._verify_session(deal.session)
-        # Framing: right shares do not match another member's commitments.
+        # Right shares would not match another member's advert, which would frame the dealer.
         if advertised.signer != who or len({each.signer for each in returned}) != len(returned):
             raise Malformed("sent a proof with the advert of another member, or shares twice")
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
         needed = max(2, threshold(len(members)))
         shares = self._shares_of(who, returned)
-        places = {self.setting.roster[member]: place + 1 for place, member in enumerate(members)}
+        # The x at which each holder's share evaluates the polynomial. The secret is at 0.
+        points = {self.setting.roster[member]: point for point, member in enumerate(members, start=1)}
         has_enough_shares = False
         # The proof does not say which of the dealer's two secrets the shares are of, so both are tried.
         for commitments, purpose in ((deal.of_seed, b"seed"), (deal.of_key, b"key")):
-            valid, _ = verified_shares(suite, self.setting.about(who) + purpose, shares, places, commitments)
+            valid, _ = verified_shares(suite, self.setting.about(who) + purpose, shares, points, commitments)
             if len(valid) >= needed:
                 has_enough_shares = True
-                if not self._give_secret(valid, needed, who, dealer, is_seed=purpose == b"seed"):
+                if not self._recovers_secret(valid, needed, who, dealer, is_seed=purpose == b"seed"):
                     return self._conviction(who, Lie.SHARES)
         if has_enough_shares:
             raise Malformed("sent shares that give the right secret")
@@ -151,7 +164,9 @@ class MaskedAccusation:
                     shares[holder] = Share.from_bytes(data, holder)
         return shares
 
-    def _give_secret(self, shares: Sequence[Share], needed: int, who: int, advert: Advertised, is_seed: bool) -> bool:
+    def _recovers_secret(
+        self, shares: Sequence[Share], needed: int, who: int, advert: Advertised, is_seed: bool
+    ) -> bool:
         """Return whether shares give the seed, or the private mask key, to which a member's advert commits."""
         try:
             secret = recover(shares, needed, self.setting.roster[who])
@@ -163,7 +178,10 @@ class MaskedAccusation:
         return True
 
     def header(self) -> Conviction:
-        """Take the masks off a member's headers, with keys that match its own commitments."""
+        """Convict a member whose headers, once unmasked, have values that no honest member could send.
+
+        The proof is: Enrollment, then the Advert, Deal and Headers of the accused, and an Opening of those headers.
+        """
         _, advertised, dealt, uploaded, opened = self.proof
         deal = content_as(Deal, dealt)
         headers = content_as(Headers, uploaded)
@@ -171,21 +189,39 @@ class MaskedAccusation:
         who = opening.owner
         for content in (deal, headers, opening):
             self._verify_session(content.session)
-        # Framing: right headers look impossible under another member's masks.
+        # Right headers would look wrong under another member's masks, which would frame their signer.
         if {advertised.signer, dealt.signer, uploaded.signer} != {who}:
             raise Malformed("sent a proof with statements of other members than the accused")
         self.setting.verify_seed(who, opening.seed, self._advert(advertised).commitment)
         keys = opened_keys(self.setting, deal, opening)
-        # Framing: a right header looks impossible while a mask is left on it.
+        # They would also look wrong if one of their pair masks were left on.
         if len(keys) < len(self.enrolled.members) - 1:
             raise Malformed("sent a proof that does not open all masks of a header")
         if is_possible(self.enrolled, self.masks, who, headers, opening.seed, keys):
             raise Malformed("sent an accusation of a member whose headers are right")
         return self._conviction(who, Lie.HEADER)
 
+    def _advert(self, statement: Statement) -> Advertised:
+        """Return the keys in an advert. It must be the one of this session: other keys would frame its signer."""
+        if self._advert_digests.get(statement.signer) != statement.digest():
+            raise Malformed("sent a proof with an advert that the session does not name")
+        return Advertised.read(self.masks.suite, content_as(Advert, statement).keys)
+
+    def _verify_session(self, session: bytes) -> None:
+        """Refuse a statement that is replayed from another session."""
+        if session != self.enrolled.id:
+            raise Malformed("sent a proof with a statement of another session")
+
+    def _conviction(self, who: int, lie: Lie) -> Conviction:
+        return Conviction(who, lie, self.enrolled.terms.round, self.proof)
+
 
 def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, bytes]:
-    """Return the header keys of an opening that match the owner's commitments, by the other member of each pair."""
+    """Return the keys in an opening that match the commitments in the owner's deal.
+
+    The *owner* is the member whose headers are opened. It shares one key with each other member, by whom they are
+    listed.
+    """
     members = setting.members
     owner = opening.owner
     keys = dict[int, bytes]()
@@ -203,7 +239,7 @@ def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, byt
 def is_possible(
     enrolled: Enrolled, masks: MaskTerms, who: int, headers: Headers, seed: bytes, keys: dict[int, bytes]
 ) -> bool:
-    """Return whether a member's headers are possible without their masks.
+    """Remove the masks from a member's headers, and return whether an honest member could have sent them.
 
     Args:
         enrolled: the session.
@@ -218,11 +254,12 @@ def is_possible(
     layout = Layout(terms.parameters, len(enrolled.aggregators), masks.bits)
     if len(headers.headers) != layout.chunks:
         return False
-    own = Mask(self_mask_key(masks.suite, seed, enrolled.id), -1)
+    # A mask is removed by adding it again with the opposite sign. The self mask was added with +1.
+    minus_self_mask = Mask(self_mask_key(masks.suite, seed, enrolled.id), sign=-1)
     if len(set(keys.values())) != len(keys):
-        return False  # only two liars can agree on a key that one of them has with somebody else
+        return False  # Keys of different pairs are equal only if their members have arranged that.
     pairs = pair_masks(terms.roster[who], {terms.roster[other]: key for other, key in keys.items()})
-    masker = Masker(masks.suite, [own, *(Mask(mask.key, -mask.sign) for mask in pairs)])
+    masker = Masker(masks.suite, [minus_self_mask, *(Mask(mask.key, -mask.sign) for mask in pairs)])
     unmasked: set[bytes] = set()
     for chunk, header in enumerate(headers.headers):
         words = np.frombuffer(bytearray(header), HEADER_WORD)
@@ -231,7 +268,7 @@ def is_possible(
     if len(unmasked) != 1:  # All chunks of a member have the same header.
         return False
     try:
-        read_header(unmasked.pop(), 1, len(members), terms.min_weight)
+        read_header(unmasked.pop(), contributors=1, members=len(members), min_weight=terms.min_weight)
     except RemoteError:
         return False
     return True

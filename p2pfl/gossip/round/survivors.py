@@ -1,13 +1,15 @@
-"""Who survives in a session: what follows from the acknowledgements, and what is best proposed.
+"""Decides whose vectors go into a group's sum when some uploads were lost. All functions are pure.
 
-Each *aggregator* sums one chunk of all vectors, and its *deputy* stands in for it. An aggregator signs an
-*acknowledgement*: the members whose chunks it holds. The *survivors*, whose vectors are summed, follow from these.
+A *session* is one attempt of a group to sum its members' vectors. Members are numbers. Each vector is cut into chunks,
+and each *aggregator* sums one chunk of all vectors; its *deputy* takes over if it fails. After the uploads, each
+aggregator signs an *acknowledgement*, which lists the members whose chunk it has received. `lists` always stands for
+these, by aggregator. The *survivors* are the members whose vectors are summed.
 
-Usually every aggregator holds all chunks, and all members survive. Otherwise a leader chooses whose acknowledgements
-count (`largest`), and the survivors are the members that all of those name (`shared`).
+Usually all lists are complete, and all members survive. Otherwise a leader chooses which lists to use (`largest`), and
+every member derives the survivors from that choice (`shared`). With the lists {0, 1, 2, 3} three times and {0, 3} once,
+the leader leaves the short one out, and all four members survive.
 
-Everything here is a pure function. `lists` are the acknowledgements, by aggregator. `alike` says which members' updates
-hide each other in a sum (`rules.AnonymitySets`). T is three quarters; see `rules.threshold`.
+`threshold(n)` is three quarters of n, rounded up.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -25,89 +27,99 @@ def acknowledged(statements: Statements, session: bytes) -> dict[int, set[int]]:
 
 
 def shared(
-    lists: Mapping[int, set[int]], members: Sequence[int], aggregators: Sequence[int], alike: AnonymitySets = ANY_BASES
+    lists: Mapping[int, set[int]],
+    members: Sequence[int],
+    aggregators: Sequence[int],
+    anonymity_sets: AnonymitySets = ANY_BASES,
 ) -> tuple[int, ...]:
-    """Return the survivors that follow from these acknowledgements: the members that all of them name.
+    """Return the survivors that follow from these acknowledgements: the members that are in all of them.
 
-    If the acknowledgements of two aggregators or more are missing, none of those aggregators survives: one may have
-    held the only copy of another one's chunk. Neither does a member whose update too few others would hide.
+    There are two exceptions. If two or more aggregators have no list in `lists`, those aggregators do not survive,
+    since one of them may have held the only copy of another one's chunk. And `anonymity_sets` drops each member whose
+    update could be worked out from the sum, because too few of the other survivors are sure to upload a secret vector.
     """
     in_all_lists = [who for who in members if all(who in each for each in lists.values())]
     if len(aggregators) - len(lists) >= 2:
         in_all_lists = [who for who in in_all_lists if who in lists]
-    # Known summands: an update is not hidden by members that may have uploaded known models.
-    return alike.hidden(in_all_lists)
+    return anonymity_sets.hidden(in_all_lists)
 
 
 class _Merit(NamedTuple):
     """How good a choice of acknowledgements is. Larger is better, and the first field that differs decides."""
 
     has_enough_survivors: bool
-    """T of the members must survive, or nobody votes for the choice."""
+    """Three quarters of the members must survive, or nobody votes for the choice."""
     summable_chunks: int
-    """The chunks that can be summed even if all members that are not here are dead."""
-    survivors_here: int
+    """The number of chunks that can be summed without any help from members that are not `alive`."""
+    survivors_alive: int
     survivors: int
     minus_withholders: int
-    """If two members lack each other's uploads, nothing signed shows which one lies. This peer may have seen it."""
+    """Minus the number of survivors that this peer has seen to withhold an upload.
+
+    If two members each claim to lack the other's upload, nothing signed shows who lies, so this breaks the tie.
+    """
     minus_gaps: int
-    """A gap is a member that a list lacks, although most lists have it. That aggregator may be lying."""
+    """Minus the number of times that a chosen list lacks a member that most lists have, which hints at a lie."""
 
 
 def largest(
     lists: Mapping[int, set[int]],
     members: Sequence[int],
     aggregators: Sequence[int],
-    here: frozenset[int],
-    alike: AnonymitySets = ANY_BASES,
+    alive: frozenset[int],
+    anonymity_sets: AnonymitySets = ANY_BASES,
     *,
     lot: Callable[[int], bytes] | None = None,
     withholders: Collection[int] = (),
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Choose whose acknowledgements count, at least T of the aggregators', for the greatest `_Merit`.
+    """Choose the acknowledgements to use, for the greatest `_Merit`. At most a quarter of the aggregators is left out.
 
-    Leaving out acknowledgements matters: else one aggregator that received little, or says so, would cost everybody the
-    round. Its deputy sums its chunk.
+    If all had to be used, one aggregator that received little, or says so, would cost everybody the round. When its
+    list is left out, its deputy sums its chunk.
 
     Args:
         lists: the acknowledgements.
-        members: of the session.
+        members: the members of the session.
         aggregators: in the order of their chunks.
-        here: the members that have just given a sign of life.
-        alike: whose updates hide each other.
-        lot: a sort key on which no member may have an influence. If several acknowledgements could be left out, the
-            first by this key is. Without a lot it is the shortest.
+        alive: the members that have just given a sign of life.
+        anonymity_sets: see `shared`.
+        lot: breaks ties between equally good lists to leave out: the one whose aggregator sorts first by this key goes.
+            No member may be able to influence the key. Without it, the shortest list goes.
         withholders: members that this peer has itself seen to withhold an upload.
 
     Returns:
-        Whose acknowledgements count, and who survives.
+        The aggregators whose acknowledgements are used, and the survivors.
     """
-    in_most_lists = {who for who in members if 2 * sum(who in each for each in lists.values()) > len(lists)}
+    times_listed = {who: sum(who in each for each in lists.values()) for who in members}
+    in_most_lists = {who for who in members if 2 * times_listed[who] > len(lists)}
 
-    def merit(counted: Sequence[int]) -> _Merit:
-        survivors = shared({who: lists[who] for who in counted}, members, aggregators, alike)
+    def survivors_of(chosen: Sequence[int]) -> tuple[int, ...]:
+        return shared({who: lists[who] for who in chosen}, members, aggregators, anonymity_sets)
+
+    def merit(chosen: Sequence[int]) -> _Merit:
+        survivors = survivors_of(chosen)
         chunks = range(len(aggregators))
         return _Merit(
             has_enough_survivors=len(survivors) >= threshold(len(members)),
-            summable_chunks=sum(is_summable(chunk, survivors, lists, aggregators, here) for chunk in chunks),
-            survivors_here=len(here.intersection(survivors)),
+            summable_chunks=sum(is_summable(chunk, survivors, lists, aggregators, alive) for chunk in chunks),
+            survivors_alive=len(alive.intersection(survivors)),
             survivors=len(survivors),
             minus_withholders=-sum(who in withholders for who in survivors),
-            minus_gaps=-sum(len(in_most_lists - lists[who]) for who in counted),
+            minus_gaps=-sum(len(in_most_lists - lists[who]) for who in chosen),
         )
 
-    counted = [who for who in aggregators if who in lists]
-    best = merit(counted)
+    chosen = [who for who in aggregators if who in lists]
+    best = merit(chosen)
     # Leave out one acknowledgement after the other, as long as that makes the choice better.
-    while len(counted) > threshold(len(aggregators)):
-        order = sorted(counted, key=lot) if lot else sorted(counted, key=lambda who: (len(lists[who]), who))
-        choices = [[who for who in counted if who != left_out] for left_out in order]
+    while len(chosen) > threshold(len(aggregators)):
+        order = sorted(chosen, key=lot) if lot else sorted(chosen, key=lambda who: (len(lists[who]), who))
+        choices = [[who for who in chosen if who != left_out] for left_out in order]
         merits = [merit(each) for each in choices]
         if max(merits) <= best:
             break
         best = max(merits)
-        counted = choices[merits.index(best)]
-    return tuple(counted), shared({who: lists[who] for who in counted}, members, aggregators, alike)
+        chosen = choices[merits.index(best)]
+    return tuple(chosen), survivors_of(chosen)
 
 
 def is_summable(
@@ -115,21 +127,29 @@ def is_summable(
     survivors: Sequence[int],
     lists: Mapping[int, set[int]],
     aggregators: Sequence[int],
-    here: frozenset[int],
+    alive: frozenset[int],
 ) -> bool:
-    """Return whether the members that are here can sum a chunk, from what they hold or can send again."""
+    """Return whether a chunk's aggregator or its deputy can get that chunk of all survivors.
+
+    Survivors that are alive can send it again. That of the others, which are gone, must have been received already.
+    """
     aggregator, deputy = pair(aggregators, chunk)
-    gone = {who for who in survivors if who not in here}
-    by_aggregator = aggregator in here and gone <= lists.get(aggregator, set())
-    # Of members that are gone, a deputy has at most the upload of its own aggregator.
-    by_deputy = deputy in here and gone <= ({aggregator} & lists.get(deputy, set()))
+    gone = {who for who in survivors if who not in alive}
+    by_aggregator = aggregator in alive and gone <= lists.get(aggregator, set())
+    # At first, the only member that sends this chunk to the deputy is the aggregator itself.
+    held_by_deputy = {aggregator} & lists.get(deputy, set())
+    by_deputy = deputy in alive and gone <= held_by_deputy
     return by_aggregator or by_deputy
 
 
 def absent(
     statements: Statements, group: Sequence[int], attempt: int, enrolled: Enrolled | None, survivors: Sequence[int]
 ) -> dict[int, str]:
-    """Return the members of a group that are not in the sum, each with the stage at which it was lost."""
+    """Return the members of a group that are not in the sum, each with the stage at which it was lost.
+
+    A member announces itself (`Advert`), is proposed for the session (`enrolled`, None if no session came about),
+    confirms that (`Ready`), and uploads (`Commitments`). The first of these steps that is missing is the reason.
+    """
     session = b"" if enrolled is None else enrolled.id
     reasons = {}
     for who in group:

@@ -1,4 +1,12 @@
-"""What all lies know of the peer that tells them, and how they change its messages."""
+"""The building blocks of simulated lies, with which tests check that honest peers withstand a dishonest one.
+
+A peer's protocol is a state machine without I/O: for each input it returns *effects*, such as `Send`. A simulated liar
+runs the honest machine, and rewrites these effects before the simulator carries them out. Many messages carry a
+*statement*, which is a content with the signature of its author.
+
+A `Way` describes one kind of lie. Its functions get a `Liar` with the peer's state, and may use the helpers at the end
+of this file. The lies themselves are in the other files of this package, and `simulation/liars.py` lists them.
+"""
 
 import random
 from collections import deque
@@ -17,17 +25,17 @@ OLD_MESSAGES = 50
 
 
 class Liar:
-    """What a lie may use.
+    """The state of a lying peer that the lies may read and change. `liars.LyingMachine` is the subclass that runs.
 
     Args:
-        place: the peer's place in the roster.
+        place: the peer's index in the list of all members.
         against: the peers to lie to; empty for all peers.
         sign: makes the peer's signatures; None if its protocol has none.
         draw: the source of randomness.
-        stage: see `p2pfl.simulation.faults.Lie`.
+        stage: for the lie `mute`, the kind of statement after which the peer falls silent.
 
     Attributes:
-        sent: messages that the peer may send again.
+        sent: the latest messages, which the peer may send again.
         silent: whether the peer has fallen silent.
         true_payloads: the payloads as they were before it falsified them, by the digests of the falsified ones.
     """
@@ -46,7 +54,7 @@ class Liar:
 
     @property
     def session(self) -> Session | None:
-        """The sum that the peer takes part in; None between two rounds, and in protocols without sessions."""
+        """The group's sum in which the peer takes part now; None if there is none. The subclass overrides this."""
         return None
 
     @property
@@ -60,20 +68,20 @@ class Liar:
 
 
 def as_they_are(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Change no message: the lie is elsewhere."""
+    """Return the effects unchanged. This is the default of `Way.tell`, for lies that only use its other fields."""
     del liar
     return effects
 
 
 @dataclass(frozen=True)
 class Way:
-    """One way to lie.
+    """One way to lie. It sets one or more of `tell`, `session` and `learn`.
 
     Attributes:
-        does: what the peer does, as the end of a sentence about it.
-        tell: replaces the effects of the honest machine.
-        session: the kind of the machine's sessions, if one of their stages deviates.
-        learn: replaces what local training gave.
+        does: describes the lie, as the end of a sentence that begins with the peer's name.
+        tell: gets the effects of the honest machine, and returns those to carry out instead.
+        session: a subclass of `Session` that deviates from the protocol, for the machine to use in its place.
+        learn: gets the vector that local training gave, and returns the one to contribute instead.
     """
 
     does: str
@@ -98,7 +106,10 @@ def resigned(liar: Liar, message: StatementMessage, content: Content) -> Stateme
 
 
 def each_own(liar: Liar, effects: list[Effect], change: Callable[[Content], Content | None]) -> list[Effect]:
-    """Change the contents of the liar's own statements to the peers that it lies to; hold back those that give None."""
+    """Apply `change` to the content of each statement that the liar has signed and sends to a peer that it lies to.
+
+    `change` returns the same object to leave the message alone, another content to replace it, or None to drop it.
+    """
 
     def changed(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
@@ -109,9 +120,9 @@ def each_own(liar: Liar, effects: list[Effect], change: Callable[[Content], Cont
             or message.statement.signer != liar.place
         ):
             return [effect]
-        other = change(message.statement.content)
-        if other is message.statement.content:
+        new_content = change(message.statement.content)
+        if new_content is message.statement.content:
             return [effect]
-        return [] if other is None else [Send(effect.peer, resigned(liar, message, other))]
+        return [] if new_content is None else [Send(effect.peer, resigned(liar, message, new_content))]
 
     return each_message(effects, changed)

@@ -1,10 +1,14 @@
-"""How a round may end for the members that did not fail, given who failed and how far they had got.
+"""Says how a round may end for the members that did not fail, given who failed and how far they had got.
 
-These rules follow from the protocol's description alone (docs/design/protocol.md), not from its implementation.
+The fault matrix simulates rounds in which members die or lie, and `judge.py` compares what happened with these rules.
+They follow from the protocol's description alone (docs/design/protocol.md), not from its implementation.
+
+In a *session*, a group sums its members' masked vectors, chunk by chunk. The members first vote on the *survivors*,
+whose vectors are in the sum. These then reveal the seeds of their masks. If one dies before that, the others recover
+its seed from the secret shares that they hold.
 
 A round is *full* if a member adopts the whole average, *partial* if some of its chunks are lost, and *void* or *skip*
-if there is none. The *survivors* are the members whose updates are in the sum. A lost member's *level* is how many of
-`LEVELS` it had reached: 0 if it was lost before the session, the group's attempt to sum, began.
+if there is none. A lost member's *level* is how many of the statements in `LEVELS` it had sent.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,6 +22,10 @@ from p2pfl.simulation.standard import CLIP
 
 LEVELS = ("Ready", "Acknowledged", "Vote", "Reveal")
 """Statements that show how far a member got before it was lost. After the last one, no sum needs it any more."""
+_NOT_BEGUN = 0
+"""The level of a member that was lost before the session began."""
+_VOTED = LEVELS.index("Vote") + 1
+_REVEALED = LEVELS.index("Reveal") + 1
 LIARS_OUTCOMES = {
     "replay": {"full"},
     "stale": {"full"},
@@ -73,20 +81,23 @@ LIARS_OUTCOMES = {
     "short": {"void"},
     "salts": {"full"},
 }
-"""How a round may end for honest members if one member tells this lie from the beginning."""
+"""How a round may end for honest members if one member tells this lie from the beginning.
+
+`p2pfl.simulation.liars.LIES` says what each lie does.
+"""
 
 VOID_BESIDE_A_DEATH = frozenset({"shares", "fork", "double"})
-"""Lies that can cost the round in which another member dies. They convict the liar, so they do that only once."""
+"""Lies that can make a round void if another member dies in it. The liar is convicted, so that happens once."""
 
 HINDERING = frozenset({"deny", "obstruct", "frame", "accuse", "mute"})
-"""Lies whose teller may not help to compare sums with the uploads. If a survivor dies, too, any chunk can be lost."""
+"""Lies in which the liar may refuse to help check the sums. If a survivor dies, too, any chunk can be lost."""
 
 NEED_PROTECTION = frozenset(
     {"shares", "share", "slander", "idle", "odd", "header", "overwrite", "products", "accuse", "rival"}
     | {"adverts", "twice", "ghost", "starve", "double", "abandon", "misname", "deny", "obstruct", "frame"}
     | {"overflow", "few", "omit", "shun"}
 )
-"""Lies that cost more under charters without `averaging.protection`."""
+"""Lies that end as `LIARS_OUTCOMES` says only with `averaging.protection`, and can do more harm without it."""
 
 
 NEED_LENGTHS = frozenset({"far", "short"})
@@ -113,26 +124,24 @@ def possible_outcomes(
     Returns:
         names of outcomes; "waits" if too few members are left to go on.
     """
-    absent = [who for who, level in levels.items() if level == 0]  # lost before the session began
-    began = group - len(absent)  # how many began it
+    began = group - sum(level == _NOT_BEGUN for level in levels.values())
     if began < min_survivors:
         return {"waits", "skip"}
-    needed = votes_needed(began)
-    level_after_vote = LEVELS.index("Vote") + 1
-    lost_before_voting = sum(0 < level < level_after_vote for level in levels.values())
-    voted = began - lost_before_voting
-    if voted < needed:
+    lost = {who for who, level in levels.items() if level > _NOT_BEGUN}  # Those that were lost during the session.
+
+    voters = began - sum(levels[who] < _VOTED for who in lost)
+    if voters < votes_needed(began):
         return {"void"}
-    lost = {who for who, level in levels.items() if level > 0}
-    # Survivors that were lost before they revealed their seeds: the others must recover these from shares.
-    silent = {who for who in lost if levels[who] < len(LEVELS) and who in survivors}
-    shares = began - len(lost)
-    shares_needed = max(2, needed)
-    if silent and shares < shares_needed:
-        # There are too few shares to recover the masks, so no chunk can be unmasked. But a lost member that revealed
-        # its seed may also have returned its shares, and sent a result made from those of the others.
-        may_have_returned = sum(level == len(LEVELS) for level in levels.values())
-        return {"void", "partial", "full"} if shares + may_have_returned >= shares_needed else {"void"}
+
+    needs_shares = any(levels[who] < _REVEALED and who in survivors for who in lost)
+    share_holders = began - len(lost)
+    shares_needed = max(2, votes_needed(began))
+    if needs_shares and share_holders < shares_needed:
+        # The remaining members cannot recover the seed, so they can unmask no chunk. But a member that was lost after
+        # revealing its own seed may also have handed in its shares, and sent an unmasked chunk.
+        may_have_helped = sum(levels[who] == _REVEALED for who in lost)
+        return {"void", "partial", "full"} if share_holders + may_have_helped >= shares_needed else {"void"}
+
     for chunk in range(len(members)):
         if chunk_may_be_lost(members, survivors, chunk, lost):
             return {"full", "partial"}
@@ -160,11 +169,13 @@ def outcomes_beside_liar(
 def chunk_may_be_lost(members: Sequence[int], survivors: Sequence[int], chunk: int, lost: set[int]) -> bool:
     """Return whether the lost members may have held the only copies of the uploads that a chunk's sum needs.
 
-    The chunk's aggregator has everybody's upload. Its deputy has that of the aggregator, and asks the others again.
+    The *aggregator* is the member that sums this chunk, and has everybody's upload of it. If it is lost, its *deputy*
+    takes over. That has only the aggregator's upload, and must ask all other survivors to send theirs again.
     """
     aggregator = members[chunk]
     deputy = members[(chunk + 1) % len(members)]
-    return aggregator in lost and (deputy in lost or any(who in lost for who in survivors if who != aggregator))
+    is_other_survivor_lost = any(who in lost for who in survivors if who != aggregator)
+    return aggregator in lost and (deputy in lost or is_other_survivor_lost)
 
 
 def integer_average(contributions: Sequence[Vector], members: int, added: int = 0) -> Vector:
