@@ -1,4 +1,14 @@
-"""Circuits on shared words: into shares and out of them, from words to bits (`binary.py`), and products.
+"""Basic circuits on secret-shared integers: sharing and opening them, converting them to bits, and multiplying them.
+
+The first few members of a job are the *holders*, each of whom has one *share* of every secret value. The shares of a
+*shared word*, an unsigned integer, add up to it modulo the size of its type. Those of a *shared bit* xor to it. To
+*open* a value is to reveal it. `Roles` says how many holders there are, and which place this member has.
+
+Bits are packed eight to a byte, so n bits have the shape [n / 8]. A *number in bits* holds n numbers bit by bit, as
+shared bits [width, n / 8]: row i has bit i of all of them. `binary.py` computes with those.
+
+A `Circuit` is a generator that all members run in step; call it with `yield from`. It yields the *gates* (`gates.py`)
+that need messages, such as `Scale`: shares of one holder's private 0 or 1 times another holder's private words.
 
 A signed value is stored in two's complement. Where a circuit takes a `width`, only so many low bits of the words count,
 and the values must fit into them.
@@ -15,7 +25,7 @@ from p2pfl.crypto.shares.bits import planes, unpack
 from p2pfl.crypto.shares.gates import WORD_TYPES, Circuit, Open, Pool, Roles, Scale, result_of
 
 TRUNCATED_BITS = 62
-"""`truncate` takes values whose size is below 2 to this power."""
+"""`truncate` takes values whose magnitude is below 2 to this power."""
 
 
 def word_type(width: int) -> type[np.unsignedinteger]:
@@ -44,12 +54,12 @@ def _words(values: ArrayLike, dtype: DTypeLike) -> Array:
 
 
 def open_bits(name: str, shares: Array, readers: tuple[int, ...] | None = None) -> Circuit[Array]:
-    """Return shared bits as lanes, to all members: one round. If `readers` are given, the others get None."""
+    """Reveal shared bits, still packed, to all members: one round. If `readers` are given, the others get None."""
     return result_of(Open(name, shares, are_bits=True, readers=readers))
 
 
 def open_words(name: str, shares: Array, readers: tuple[int, ...] | None = None) -> Circuit[Array]:
-    """Return shared words with all bits of their type, to all members: one round. See `open_bits` for `readers`."""
+    """Reveal shared words, with all bits of their type: one round. See `open_bits` for `readers`."""
     return result_of(Open(name, shares, are_bits=False, readers=readers))
 
 
@@ -69,8 +79,9 @@ def negative(roles: Roles, words: Array, width: int = 64) -> Circuit[Array]:
 def _two_terms(roles: Roles, words: Array, width: int) -> Circuit[tuple[Array, Array]]:
     """Return two numbers in bits whose sum is the shared words.
 
-    Each holder's share is a term. It is shared in bits already, if all other holders take 0. Each term beyond the
-    second takes one round of full adders, which make two terms of three (carry-save addition).
+    The words are the sum of the holders' shares, so each share is one term. Turning a term into a number in bits needs
+    no message: its holder takes its bits, and all others take zeros. Each term beyond the second takes one round of
+    full adders, which make two terms of three (carry-save addition).
     """
     own_term = planes(words.ravel(), width)
     zeros = np.zeros_like(own_term)
@@ -79,11 +90,11 @@ def _two_terms(roles: Roles, words: Array, width: int) -> Circuit[tuple[Array, A
         return terms[0], zeros
     x, y, *further = terms
     for z in further:
-        # The majority of three bits is z, unless both others differ from it. The highest carry is dropped.
+        # A carry is the majority of three bits: z, unless both others differ from it. The top row's carry is dropped.
         both_differ = yield from both(x[:-1] ^ z[:-1], y[:-1] ^ z[:-1])
         carries = both_differ ^ z[:-1]
         x = x ^ y ^ z
-        y = np.concatenate([zeros[:1], carries])
+        y = np.concatenate([zeros[:1], carries])  # Each carry moves up by one bit.
     return x, y
 
 
@@ -123,11 +134,14 @@ def select(roles: Roles, bits: Array, words: Array) -> Circuit[Array]:
 
 
 def truncate(roles: Roles, x: Array, shift: int) -> Circuit[Array]:
-    """Return x >> shift, or 1 more, for shared signed uint64 [n] whose size is below 2^62: one round.
+    """Return x >> shift, or 1 more, for shared signed uint64 [n] whose magnitude is below 2^62: one round.
 
-    It rounds at random, so openings of several truncations of one value show its dropped bits. To open a rounded value,
-    open its high bits instead. If a value's top bit is 0, its two shares wrap around exactly if one of them has its
-    top bit (Rathee et al., SiRnn, IEEE S&P 2021).
+    Each holder shifts its own share. That is too large by 2^(64 - shift) if the shares wrap around when they are added.
+    An offset makes the value positive, with a top bit of 0. Its two shares then wrap around exactly if at least one of
+    them has its top bit set (Rathee et al., SiRnn, IEEE S&P 2021).
+
+    The result is rounded at random, so opening several truncations of one value shows its dropped bits. To open a
+    rounded value, open its high bits instead.
 
     Raises:
         ValueError: there are more than two holders, whose shares could wrap around several times.
@@ -137,14 +151,17 @@ def truncate(roles: Roles, x: Array, shift: int) -> Circuit[Array]:
         raise ValueError(f"truncate drops 1 to {TRUNCATED_BITS} bits of uint64, not {shift} of {x.dtype}")
     offset = 1 << TRUNCATED_BITS
     positive = x + public(roles, offset)
-    top = positive >> np.uint64(63)
+    top = positive >> np.uint64(63)  # the top bit of this member's share
     wraps = top
     if roles.holders == 2:
         both_tops = yield from result_of(Scale(0, 1, top.astype(np.uint8), top[:, None]))
-        wraps = top - both_tops[:, 0]  # t or t' = t + t' - t t'
+        # For the holders' top bits t and t', (t or t') = t + t' - t t'. Each adds its own bit to its share of -t t'.
+        wraps = top - both_tops[:, 0]
     shifted = (positive >> np.uint64(shift)) - (wraps << np.uint64(64 - shift))
     # The carry out of the shares' dropped bits is lost. Adding 1 instead errs upward rather than downward.
-    return np.asarray(shifted + public(roles, 1 - (offset >> shift)))
+    lost_carry = 1
+    shifted_offset = offset >> shift
+    return np.asarray(shifted + public(roles, lost_carry - shifted_offset))
 
 
 def _scaled_by_all_pairs(roles: Roles, flags: Array, words: Array) -> Circuit[list[Array]]:

@@ -1,19 +1,24 @@
-"""Runs the stages from the certified survivors to their checked average, in order.
+"""Runs the second half of a round of averaging: from the vote on whose vectors are summed to the checked sum.
 
-The *survivors* are the members whose vectors are in the sum, and a *certificate* is the votes that say who they are.
+In a *session*, a group of members sums its vectors. Each has cut its vector into *chunks*, usually hidden by *masks*,
+and uploaded each chunk to the member that sums it, or to that member's *deputy*. The members have then voted on the
+*survivors*, whose uploads are in the sum; enough votes are a *certificate*. The sum of one chunk is called a *result*.
+`Holdings` is the store in which the stages keep this peer's uploads and results.
+
 `session.py` makes a `Summation` when this peer joins a session, or only *follows* it to get its average, and a new one
-if the members vote again without a liar. After each input, `advance` lets each stage do what it can:
+if the members vote again without a liar. After each message or timer it calls `advance`, which lets each stage do what
+it can by then. The stages do no I/O, but return *effects*, such as messages to send. The stages are:
 
-    unmask, headers    reveal what takes the masks off, and check the chunks' headers; only members, under masks
-    reduce             sum this peer's chunks, and decode the *results*, the sums of chunks, once they count
-    check, recount     check the results by checksums, and against the uploads where that leaves doubts
-    lengths            check that no update in the sum is too long
-    adoption           take the word of enough others for a result
+    unmask      reveal the secrets that take the masks off the sum; only members do, and only under masks
+    headers     check the headers of the survivors' chunks, once the masks are known
+    reduce      sum the chunks that are assigned to this peer, and decode all results that are accepted
+    check       compare the results with the members' checksums
+    recount     sum the uploads again, for results that the checksums leave in doubt
+    lengths     check that no survivor's update is too long
+    adoption    accept a result for which enough other members vouch
 
-Each stage is made when it is first needed.
+Each stage is made when it is first needed, so most of them are None at first.
 """
-
-from functools import partial
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Advert
@@ -42,7 +47,7 @@ class Summation:
         check: checks the results by checksums.
         recount: compares results with the uploads; None unless checksums leave doubts.
         lengths: checks the lengths of the updates; None where these are not proven.
-        adoption: signs what this peer has adopted; None where members do not sign that.
+        adoption: exchanges signatures on the accepted results; None under charters without such signatures.
     """
 
     def __init__(self, holdings: Holdings, upload: Upload, secrets: Secrets | None) -> None:
@@ -67,34 +72,49 @@ class Summation:
             voted: the survivors that this peer voted for; None if it has not voted.
             has_begun: whether this peer has the proof that all members were ready. It reveals nothing before.
         """
-        context = self.context
-        holdings = self.holdings
         if self.reduce is None:
-            self.reduce = Reduce(context, holdings, certificate)
+            self.reduce = Reduce(self.context, self.holdings, certificate)
         reduce = self.reduce
-        if context.terms.guards.signs_adoption:
-            self.adoption = self.adoption or Adoption(context, holdings, self.check)
-            self.adoption.settle()
-        if self.lengths is None and context.masks is not None and self._are_lengths_proven():
-            self.lengths = Lengths(context, context.masks, holdings, certificate, self._secrets)
+        self._accept_vouched_results()
+        self._start_length_check(certificate)
         effects = self._decode()
-        masks = None
-        if holdings.is_member:
-            if self._unmask is None and self._secrets is not None and has_begun:
-                self._unmask = Unmask(context, certificate, self._secrets)
-            effects += self._take_masks_off(certificate, voted)
-            masks = self._masks
-            effects += self._sum(reduce, masks)
+        if not self.holdings.is_member:
+            return effects + self._check_results(reduce, masks=None)
+
+        if self._unmask is None and self._secrets is not None and has_begun:
+            self._unmask = Unmask(self.context, certificate, self._secrets)
+        effects += self._take_masks_off(certificate, voted)
+        masks = self._masks
+        effects += self._sum(reduce, masks)
         return effects + self._check_results(reduce, masks)
 
+    def _accept_vouched_results(self) -> None:
+        if self.context.terms.guards.signs_adoption:
+            self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check)
+            self.adoption.settle()
+
+    def _start_length_check(self, certificate: Certificate) -> None:
+        """Make the stage `lengths`, if this session has one and it does not exist yet."""
+        context = self.context
+        if self.lengths is None and context.masks is not None and self._are_lengths_proven():
+            self.lengths = Lengths(context, context.masks, self.holdings, certificate, self._secrets)
+
     def _are_lengths_proven(self) -> bool:
+        """Return whether the members prove that their updates are not too long.
+
+        They do if the charter limits the length, and all start from the same model, the *base*. Each member has named
+        its base in the `Advert` with which it announced that it takes part.
+        """
         holdings = self.holdings
-        if not holdings.is_member:  # It may hold other adverts than the members, so it waits for their word anyway.
+        if not holdings.is_member:
+            # A follower may have received other adverts than the members, so it expects a proof if there is a limit.
             return bool(self.context.terms.max_update)
         adverts = self.context.statements.of(Advert, holdings.enrolled.attempt)
-        return are_measured(self.context, holdings.enrolled, {who: each.base for who, each in adverts.items()})
+        bases = {member: advert.base for member, advert in adverts.items()}
+        return are_measured(self.context, holdings.enrolled, bases)
 
     def _decode(self) -> list[Effect]:
+        """Decode the results that have been accepted since the last call. Each stage that may accept one calls this."""
         return [] if self.reduce is None else self.reduce.decode(self._upload.contribution)
 
     def _take_masks_off(self, certificate: Certificate, voted: tuple[int, ...] | None) -> list[Effect]:
@@ -109,18 +129,26 @@ class Summation:
 
     @property
     def _masks(self) -> tuple[Mask, ...] | None:
-        """The masks to take off the sum; None until they are known and the headers are right, and in the clear."""
+        """The masks to take off the sum. None without masks, and until they are known and the headers are checked."""
         if self._unmask is None or (self._headers is not None and not self._headers.are_right):
             return None
         return self._unmask.masks
 
     def _sum(self, reduce: Reduce, masks: tuple[Mask, ...] | None) -> list[Effect]:
-        """Sum this peer's chunks. The center of a star first sends its own upload to the leaf that checks it."""
-        summing = reduce.sum(masks, partial(self._upload.give_to_deputy, self.holdings))
+        """Sum the chunks that are assigned to this peer.
+
+        In a *star*, one member, the center, sums all uploads. Nobody else would see the center's own upload, so before
+        the sum it sends that to one other member, the *witness*, who checks it.
+        """
+        summing = reduce.sum(masks, self._add_own_upload)
         witness = self.holdings.own_witness
         if summing and witness is not None:
             return self._upload.send_again(self.holdings, STAR_CHUNK, witness) + summing
         return summing
+
+    def _add_own_upload(self, chunk: int) -> list[Effect]:
+        """Put a chunk of this peer's own vector among the uploads, for a stage that has to sum that chunk."""
+        return self._upload.give_to_deputy(self.holdings, chunk)
 
     def _check_results(self, reduce: Reduce, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Check the results by checksums, by a recount where that leaves doubts, and the lengths of the updates."""
@@ -150,34 +178,39 @@ class Summation:
             to_take_off = ()
         else:
             to_take_off = masks
-        own_chunk = partial(self._upload.give_to_deputy, self.holdings)
-        return self.recount.advance(to_take_off, own_chunk) + self._decode()
+        return self.recount.advance(to_take_off, self._add_own_upload) + self._decode()
 
     def _check_lengths(
         self, lengths: Lengths, reduce: Reduce, masked: MaskedVector | None, *, are_unmasked: bool
     ) -> list[Effect]:
         """Go on with the proof that no update in the sum is too long. `masked` is this peer's, if it is in the sum."""
-        is_over = self.context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
-        # Results without a verdict would count as lost.
-        are_final = is_over and not self.check.pending and not self.check.doubts
+        no_more_results_come = self.context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
+        # Once the results are called final, one that is still being checked would count as lost.
+        are_final = no_more_results_come and not self._is_checking()
         effects = lengths.advance(masked, are_unmasked=are_unmasked, are_final=are_final)
         if self.adoption is not None and not lengths.is_open:
             self.adoption.settle()  # Others may have adopted already what this peer has just given up.
         return effects + self._decode()
 
+    def _is_checking(self) -> bool:
+        """Return whether some result still waits for the verdict of the checksums or of a recount."""
+        return bool(self.check.pending or self.check.doubts)
+
     def may_bring_more(self) -> bool:
-        """Return whether results are still being checked or measured, or may still come."""
+        """Return whether it is worth waiting: a result is still being checked, or may still arrive."""
         context = self.context
         holdings = self.holdings
         if context.base_digest is not None and context.lacks_base(holdings.enrolled):
             return False  # These are sums of changes from a model that this peer does not have.
-        if context.is_checked and (self.check.pending or self.check.doubts or holdings.decoding):
+        if context.is_checked and (self._is_checking() or holdings.decoding):
             return True
         if self.lengths is not None and self.lengths.is_open and holdings.unchecked:
-            return True
+            return True  # Results wait for the check of the lengths.
         if all(chunk in holdings.results or holdings.is_lost(chunk) for chunk in holdings.chunks):
+            return False  # No result is missing that could still come.
+        if context.deadlines.is_over(Wait.RESULTS):
             return False
-        return not context.deadlines.is_over(Wait.RESULTS) and self.reduce is not None and not self.reduce.is_hopeless()
+        return self.reduce is not None and not self.reduce.is_hopeless()  # hopeless: nobody can sum the missing chunks
 
     def retire(self) -> None:
         """Forget the secrets, and all that only the sum itself needed."""

@@ -1,8 +1,15 @@
-"""Operations on shared words: products with flags and small numbers, and moves between rings.
+"""Arithmetic on values that are secret-shared between two members: products, and changes of the integer type.
 
-`party.py` says what shared words, shared flags and own values are. Every product is made of the gate `Scale`, which
-multiplies one member's own flag with the other's own words by one oblivious transfer (Gilboa, Crypto 1999). All
-circuits here take one round. No operation can notice a value that does not fit its ring.
+The two are the label holder and one partner. Both call each function at the same time, each with its own `Party`.
+
+* *Shared words* are unsigned integers, of which each member has a share. The shares add up to the value, modulo the
+  size of their type, which is called the *ring*. No operation can notice a value that does not fit its ring.
+* *Shared flags* are 0 or 1, as uint8. Their shares xor to the value.
+* A member's *own* values are known to it alone. The other member passes any array of the same shape and type.
+
+A function that returns a `Circuit` is a generator; call it with `yield from`. Each takes one round of messages. Every
+product is made of the gate `Scale(chooser, offerer, flags, words)`. That multiplies the chooser's own flags with the
+offerer's own words, by one oblivious transfer each, and gives shares of the products (Gilboa, Crypto 1999).
 """
 
 import math
@@ -24,24 +31,27 @@ def low_bits(values: Array, width: int) -> Array:
 
 
 def reshare(x: Array) -> Circuit[Array]:
-    """Return new shares of the same words, each of them uniform. It sends nothing.
+    """Return new shares of the same words, each of them uniformly random. It sends nothing.
 
-    The label holder adds a mask from a keystream of the two, and the partner subtracts it. So it hides nothing from
-    either. It makes `shift` round at random, and makes a share independent of all that a third member has seen.
+    The label holder adds a mask from a keystream that both know, and the partner subtracts it. So this hides nothing
+    from either of the two. It has two uses: `shift` rounds at random only if the shares are uniform, and a new share is
+    independent of all that a third member has seen.
     """
     shares: Array = yield from result_of(Pool(x))
     return shares
 
 
 def times(party: Party, owner: int, flags: Array, x: Array) -> Circuit[Array]:
-    """Return shared words x times the own flags of the member at the place `owner`.
+    """Return shared words x times the own flags of one member, the `owner`: `HOLDER` or `PARTNER`.
 
-    The flags have the shape of x's first axes. The owner multiplies its own share, and `Scale` the other member's.
+    The flags have the shape of x's first axes. The product has two terms: the flags times the other member's share,
+    which takes `Scale`, and the flags times the owner's share, which the owner computes alone.
     """
     rows = _row_for_each_flag(flags, x)
     is_owner = party.place == owner
     own_flags = flags.ravel().astype(np.uint8) if is_owner else np.zeros(flags.size, np.uint8)
-    product: Array = yield from result_of(Scale(owner, 1 - owner, own_flags, rows))
+    other = PARTNER if owner == HOLDER else HOLDER
+    product: Array = yield from result_of(Scale(owner, other, own_flags, rows))
     if is_owner:
         product += own_flags[:, None] * rows
     return product.reshape(x.shape)
@@ -97,7 +107,8 @@ def shift(party: Party, x: Array, count: int, dtype: DTypeLike) -> Array:
     remaining = 8 * x.itemsize - count
     if count < 1 or np.iinfo(dtype).bits > remaining:
         raise ValueError(f"{x.dtype} less {count} bits is no ring for {np.dtype(dtype)}")
-    return np.asarray((x >> count).astype(dtype) + party.public(1, dtype))
+    shared_one = party.public(1, dtype)  # 1 at the label holder, and 0 at the partner
+    return np.asarray((x >> count).astype(dtype) + shared_one)
 
 
 def widen(party: Party, x: Array, dtype: DTypeLike, *, is_signed: bool = True) -> Circuit[Array]:
@@ -114,8 +125,9 @@ def widen(party: Party, x: Array, dtype: DTypeLike, *, is_signed: bool = True) -
         raise ValueError(f"{np.dtype(dtype)} is no larger ring than {x.dtype}")
     offset = 1 << (width - 2) if is_signed else 0
     positive = x.ravel() + party.public(offset, x.dtype)
-    top = (positive >> (width - 1)).astype(dtype)
+    top = (positive >> (width - 1)).astype(dtype)  # the top bit of this member's share
     both_tops = yield from result_of(Scale(PARTNER, HOLDER, top.astype(np.uint8), top[:, None]))
-    wraps = top - both_tops[:, 0]  # t or t' = t + t' - t t'
+    # For the two members' top bits t and t', (t or t') = t + t' - t t'. Each adds its own bit to its share of -t t'.
+    wraps = top - both_tops[:, 0]
     widened: Array = positive.astype(dtype) - (wraps << width) - party.public(offset, dtype)
     return widened.reshape(x.shape)
