@@ -1,8 +1,13 @@
-"""A partner chooses its inputs for a joint regression or scorecard, within the sums that the label holder allows.
+"""Chooses a partner's inputs for a regression or scorecard that members fit together on different columns.
 
-Each input costs one sum (see `label_limits.py`). With too few sums for its finest inputs, a scorecard takes coarser
-bins. With too few for any inputs, a partner keeps the finest, and `regression.follow` condenses them into principal
-components.
+One member, the *label holder*, has the target. Each *partner* has further columns about the same people, and makes the
+model's *inputs* from them. A regression has an input for each number, and for each level of a category. A scorecard
+cuts numbers into *bins*, and has an input for each cut, so finer bins mean more inputs.
+
+For each input, the partner learns one *sum*: that of the input times the residuals. Many such sums would reveal the
+labels, so the label holder limits their number (`label_limits.py`). With too few sums for its finest bins, a scorecard
+takes coarser ones. With too few even for the coarsest, or in a regression, the partner keeps its inputs, and
+`regression.follow` later condenses them into principal components.
 """
 
 from collections import Counter
@@ -24,7 +29,13 @@ from p2pfl.vertical.side import Side, send_message
 
 
 class AgreedInputs(NamedTuple):
-    """A partner's inputs; its sums, which are fewer if it must condense them; and notes on the limits."""
+    """The outcome of `agree_on_inputs`.
+
+    Attributes:
+        inputs: the partner's inputs.
+        sums: how many sums it gets. If they are fewer than the inputs, it must condense those.
+        notes: lines for the user on what the limits have cost.
+    """
 
     inputs: tuple[Input, ...]
     sums: int
@@ -32,26 +43,35 @@ class AgreedInputs(NamedTuple):
 
 
 def agree_on_inputs(side: Side, sample: Sample, names: list[str]) -> Script[AgreedInputs]:
-    """Choose the inputs as a partner, whose columns have these `names`.
+    """Choose this partner's inputs, and agree with the label holder on the number of sums.
+
+    This is a step of a protocol: `yield from computed(f, *args)` gives `f(*args)` without blocking the connections.
+
+    Args:
+        side: this partner, and the job's terms.
+        sample: its rows.
+        names: the names of its columns, for the notes.
 
     Raises:
         RoundFailed: it has no input or too many, or the label holder allows no sum.
     """
-    x, person_of_row = sample.x[:, sample.training], sample.persons_in(sample.training)
+    x = sample.x[:, sample.training]
+    person_of_row = sample.persons_in(sample.training)
     min_people = label_limits.min_bin_people(side)
     max_inputs = most_inputs(sample.training_ids)
 
-    def finest(min_size: int, at_most: int) -> tuple[Input, ...]:
-        """Return the finest inputs that are `at_most` so many, or else the coarsest. A regression has no choice."""
+    def finest(min_bin_size: int, at_most: int) -> tuple[Input, ...]:
+        """Return the inputs. A scorecard gets the finest bins that make `at_most` inputs, or else its coarsest."""
         if side.terms.model == "scorecard":
-            return finest_scorecard(x, sample.levels, min_size, at_most, person_of_row)
-        return inputs_of(x, sample.levels, min_size, None, person_of_row)
+            return finest_scorecard(x, sample.levels, min_bin_size, at_most, person_of_row)
+        return inputs_of(x, sample.levels, min_bin_size, max_cuts=None, person_of_row=person_of_row)
 
     inputs = yield from computed(finest, min_people, max_inputs)
     verify_input_count(inputs, sample.training_ids)
     coarsest = inputs
     if side.terms.model == "scorecard":
-        coarsest = yield from computed(inputs_of, x, sample.levels, min_people, 1, person_of_row)
+        cuts_per_column = 1
+        coarsest = yield from computed(inputs_of, x, sample.levels, min_people, cuts_per_column, person_of_row)
     wanted = SumRange(least=len(coarsest), most=len(inputs))
     sums = yield from label_limits.request_sums(side, wanted)
 
@@ -61,6 +81,7 @@ def agree_on_inputs(side: Side, sample: Sample, names: list[str]) -> Script[Agre
         inputs = yield from computed(finest, min_people, sums)
         sums = len(inputs)
     else:
+        # Only for a note: the inputs that it would have with bins as small as those of the label holder.
         with_small_bins = yield from computed(finest, OWN_BIN_ROWS, max_inputs)
         notes += _notes_on_small_bins(inputs, with_small_bins, names)
     if sums < wanted.most:
@@ -73,7 +94,7 @@ def agree_on_inputs(side: Side, sample: Sample, names: list[str]) -> Script[Agre
 
 
 def _notes_on_small_bins(inputs: tuple[Input, ...], with_small_bins: tuple[Input, ...], names: list[str]) -> list[str]:
-    """Return a note if some columns have fewer inputs than they would have without `BIN_PEOPLE`."""
+    """Return a note that names the columns which lost inputs because each bin must hold `BIN_PEOPLE` people."""
     lost_inputs = Counter(each.column for each in with_small_bins) - Counter(each.column for each in inputs)
     if not lost_inputs:
         return []

@@ -1,11 +1,27 @@
-"""The middle steps of matching, with tags from oblivious transfers. `matching.py` has the first and the last.
+"""Lets one member find out which of its ids all others have too: a private set intersection by oblivious transfers.
 
-`crypto/transfer_tags.py` explains digests, codes, bins, and the rows t, u and q. The label holder and each partner
-1. make 512 transfers on the curve;
-2. go through the bins in *blocks*: the label holder sends a block's rows u, and both compute their tags in it;
-3. and then the partner sends one table, in which each of its tags finds a share. It has three for each id.
+That member, the *label holder*, runs `look_up`. Each of the others, its *partners*, runs `answer`. `matching.py` calls
+both, and does the steps before and after. docs/design/matching.md is the specification.
 
-The sizes of all messages follow from the numbers of ids. docs/design/matching.md is the specification.
+Each partner has a *share* of each of its ids, a pseudorandom word. The XOR of all partners' shares of one id is 0. A
+partner hides its shares in a *table*, in which a share can be read only with the *tag* of its id, a keyed hash. The
+label holder gets the tags of its own ids only, and without showing them. So it can compute that XOR for each of its
+ids, and the result is 0 only if all partners have the id.
+
+An id is represented by its *digest*, a salted hash, and has a pseudorandom *code* C of 512 bits. The label holder puts
+each id into a *bin* of a cuckoo hash table. That has three parts, the *thirds*, and an id has one possible bin in each.
+The label holder and each partner then take three steps (`crypto/transfer_tags.py` shows why the tags agree):
+
+1. They make 512 oblivious transfers. The label holder gets two keys from each. The partner gets one of the two, chosen
+   by a bit of its secret s. The keys expand to matrices with a row for each bin: T and T', and G at the partner.
+2. They go through the bins in *blocks*. For a bin with the id x and the rows t, t' and g, the label holder sends
+   u = t ⊕ t' ⊕ C(x), and hashes t to get its tag. The partner computes q = g ⊕ (u ∧ s). For each of its ids y that may
+   be in this bin, it hashes q ⊕ (C(y) ∧ s) to get a tag. That equals the label holder's tag if y is x.
+3. The partner sends its table. It does not know in which third the label holder has put an id, so the table has three
+   entries for each id.
+
+The sizes of all messages follow from the numbers of ids. The functions are generators without I/O: they yield `Read`
+and `Write` for messages, and `Work` or `computed` for long computations, and are sent the results.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,6 +48,7 @@ BLOCK = 1 << 15
 BLOCKS_AHEAD = 8
 """The label holder waits if a partner has not read so many blocks, so that unsent rows do not fill its memory."""
 BLOCK_IS_READ = b"\x01"
+"""What a partner sends to acknowledge each block."""
 PIECE = 1 << 13
 """Loops over many ids take so many at a time, which stay in the processor's cache."""
 TABLE_PIECE = 1 << 20
@@ -54,14 +71,14 @@ def look_up(side: Side, ids: Sequence[bytes], partners_ids: dict[str, int]) -> S
     """
     coding = Coding(side.suite, side.salt, cuckoo.third_size(len(ids)))
     digests = yield from _digests(coding, ids)
-    occupants = yield from computed(_placement, side, coding, digests)
+    id_in_bin = yield from computed(_placement, side, coding, digests)
     askers = {}
     for partner in side.partners:
         askers[partner] = yield from _offer_transfers(side, partner, coding, len(ids))
 
     blocks = [block for third in range(THIRDS) for block in _blocks(coding, third)]
     for done, block in enumerate(blocks):
-        contents = yield from computed(_contents, side, coding, block, occupants, digests)
+        contents = yield from computed(_contents, side, coding, block, id_in_bin, digests)
         tasks = [partial(asker.rows_to_send, contents) for asker in askers.values()]
         messages = yield Work(tasks, "matching", done * len(tasks), len(blocks) * len(tasks))
         for partner, message in zip(askers, messages, strict=True):
@@ -71,14 +88,18 @@ def look_up(side: Side, ids: Sequence[bytes], partners_ids: dict[str, int]) -> S
 
     xor_of_shares = np.zeros(len(ids), WORD)
     for partner in side.partners:
-        yield Read(partner, len(BLOCK_IS_READ) * min(BLOCKS_AHEAD, len(blocks)))
+        unread_acknowledgements = min(BLOCKS_AHEAD, len(blocks))
+        yield Read(partner, len(BLOCK_IS_READ) * unread_acknowledgements)
         table = yield from _receive_table(partner, table_cells(THIRDS * partners_ids[partner]))
         xor_of_shares ^= yield from computed(askers.pop(partner).shares_in, table)
     return LookedUp(xor_of_shares, digests)
 
 
 def answer(side: Side, ids: Sequence[bytes], holder_ids: int, pair_keys: Sequence[bytes]) -> Script[Array]:
-    """Take a partner's side, and return the digests of its ids. `pair_keys` are its secrets with the other partners.
+    """Take a partner's side, and return the digests of its ids.
+
+    `holder_ids` is the label holder's number of ids. `pair_keys` has a key in common with each other partner; shares
+    are derived from these keys, so that they cancel.
 
     Raises:
         RoundFailed: the table has no solution.
@@ -93,7 +114,8 @@ def answer(side: Side, ids: Sequence[bytes], holder_ids: int, pair_keys: Sequenc
     for third in range(THIRDS):
         blocks = _blocks(coding, third)
         ids_by_block = yield from computed(_ids_by_block, coding, digests, third)
-        for done, (block, its_ids) in enumerate(zip(blocks, ids_by_block, strict=True), third * len(blocks)):
+        blocks_before = third * len(blocks)
+        for done, (block, its_ids) in enumerate(zip(blocks, ids_by_block, strict=True), blocks_before):
             rows = yield from receive_array(holder, WORD, len(block), ROW_WORDS)
             yield Write(holder, BLOCK_IS_READ)
             yield Work([partial(entries.add, third, block, rows, its_ids)], "matching", done, THIRDS * len(blocks))
@@ -125,10 +147,12 @@ def _digests(coding: Coding, ids: Sequence[bytes]) -> Script[Array]:
 
 
 def _bins(coding: Coding, digests: Array, third: int) -> Array:
+    """Return for each id its possible bin in one third, 0 to 2."""
     return np.concatenate([coding.bins(digests[piece], third) for piece in _pieces(len(digests), BLOCK)])
 
 
 def _blocks(coding: Coding, third: int) -> list[range]:
+    """Return the bins of one third, cut into blocks."""
     bins = range(third * coding.third_size, (third + 1) * coding.third_size)
     return [bins[piece] for piece in _pieces(len(bins), BLOCK)]
 
@@ -183,35 +207,39 @@ class _Asker:
         shares = np.empty((len(self._tags), 1), WORD)
         for piece in _pieces(len(shares)):
             tags = self._tags[piece]
+            # A tag selects some cells of the table. Their XOR is the share, hidden by one word of the tag, its pad.
             shares[piece] = tags[:, PAD_WORD] ^ xor_of_cells(table, cells_of(tags, len(table)))
         return shares[:, 0]
 
 
 def _placement(side: Side, coding: Coding, digests: Array) -> Array:
+    """Put each id into one of its three bins. Return for each bin the index of its id, or `EMPTY`."""
     choices = np.stack([_bins(coding, digests, third) for third in range(THIRDS)])
     random = np.random.default_rng(int.from_bytes(side.entropy(side.suite.key_bytes)))
     return cuckoo.placement(choices, THIRDS * coding.third_size, random)
 
 
 def _offer_transfers(side: Side, partner: str, coding: Coding, ids: int) -> Script[_Asker]:
-    """Get both keys of each transfer with a partner.
+    """Make the oblivious transfers with a partner, and return the label holder's state for it, for so many `ids`.
 
-    These are the engine's base transfers, in which the side with both keys is called the chooser. Its extended
-    transfers would not do: a partner that cheats in those may get both keys, and with them our ids' codes.
+    This uses the base transfers of `crypto/shares`, on an elliptic curve. There, the side that gets both keys is called
+    the chooser. The faster extended transfers would not do: a partner that cheats in those may get both keys, and with
+    them the codes of our ids.
     """
     salts = _transfer_salts(side, partner)
     groups = yield Work([partial(BaseChooser, side.suite, salt, _new_secrets(side)) for salt in salts])
     yield Write(partner, b"".join(group.point for group in groups))
     answers = yield from receive_array(partner, f"V{POINT_BYTES}", GROUPS, CODE_BITS // GROUPS)
     tasks = [partial(group.key_pairs, points) for group, points in zip(groups, answers.tolist(), strict=True)]
-    pairs = [pair for of_group in (yield Work(tasks)) for pair in of_group]
+    pairs_by_group = yield Work(tasks)
+    pairs = [pair for of_group in pairs_by_group for pair in of_group]
     first = Matrix(side.suite, [pair.zero for pair in pairs])
     second = Matrix(side.suite, [pair.one for pair in pairs])
     return _Asker(coding, first, second, ids)
 
 
-def _contents(side: Side, coding: Coding, block: range, occupants: Array, digests: Array) -> _Contents:
-    in_block = occupants[block.start : block.stop]
+def _contents(side: Side, coding: Coding, block: range, id_in_bin: Array, digests: Array) -> _Contents:
+    in_block = id_in_bin[block.start : block.stop]
     filled = np.flatnonzero(in_block != EMPTY)
     ids = in_block[filled]
     their_digests = digests.take(ids, axis=0)
@@ -232,7 +260,12 @@ def _receive_table(partner: str, cells: int) -> Script[Array]:
 
 
 class _Entries:
-    """What a partner will write into its table: for each id and third, a tag's `cells`, and its padded share."""
+    """What a partner will write into its table: one entry for each of its ids in each third.
+
+    Attributes:
+        cells: for each entry, the positions in the table that its tag selects.
+        padded_shares: for each entry, what the XOR of those cells must be: the id's share, XOR the tag's pad.
+    """
 
     def __init__(self, coding: Coding, secret: Array, matrix: Matrix, digests: Array, pair_keys: Sequence[bytes]):
         self._coding = coding
@@ -260,7 +293,7 @@ class _Entries:
 
 
 def _choose_transfers(side: Side) -> Script[tuple[Array, Matrix]]:
-    """Return a new secret s, uint64 [8], and the matrix G of the keys that its bits name."""
+    """Make the oblivious transfers as a partner. Return its new secret s, uint64 [8], and its matrix G."""
     holder = side.terms.holder
     secret = np.frombuffer(side.entropy(CODE_BITS // 8), WORD)
     bits = np.unpackbits(secret.view(np.uint8), bitorder="little").reshape(GROUPS, -1)

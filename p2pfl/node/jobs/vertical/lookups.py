@@ -1,13 +1,23 @@
-"""The messages of joint scoring. `connection.py` has the label holder's side of them, and `answerer.py` a partner's.
+"""The messages with which rows are scored by a model that is split between members with different columns.
 
-On one stream the label holder sends `Open`, fetches the partner's table unless it has it, and has points evaluated.
-Under shared leaves, the two then run a circuit (`sessions.py`). That is one *exchange*. Another may follow, but a
-partner that runs 0.2.0 ends the stream after the first.
+The member that wants the scores is the *label holder* (`connection.py`). It *looks up* each person at each *partner*
+(`answerer.py`), which has further columns and its own part of the model.
 
-The *table* holds, in hidden form, what the partner's part of the model gives for each of its people. It consists of
-*cells*, each of the same number of 64-bit *words*. A person's entry can be read only with the *tag* of that person's
-id, which depends on the partner's key. To get tags without showing ids, the label holder sends them as blinded *points*
-of a curve. The partner evaluates these, that is, multiplies them by its key, and the label holder unblinds the results.
+The partner's *table* holds, in hidden form, what its part of the model gives for each of its people. It consists of
+*cells*, each of the same number of 64-bit words. A person's entry can be read only with the *tag* of that person's id,
+which depends on the partner's key. To get tags without showing ids, the label holder sends them as blinded *points* of
+a curve. The partner *evaluates* these, that is, multiplies them by its key, and the label holder unblinds the results.
+
+One exchange on a stream goes like this:
+
+    label holder    partner
+    Open            Ready, perhaps after some Preparing; or Refused
+    Fetch           Data: the table                only if the label holder has no copy of it
+    Data: points    Data: the evaluated points
+    Resume          Resume                         only for trees whose leaves are secret-shared between the two
+    Data            Data                           the same: they compute the scores on shares (`sessions.py`)
+
+Another exchange may follow, but a partner that runs 0.2.0 ends the stream after the first.
 """
 
 from dataclasses import dataclass
@@ -27,16 +37,16 @@ PIECE = 1 << 20
 """The most bytes of data in a message."""
 LENGTH_BYTES = 4
 MAX_FRAME = PIECE + 64
-"""With room for a message's own fields."""
+"""The most bytes of an encoded message: a piece of data, and room for the other fields."""
 SILENCE = 60.0
 """Seconds to wait for the next frame."""
 NO_SESSION = bytes(32)
-"""In a `Resume`, in place of a chain."""
+"""The value of `Resume.chain` if the sender has no session to resume."""
 
 
 @dataclass(frozen=True)
 class Open:
-    """Announces look-ups of so many people in the model of a run."""
+    """Begins an exchange: the label holder will look up so many `people`, in the model that the training `run` made."""
 
     kind: ClassVar[int] = 1
     run: Hash
@@ -53,7 +63,7 @@ class Preparing:
 
 @dataclass(frozen=True)
 class Ready:
-    """Names the partner's table, and gives its size."""
+    """The partner has its table, of so many `cells`. The `salt` identifies it, so a stored copy can be recognized."""
 
     kind: ClassVar[int] = 3
     salt: Hash
@@ -85,7 +95,11 @@ class Data:
 
 @dataclass(frozen=True)
 class Resume:
-    """Names the session in which the label holder would go on. The partner repeats that, if it has the session."""
+    """Agrees on whether to reuse a *session*, the costly setup of an earlier computation on shares.
+
+    The label holder sends the `chain` of one, a hash of its state. The partner sends the same back if it has that
+    session too, and else `NO_SESSION`. Then both set up a new one.
+    """
 
     kind: ClassVar[int] = 7
     chain: Hash
