@@ -1,7 +1,14 @@
-"""The studies by name, and the charter of a study among members."""
+"""The kinds of study by name, and `StudyCharter`, the terms that members sign before they run a study together.
+
+A *study* is a statistical analysis of all members' rows, such as a regression. Most are computed from sums over the
+members. Some run *on shares*: as a secure multi-party computation, in which not even those sums are seen.
+
+The proposer writes the charter, and may be dishonest. So its validators refuse terms that would do more than the
+summary tells those who approve it.
+"""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_serializer, field_validator, model_validator
@@ -48,7 +55,10 @@ def study_of(values: Any) -> Study:
 
 
 def fits_release_0_2(study: Study, columns: Mapping[str, ColumnTerms]) -> bool:
-    """Return whether members with release 0.2 may take part. With a filter, they lack the sums that count members."""
+    """Return whether release 0.2 computes the same sums for a study, so that members who still run it may take part.
+
+    It does not for a study with a filter (`where`), which now has further sums that count the members.
+    """
     has_new_terms = study.complete or study.propensity or study.epsilon
     return not study.where and not has_new_terms and study.has_sums_of_0_2(columns)
 
@@ -58,9 +68,10 @@ class StudyCharter(BaseCharter):
 
     Attributes:
         columns: what each column holds at every member.
-        exposed: the members that agree that their own sums follow from this study and earlier ones. None
-            before the start, when nobody knows yet.
-        derived: the expressions of the proposer's derived columns. Others only compare them with their own.
+        exposed: the members that accept a risk: if an earlier study had other members, the difference between the two
+            can reveal their own sums. None before the start, when the approvals are not known yet.
+        derived: the expression of each column that the proposer computes from other columns. The other members do not
+            run these, but only compare them with their own.
         propensity_columns: those that the study's propensity model reads, beside `columns`.
         needs_p2pfl_0_3: set if release 0.2 would compute other sums. That release refuses a key that it does not know,
             and prints its name.
@@ -83,7 +94,7 @@ class StudyCharter(BaseCharter):
         return not self.needs_p2pfl_0_3 and not fits_release_0_2(self.study, self.columns)
 
     def lacks_engine(self) -> bool:
-        """Return whether release 0.2 has proposed a study that ran on open sums then, and runs on shares now."""
+        """Return whether release 0.2 has proposed a study that ran on sums then, and runs on shares now."""
         return self.study.on_shares and self.engine is None
 
     @field_validator("study", mode="plain")
@@ -107,25 +118,32 @@ class StudyCharter(BaseCharter):
             raise ValueError("propensity_columns must be those of the study's propensity model")
         if any(self.columns[name] != NUMBER for name in self.study.made_columns()):
             raise ValueError("columns: those of a propensity model must be plain numbers")
-        declarations_for(self.derived or (), self.derived or {})
+        declarations_for(self.derived or (), self.derived or {})  # raises if an expression is invalid or circular
         for name, terms in self.columns.items():
-            # Stops a hidden filter: missing codes would leave rows out, and a refusal by a range would show an extreme.
-            values = self.study.levels.get(name, terms.values)
-            stated = category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})
-            if terms != stated:
-                raise ValueError(f"columns: {name!r} has terms that the study does not state; propose it anew")
-            is_category = bool(values) or name in needs.categories
-            if is_category and (not values or OTHER in values or len(values) > MAX_LEVELS):
-                raise ValueError(f"columns: {name!r} must list 1 to {MAX_LEVELS} values, without {OTHER}")
+            self._check_column(name, terms, needs.categories)
         return self
+
+    def _check_column(self, name: str, terms: ColumnTerms, categories: Collection[str]) -> None:
+        """Check that a column is a plain category or a plain number, with no terms beyond what the study states.
+
+        Further terms could act as a hidden filter. Codes for missing values would leave rows out. And with a narrow
+        range, a member's refusal would reveal that it has a value outside it.
+        """
+        values = self.study.levels.get(name, terms.values)
+        plain_terms = category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})
+        if terms != plain_terms:
+            raise ValueError(f"columns: {name!r} has terms that the study does not state; propose it anew")
+        is_category = bool(values) or name in categories
+        if is_category and (not values or OTHER in values or len(values) > MAX_LEVELS):
+            raise ValueError(f"columns: {name!r} must list 1 to {MAX_LEVELS} values, without {OTHER}")
 
     @model_validator(mode="after")
     def _check_noise(self) -> Self:
         if (self.rho is None) != (self.study.epsilon is None):
             raise ValueError("rho and the study's epsilon must be given together; propose it anew")
         if self.rho is not None and self.study.epsilon is not None:
-            # Another processor may round the last of its six digits in another way.
+            # rho is rounded to six digits, and the proposer's processor may have rounded the last one differently.
             if not math.isclose(self.rho, rho_for(self.study.epsilon), rel_tol=2e-5):
                 raise ValueError("rho: is not that of the study's epsilon; propose it anew")
-            noisy_of(self.study)
+            noisy_of(self.study)  # raises if this study is not offered with noise
         return self

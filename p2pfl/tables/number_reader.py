@@ -1,7 +1,10 @@
 """Reads one column of a file as numbers, for `Columns.numbers` in `columns.py`.
 
 Most columns are stored as numbers, or as plain texts that Arrow converts at once. Only the others go to `read_numbers`,
-which tries each notation. A *doubt* marks cells with two readings, such as 1.234.
+which tries each notation. A *doubt* marks cells with two readings, such as 1.234, which may be 1234.
+
+A column is read in three situations: to *draft* a charter, the members' agreement that gives each column a range; to
+run a job under a charter; and to *score* new rows with a finished model.
 """
 
 from contextlib import suppress
@@ -49,10 +52,10 @@ class NumberReader:
 
     Attributes:
         name: the column's, for messages.
-        cells: as Arrow has them.
-        labels: of the column's codes, if a statistics program has stored some.
+        cells: the column as an Arrow array.
+        labels: the value labels of an SPSS or Stata file, such as "yes" for the stored code 1.
         numbers_of_rows: the number of each row in the file, int64 [rows].
-        span: the charter's range of the column; None while a charter is drafted.
+        span: the column's lowest and highest value according to the charter; None while a charter is drafted.
         options: the column's notation, codes for missing values and so on.
         hints: what the rest of the file says about numbers.
         is_for_scoring: whether the rows are to be scored. Then no row may decide how another one is read.
@@ -75,10 +78,10 @@ class NumberReader:
         return self.span is None
 
     def read(self) -> NumberColumn:
-        """Parse the cells, and then apply the rules for limits, missing values, percent and dates, in this order."""
+        """Parse the cells. Then deal with cells such as <0.2, codes for missing values, percent and dates, in turn."""
         column = self._parsed()
-        column = self._with_limits(column)
-        column = self._without_codes(column)
+        column = self._with_detection_limits(column)
+        column = self._without_missing_codes(column)
         has_bare_numbers = column.notation is None and column.doubt is None
         if self.is_for_scoring and self.span is not None and has_bare_numbers:
             column = self._in_unit_of_model(column, self.span)
@@ -88,6 +91,7 @@ class NumberReader:
         import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
         import pyarrow.compute as pc  # noqa: PLC0415
 
+        # If the member has a rule for cells such as <0.2, read them as 0.2 here; `_with_detection_limits` applies it.
         cells = without_signs(self._cells_with_labels(), self.options.limits)
         if is_numeric(cells):
             values = floats(cells)
@@ -107,7 +111,10 @@ class NumberReader:
         return replace(column, notes=(*column.notes, *notes))
 
     def _cells_with_labels(self) -> Any:
-        """Return the cells with labels in place of codes, where these are no numbers of their own."""
+        """Return the cells, with value labels in place of the stored codes if the labels are the real values.
+
+        That is so if a draft takes the column for a category, or if the labels are numbers, or yes and no.
+        """
         if not self.labels:
             return self.cells
         texts = as_text(self.cells)
@@ -121,7 +128,7 @@ class NumberReader:
         return replaced(texts, replacements) if replacements else self.cells
 
     def _notes_on_marks(self, cells: Any, missing: Any) -> tuple[Note, ...]:
-        """Say which texts that may be meant as values are read as missing."""
+        """Return a note for each text that is read as missing, although it may have been meant as a value."""
         import pyarrow.compute as pc  # noqa: PLC0415
 
         notes = []
@@ -134,7 +141,8 @@ class NumberReader:
         """Convert texts at once if all have a decimal point, or all a decimal comma; otherwise return None."""
         import pyarrow as pa  # noqa: PLC0415
 
-        # Converting at once lets any cell decide what 1.234 is. For scoring, or if the member has said, none may.
+        # Here one cell such as 0.5 would decide how 1.234 is read in another row. That must not happen in scoring,
+        # or if the member has set the decimal mark.
         if (self.is_for_scoring or self.options.decimal) and matches(texts, AMBIGUOUS).any():
             return None
         with suppress(pa.ArrowException):
@@ -155,8 +163,8 @@ class NumberReader:
             doubt = replace(numbers.doubt, cells=np.append(numbers.doubt.cells, False)[place_of_row])
         return NumberColumn(values, empty, tuple(numbers.notes), doubt, numbers.notation)
 
-    def _with_limits(self, column: NumberColumn) -> NumberColumn:
-        """Apply the member's rule for cells such as <0.2. Without a rule, they are a doubt."""
+    def _with_detection_limits(self, column: NumberColumn) -> NumberColumn:
+        """Scale cells such as <0.2 by the member's rule for them. Without a rule, mark them as a doubt."""
         if rule := self.options.limits:
             return replace(column, values=column.values * limit_factors(self.cells, rule))
         if self.is_for_draft or column.doubt is not None:
@@ -164,8 +172,8 @@ class NumberReader:
         is_unread = np.isnan(column.values) & ~column.empty
         return replace(column, doubt=doubt_about_limits(self.name, self.cells, is_unread))
 
-    def _without_codes(self, column: NumberColumn) -> NumberColumn:
-        """Make the numbers missing that are codes for that, such as -9999."""
+    def _without_missing_codes(self, column: NumberColumn) -> NumberColumn:
+        """Treat the numbers as missing that the member has listed as codes for a missing value, such as -9999."""
         if not self.options.missing:
             return column
         coded = is_coded(column.values, self.options.missing)
@@ -176,7 +184,10 @@ class NumberReader:
         return replace(column, values=values, empty=column.empty | coded, notes=(*column.notes, note))
 
     def _in_unit_of_model(self, column: NumberColumn, span: Span) -> NumberColumn:
-        """Return bare numbers to score as the model takes them, or with a doubt if they may be 100 times off."""
+        """Return numbers to score in the model's unit, which may be percent (12) or a fraction (0.12).
+
+        Cells without a percent sign do not say which they are. If the unit seems wrong or is unknown, they get a doubt.
+        """
         notation = self.options.notation  # the model's
         if not self.is_shown_in_percent:
             # Ordinarily they are taken as they are. Only where the model wants 0.12, somebody may have written 12.
@@ -186,7 +197,7 @@ class NumberReader:
         if notation == "percent":
             return replace(column, values=column.values * 100)
         _, high = span
-        if notation is None and high > MAX_FRACTION:
+        if notation is None and high > MAX_FRACTION:  # The model's range is too wide for fractions, so it may want 12.
             return replace(column, doubt=percent_doubt(self.name, ~np.isnan(column.values)))
         return column
 
@@ -196,8 +207,10 @@ class NumberReader:
 
 def _with_dates_as_years(column: NumberColumn, span: Span | None, notation: str | None) -> NumberColumn:
     """Read 20240702 and 45475 as years, if the column is one of dates."""
-    if column.notation == "date":  # It has dates as text. These are years by now, also 9999-12-31.
-        return replace(column, values=np.where(column.values < 10_000, column.values, as_years(column.values)))
+    if column.notation == "date":
+        # Dates that were written as text are years already. Only cells that were written as numbers remain.
+        is_year = column.values < 10_000
+        return replace(column, values=np.where(is_year, column.values, as_years(column.values)))
     if notation == "date" or (notation is None and are_dates(column.values, span)):
         years = as_years(column.values)
         if not np.array_equal(years, column.values, equal_nan=True):
@@ -207,4 +220,7 @@ def _with_dates_as_years(column: NumberColumn, span: Span | None, notation: str 
 
 def _has_plain_points(cells: Any) -> bool:
     """Return whether the points in a column are decimal points for sure, or there are none."""
-    return has_proof(cells, ".") or not matches(cells, r"\.").any() or bool(matches(cells, PROOFS["."]).any())
+    if has_proof(cells, "."):  # A shortcut: it looks for a cell such as 0.5 in the first rows only.
+        return True
+    has_points = matches(cells, r"\.").any()
+    return not has_points or bool(matches(cells, PROOFS["."]).any())

@@ -1,6 +1,11 @@
-"""Summarizes a column of numbers for the other members: a wide range, a typical size, and its values if it has few."""
+"""Summarizes a column of numbers for the other members: a wide range, a typical size, and its values if it has few.
+
+The members draft their agreement on the columns from such summaries. A summary leaves the member, so it should show no
+value that fewer than `MIN_COUNT` rows have. The notes that come with it are for the member itself.
+"""
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,14 +32,8 @@ _DAY_OF_2000, _DAY_OF_2035 = 36_526, 49_310
 def summarize_numbers(columns: Columns, name: str, number: NumberColumn, *, is_target: bool) -> Summarized:
     """Summarize a column that has been read as `number`. The notes begin with those of `number`."""
     present = number.values[~number.empty]
-    values: tuple[str, ...]
-    if _has_many_values(present):
-        values, has_rare = (), False
-    elif is_target:
-        values, has_rare = _classes(columns, name, number), False
-    else:
-        values, has_rare = _common_values(columns, name, number)
-    has_classes = is_target and bool(values)
+    listed = _listed_values(columns, name, number, present, is_target=is_target)
+    has_classes = is_target and bool(listed.values)
     if len(present) < MIN_COUNT and not has_classes:
         return unused(f"has values in fewer than {MIN_COUNT} rows")
 
@@ -56,12 +55,30 @@ def summarize_numbers(columns: Columns, name: str, number: NumberColumn, *, is_t
         low=low,
         high=high,
         beyond=outside > 0,
-        size=_size(present),
-        values=values,
-        rare=has_rare,
+        size=_typical_size(present),
+        values=listed.values,
+        rare=listed.has_rare,
         notation=notation,
     )
     return Summarized(summary, notes)
+
+
+class _ListedValues(NamedTuple):
+    """The `values` that a summary lists, as they are written in the file, and whether rare ones were left out."""
+
+    values: tuple[str, ...]
+    has_rare: bool = False
+
+
+def _listed_values(
+    columns: Columns, name: str, number: NumberColumn, present: NDArray[np.float64], *, is_target: bool
+) -> _ListedValues:
+    """Return the values of a column that has only a few different ones, and so may be a category; else none."""
+    if _has_many_values(present):
+        return _ListedValues(())
+    if is_target:
+        return _ListedValues(_classes(columns, name, number))
+    return _common_values(columns, name, number)
 
 
 def _has_many_values(present: NDArray[np.float64]) -> bool:
@@ -70,26 +87,31 @@ def _has_many_values(present: NDArray[np.float64]) -> bool:
 
 
 def _classes(columns: Columns, name: str, number: NumberColumn) -> tuple[str, ...]:
-    """Return each way in which a target's classes are written, ordered by size; none if the target is a number."""
+    """Return the classes of a target column in ascending order, in each spelling that occurs, such as 1 and 1.0.
+
+    Return none if the target is to be predicted as a number.
+    """
     present = number.values[~number.empty]
     numbers, counts = np.unique(present, return_counts=True)
     is_binary = np.isin(numbers, (0, 1)).all()
-    has_rare_amounts = not is_binary and (counts < MIN_COUNT).any()  # These must not leave as classes.
+    # A rare value other than 0 or 1 may be one person's amount, which a list of classes would reveal.
+    has_rare_amounts = not is_binary and (counts < MIN_COUNT).any()
     if has_rare_amounts or columns.options.of(name).kind == "number":
         return ()
-    text = columns.text(name)
+    text = columns.text(name)  # Row i is written as `text.values[text.codes[i]]`.
     codes, first_rows = np.unique(text.codes[~number.empty], return_index=True)
-    by_size = np.argsort(present[first_rows], kind="stable")
-    return tuple(text.values[code] for code in codes[by_size])
+    ascending = np.argsort(present[first_rows], kind="stable")
+    return tuple(text.values[code] for code in codes[ascending])
 
 
-def _common_values(columns: Columns, name: str, number: NumberColumn) -> tuple[tuple[str, ...], bool]:
-    """Return the numbers that many rows have, as they are written and ordered by size; and whether there are others."""
+def _common_values(columns: Columns, name: str, number: NumberColumn) -> _ListedValues:
+    """Return the numbers that at least `MIN_COUNT` rows have, in ascending order, each in its first spelling."""
     _, first_rows, counts = np.unique(number.values[~number.empty], return_index=True, return_counts=True)
     is_common = counts >= MIN_COUNT
     text = columns.text(name)
     codes = text.codes[~number.empty]
-    return tuple(text.values[codes[row]] for row in first_rows[is_common]), not is_common.all()
+    spellings = tuple(text.values[codes[row]] for row in first_rows[is_common])
+    return _ListedValues(spellings, has_rare=not is_common.all())
 
 
 def wide_range(values: NDArray[np.float64]) -> tuple[float, float]:
@@ -104,8 +126,10 @@ def wide_range(values: NDArray[np.float64]) -> tuple[float, float]:
     first, last = rank - 1, len(values) - rank
     ordered = np.partition(values, (first, last))
     least, most = float(ordered[first]), float(ordered[last])
-    if least >= 0 and most <= 1 and np.isin(values[(least <= values) & (values <= most)], (0.0, 1.0)).all():
-        return 0.0, 1.0
+    if least >= 0 and most <= 1:
+        inner = values[(least <= values) & (values <= most)]
+        if np.isin(inner, (0.0, 1.0)).all():
+            return 0.0, 1.0
 
     inner_span = most - least
     if inner_span:
@@ -129,6 +153,7 @@ def _without_rounding_error(number: float) -> float:
 
 
 def _written_notation(columns: Columns, name: str, number: NumberColumn) -> Notation | None:
+    """Return "date" or "fraction" if the file shows the cells as dates or in percent; else None."""
     if number.notation == "date":
         return "date"
     is_in_percent = number.notation == "fraction" or columns.names.index(name) in columns.shown_in_percent
@@ -139,6 +164,7 @@ def _may_be_day_numbers(present: NDArray[np.float64]) -> bool:
     return bool(present.min() >= _DAY_OF_2000 and present.max() <= _DAY_OF_2035 and not (present % 1).any())
 
 
-def _size(values: NDArray[np.float64]) -> float | None:
+def _typical_size(values: NDArray[np.float64]) -> float | None:
+    """Return the median magnitude of the numbers other than 0, rounded to one digit; None if they are too few."""
     sizes = np.abs(values[values != 0])
     return float(f"{np.median(sizes):.0e}") if len(sizes) >= MIN_COUNT else None

@@ -1,4 +1,13 @@
-"""Median times with their 95 % intervals: when a curve, and the ends of its intervals, reach 0.5."""
+"""Median survival times with their 95 % confidence intervals.
+
+The median is the time at which a survival curve falls to 0.5. Its confidence interval runs from the time at which the
+curve's lower confidence limit does so to the time at which the upper limit does. So each curve has three *lines* (the
+estimate and its two limits), and gets three times, in this order.
+
+There is a function for each kind of curve (see `life_tables.py`). `exact_medians` reads the times off a curve that has
+a point for each event. `interval_medians` is for a curve that has points only at the ends of time intervals, each with
+several events.
+"""
 
 import hashlib
 import math
@@ -19,16 +28,21 @@ TOLERANCE = 2**-26
 NOT_REACHED = -1
 """Stands for the rank of a median that a curve does not reach."""
 CLEAR_ERRORS = 2
-"""If a curve with intervals ends so many standard errors above 0.5, that of Kaplan and Meier ends above it too."""
+"""A curve over time intervals only approximates the exact Kaplan-Meier curve. If it ends so many standard errors above
+0.5, the exact curve is taken to end above 0.5 too."""
 
 
 def exact_medians(curve: Curve) -> list[Cell]:
-    """Return the median and its interval for a curve with each event; None for what the curve does not reach."""
-    return [_time_at_half(curve.times, shares) for shares in (curve.share, curve.low, curve.high)]
+    """Return the median and its confidence limits, read off the curve; None where a line stays above 0.5."""
+    return [_time_at_half(curve.times, line) for line in _lines_of(curve)]
+
+
+def _lines_of(curve: Curve) -> tuple[Array, Array, Array]:
+    return curve.share, curve.low, curve.high
 
 
 def _time_at_half(times: Array, shares: Array) -> float | None:
-    """Return when steps reach 0.5. If they stay at exactly 0.5 for a while, that is the middle of this while."""
+    """Return when a line falls to 0.5. If it stays at exactly 0.5 for a while, return the middle of that time."""
     reached = times[shares < 0.5 + TOLERANCE]
     passed = times[shares < 0.5 - TOLERANCE]
     if not len(reached):
@@ -39,37 +53,41 @@ def _time_at_half(times: Array, shares: Array) -> float | None:
 def interval_medians(
     member: StudyMember, groups: Sequence[FollowUp], tables: Sequence[LifeTable], curves: Sequence[Curve]
 ) -> Sums[list[list[Cell]]]:
-    """Return the median and its interval for each curve with intervals. Each is a quantile of the times of the events.
+    """Return the median and its confidence limits for each curve over time intervals.
 
-    One that a curve does not reach is None only if the curve has all events and ends clearly above 0.5, else `HIDDEN`.
+    The curve tells which event takes a line to 0.5, such as the 57th. The members then search together for the time of
+    the event with that rank. All members run this generator, and each `yield from` adds up figures of all of them.
+
+    A cell is None if its line clearly never falls to 0.5. It is `HIDDEN` if that is uncertain, if the event is one of
+    the first or last few, or if the search gives no exact time.
+
+    Args:
+        member: this member.
+        groups: its own rows, for each curve.
+        tables: the life table of all members' rows, for each curve.
+        curves: the curves that were computed from these tables.
     """
     samples = [group.event_times() for group in groups]
-    # For each curve: 0, the events up to each of its times, and all events.
-    own_counts = [
-        np.r_[0, np.sort(sample).searchsorted(curve.times, "right"), len(sample)]
-        for sample, curve in zip(samples, curves, strict=True)
-    ]
+    own_counts = [_events_so_far(sample, curve) for sample, curve in zip(samples, curves, strict=True)]
     all_counts = yield from add_up("events so far", *own_counts, kind=np.int64)
-    # [curves, 3]: the event at which the curve reaches 0.5, and those at which the two ends of its intervals do
     ranks = np.array([_ranks_at_half(curve, counts) for curve, counts in zip(curves, all_counts, strict=True)])
-    # The intervals take logarithms, whose last bit depends on the processor. Members that differ end the study here.
-    # The sum is empty; what they compare is its label.
-    digest = hashlib.sha256(ranks.astype("<i8").tobytes()).hexdigest()
-    yield from total_of(f"medians/{digest}", 0, np.int64)
-    # No search goes to one of the first or last events. The middle one is searched in its place.
-    events = np.array([counts[-1:] for counts in all_counts])  # [curves, 1]
-    is_inner = (ranks >= member.min_rows - 1) & (ranks <= events - member.min_rows)
-    all_times = yield from values_at(member, samples, list(np.where(is_inner, ranks, events // 2)))
+    yield from _verify_same_ranks(ranks)
+
+    # The time of one of the first or last events would describe too few rows, so it is never searched for. The middle
+    # event stands in for it in the search, and that result is not used.
+    total_events = np.array([counts[-1:] for counts in all_counts])  # [curves, 1]
+    may_show = (ranks >= member.min_rows - 1) & (ranks <= total_events - member.min_rows)  # [curves, 3], like `ranks`
+    all_times = yield from values_at(member, samples, list(np.where(may_show, ranks, total_events // 2)))
 
     medians = []
-    for at, (table, curve, times) in enumerate(zip(tables, curves, all_times, strict=True)):
-        last_shares = np.array([curve.share[-1], curve.low[-1], curve.high[-1]])
+    for group, (table, curve, times) in enumerate(zip(tables, curves, all_times, strict=True)):
+        last_shares = np.array([line[-1] for line in _lines_of(curve)])
         stays_above = table.is_complete & (last_shares - CLEAR_ERRORS * curve.error[-1] > 0.5)
         cells: list[Cell] = []
-        for which, time in enumerate(times.values.tolist()):
-            if stays_above[which] and ranks[at, which] == NOT_REACHED:
+        for line, time in enumerate(times.values.tolist()):
+            if stays_above[line] and ranks[group, line] == NOT_REACHED:
                 cells.append(None)
-            elif is_inner[at, which] and times.is_exact[which]:
+            elif may_show[group, line] and times.is_exact[line]:
                 cells.append(time)
             else:
                 cells.append(HIDDEN)
@@ -77,22 +95,42 @@ def interval_medians(
     return medians
 
 
+def _events_so_far(event_times: Array, curve: Curve) -> Array:
+    """Return running counts of events, [intervals + 2]: 0, the count at the end of each interval, and the total."""
+    up_to_each_end = np.sort(event_times).searchsorted(curve.times, "right")
+    counts: Array = np.r_[0, up_to_each_end, len(event_times)]
+    return counts
+
+
 def _ranks_at_half(curve: Curve, events_so_far: Array) -> list[int]:
-    return [_rank_at_half(shares, events_so_far) for shares in (curve.share, curve.low, curve.high)]
+    return [_rank_at_half(line, events_so_far) for line in _lines_of(curve)]
 
 
 def _rank_at_half(shares: Array, events_so_far: Array) -> int:
-    """Return the rank, from 0, of the event that takes `shares` to 0.5. Those of an interval count as equal steps.
+    """Return the rank, from 0, of the event that takes a line to 0.5.
+
+    Within an interval, each event is assumed to lower the line by the same amount.
 
     Args:
-        shares: at the end of each interval.
-        events_so_far: 0, the events up to each end, and all events.
+        shares: the line's value at the end of each interval.
+        events_so_far: the sum of all members' `_events_so_far`.
     """
     reached = np.flatnonzero(shares < 0.5 + TOLERANCE)
     if not len(reached):
         return NOT_REACHED
-    at = reached[0]
-    before = shares[at - 1] if at > 0 else 1.0
-    events = events_so_far[at + 1] - events_so_far[at]
-    needed = math.ceil(events * (before - 0.5 - TOLERANCE) / (before - shares[at]))
-    return int(events_so_far[at] + needed - 1)
+    interval = reached[0]
+    share_at_start = shares[interval - 1] if interval > 0 else 1.0
+    events_before = events_so_far[interval]
+    events_within = events_so_far[interval + 1] - events_before
+    needed = math.ceil(events_within * (share_at_start - 0.5 - TOLERANCE) / (share_at_start - shares[interval]))
+    return int(events_before + needed - 1)
+
+
+def _verify_same_ranks(ranks: Array) -> Sums[None]:
+    """End the study if members have computed different ranks.
+
+    That can happen, because confidence limits take logarithms, whose last bit depends on the processor. A sum fails
+    unless all members give it the same label, so this requests a sum of zeros with a hash of the ranks in its label.
+    """
+    digest = hashlib.sha256(ranks.astype("<i8").tobytes()).hexdigest()
+    yield from total_of(f"medians/{digest}", 0, np.int64)
