@@ -1,4 +1,8 @@
-"""`p2pfl ledger | verify`: the consortium's record, for operators and for auditors."""
+"""The commands `p2pfl ledger`, for a member's operator, and `p2pfl verify`, for an auditor.
+
+The *ledger* is the consortium's signed record of all decisions about jobs; each member has a copy. A *passport* is the
+part of it about one finished job. A member exports either to a file, which it signs ("seals") for the auditor.
+"""
 
 import sys
 from pathlib import Path
@@ -32,9 +36,6 @@ def ledger(
     as_json: AsJson = False,
 ) -> None:
     """Show the ledger: who proposed, approved, refused, signed and ended which job. It holds no data."""
-    import json
-
-    from p2pfl.commands.text.ledger import entry_lines
     from p2pfl.node.consortium.client import Consortium
 
     consortium = Consortium(folder)
@@ -42,49 +43,65 @@ def ledger(
     if modes.count(True) > 1 or (confirm and job is not None):
         raise InvalidConfig("--confirm, --json and --output do not go together; choose one")
     if confirm:
-        _confirm(consortium, yes=yes)
+        _confirm_restored_folder(consortium, yes=yes)
     elif output is not None:
         written = consortium.export_ledger(output) if job is None else consortium.job(job).passport(output)
         say(f"{written}: {'the ledger' if job is None else 'the passport'}, sealed by {consortium.name}")
         say(f"next: the auditor runs p2pfl verify {quoted(written)}")
     else:
-        file = consortium.file
-        entries = file.ledger.entries if job is None else file.find(job).entries
-        if as_json:
-            people = file.people()
-            rows = (
-                json.dumps({"id": entry.id, **entry.body.model_dump(mode="json"), "person": people.get(entry.id)})
-                for entry in entries
-            )
-            typer.echo('{"entries": [\n' + ",\n".join(rows) + "\n]}")
-        else:
-            say_all(entry_lines(file, entries))
+        _show_entries(consortium, job, as_json=as_json)
 
 
-def _confirm(consortium: "Consortium", *, yes: bool) -> None:
+def _show_entries(consortium: "Consortium", job: str | None, *, as_json: bool) -> None:
+    """Print the entries of the whole ledger, or of the job whose id begins with `job`."""
+    import json
+
+    from p2pfl.commands.text.ledger import entry_lines
+
+    file = consortium.file
+    entries = file.ledger.entries if job is None else file.find(job).entries
+    if as_json:
+        people = file.people()
+        rows = (
+            json.dumps({"id": entry.id, **entry.body.model_dump(mode="json"), "person": people.get(entry.id)})
+            for entry in entries
+        )
+        typer.echo('{"entries": [\n' + ",\n".join(rows) + "\n]}")
+    else:
+        say_all(entry_lines(file, entries))
+
+
+def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
+    """Let a member whose folder was restored from a backup sign and run jobs again, after telling the risks.
+
+    The backup lacks the ledger's latest entries, so the member may have forgotten jobs that it took part in. Its peer
+    fetches those entries from the other members, and does no job until the operator confirms here.
+    """
     from p2pfl.web.access import Access
 
     file = consortium.file
-    compared = consortium.peer.compared
+    fetched_from = consortium.peer.compared
     if not file.is_restored:
         say("this folder does not seem restored, so there is nothing to confirm")
         return
-    silent = sorted({*consortium.members} - {consortium.name, *compared})
-    say(f"the peer has fetched the entries of: {', '.join(compared) or 'nobody'}")
-    if silent:
-        say(f"it has not heard from: {', '.join(silent)}")
+    not_heard_from = sorted({*consortium.members} - {consortium.name, *fetched_from})
+    say(f"the peer has fetched the entries of: {', '.join(fetched_from) or 'nobody'}")
+    if not_heard_from:
+        say(f"it has not heard from: {', '.join(not_heard_from)}")
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
     for study in file.open_noisy_studies():
         say(f"job {study.id[:8]} will end as failed: it is a study with noise, and may have run after the backup")
-    access = Access(file.home.path)
+    access = Access(file.home.path)  # who may log in to this member's web page
     if access.folder.exists():
         say("all access to the page will end, since the backup may predate a revocation; p2pfl page gives it anew")
     for person in access.people():
         say(f"{person.name} will lose the roles: {', '.join(person.roles)}")
     if not yes and sys.stdin.isatty():
         typer.confirm("sign and run jobs again?", abort=True)
-    elif not yes and silent:
-        raise InvalidConfig(f"not confirmed: wait with `p2pfl serve` until {silent[0]} has answered, or add --yes")
+    elif not yes and not_heard_from:
+        raise InvalidConfig(
+            f"not confirmed: wait with `p2pfl serve` until {not_heard_from[0]} has answered, or add --yes"
+        )
     access.remove_everybody()  # first, because the page opens as soon as the folder is confirmed
     file.confirm()
     say(f"confirmed, with {counted(len(file.ledger.entries), 'line')} in the ledger")

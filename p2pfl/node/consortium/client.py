@@ -1,4 +1,13 @@
-"""`p2pfl.Consortium`: what the commands do, for notebooks and programs. It needs the member's folder and its key."""
+"""`p2pfl.Consortium`: what the commands do, for notebooks and programs. It needs the member's folder and its key.
+
+A *consortium* is a fixed set of members that run *jobs* together, such as trainings and studies. One member proposes
+a job, and the others approve or refuse it. Each decision is a signed entry in the *ledger*, of which every member has
+a copy in its folder.
+
+`Consortium` lists and proposes jobs, and a `JobHandle` stands for one of them. Neither uses the network. They read and
+write the folder, and the member's *peer*, the process `p2pfl serve`, exchanges the entries and runs the jobs. So to
+wait for something means here to read the folder again and again.
+"""
 
 import os
 import time
@@ -33,14 +42,15 @@ from p2pfl.node.disk.store import read_text, write_atomic
 from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, kind_named
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 
-LOOK = 0.1
-"""Seconds between two looks at the ledger."""
+POLL_SECONDS = 0.1
+"""The pause before the folder is read again, while waiting."""
 ARRIVAL_SECONDS = 10.0
 """How long a proposal that has just been made, and its files, are waited for while the peer runs. A guess."""
 PROGRESS_SECONDS = 5.0
 """The shortest time between two lines of `JobHandle.wait` about the same step."""
 
 Tell = Callable[[str], None]
+"""Shows a line to the user, as `print` does."""
 
 
 class JobEnded(P2pflError):
@@ -63,7 +73,7 @@ def _silently(_: str) -> None:
 
 
 class Consortium:
-    """A member's side of its consortium. Its `p2pfl serve` passes on what is decided here, also later.
+    """A member's side of its consortium. Its `p2pfl serve` sends each decision to the others, as soon as it runs.
 
     Args:
         folder: the member's folder, or the `peer.toml` in it.
@@ -99,7 +109,8 @@ class Consortium:
     def file(self) -> LedgerFile:
         """The member's ledger and settings as they are now."""
         settings = self._config.read_bytes()
-        # A new version of the charter changes the settings, too. And a notebook may have changed its directory.
+        # Open the folder anew if `peer.toml` has changed, as it also does with a new version of the charter; if a
+        # notebook has changed the working directory, which breaks relative paths; or if the ledger was replaced.
         has_changed_directory = self._file.home.path.absolute() != self._config.parent
         if settings != self._settings or has_changed_directory or self._file.is_replaced:
             self._file = LedgerFile(self._current_home(self._config), saves_memory=self._saves_memory)
@@ -162,7 +173,7 @@ class Consortium:
             except InvalidConfig:
                 if time.monotonic() >= until:
                     raise
-            time.sleep(LOOK)
+            time.sleep(POLL_SECONDS)
 
     def changes(self) -> list[Change]:
         """Return the drafts of the charter's next version. People sign them with `p2pfl sign`."""
@@ -177,7 +188,7 @@ class Consortium:
 
     def export_ledger(self, path: str | os.PathLike[str]) -> Path:
         """Write the whole ledger to a file for `p2pfl verify`, and return its path."""
-        return _written(Path(path), ledger_text(self.file, self.signer))
+        return _write_audit_file(Path(path), ledger_text(self.file, self.signer))
 
     def propose(
         self,
@@ -217,31 +228,32 @@ class Consortium:
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
         """
-        # The arguments override `settings`, which override the job's file.
-        values, beside, where = _values_of(job)
+        values, job_folder, where = _values_of(job)
         members = [members] if isinstance(members, str) else members
         invited = None if members is None else list(members)
-        common = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
-        given = {key: value for key, value in common.items() if value is not None}
+        named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
+        arguments = keys | {key: value for key, value in named.items() if value is not None}
+        # The arguments override `settings`, which override the job's file.
         values = merged(values, settings or {})
-        values = merged(values, keys | given)
-        if "invited" in values:  # as a charter calls them
-            values.setdefault("members", values.pop("invited"))
-        common_values = {key: values.pop(key) for key in _Common.model_fields if key in values}
+        values = merged(values, arguments)
+        common_values, values_of_kind = _split_off_common(values)
         common_settings = validate(_Common, common_values, where)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = decisions.JobRequest(
-            values=values, beside=beside, continues=earlier, options=options or {}, **dict(common_settings)
+            values=values_of_kind, beside=job_folder, continues=earlier, options=options or {}, **dict(common_settings)
         )
         if like is not None:
             original = self.file.find(like.id if isinstance(like, JobHandle) else like)
             if common_values.get("kind") not in (None, proposal_of(original).kind):
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
             request = request_like(self.file, original, request)
-        return JobHandle(self, decisions.propose(self.file, self.signer, request, tell, confirm or _telling(tell)))
+        return JobHandle(
+            self, decisions.propose(self.file, self.signer, request, tell, confirm or _confirm_without_asking(tell))
+        )
 
 
-def _written(path: Path, text: bytes) -> Path:
+def _write_audit_file(path: Path, text: bytes) -> Path:
+    """Write an exported ledger or a passport, and return its path. It never overwrites a file of another kind."""
     if path.is_file() and path.stat().st_size and not is_audit_file(path):
         raise InvalidConfig(f"{path}: exists, and is no ledger and no passport; choose another name")
     write_atomic(path, text)
@@ -257,8 +269,20 @@ def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
     return dict(values), Path(), "the job"
 
 
-def _telling(tell: Tell) -> decisions.Confirm:
-    """Return a `Confirm` that asks nobody, and passes on what the check found. Without `tell`, warnings still show."""
+def _split_off_common(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return a job's settings in two parts: the keys of `_Common`, and those that depend on the kind of job."""
+    rest = dict(values)
+    if "invited" in rest:  # A charter has this name for the key `members`.
+        rest.setdefault("members", rest.pop("invited"))
+    common = {key: rest.pop(key) for key in _Common.model_fields if key in rest}
+    return common, rest
+
+
+def _confirm_without_asking(tell: Tell) -> decisions.Confirm:
+    """Return the default for `confirm`, which shows the notes and warnings from the check of this member's data.
+
+    If the caller gave no `tell`, warnings are shown as Python's warnings.
+    """
 
     def confirm(_: OwnJob[Any], checked: Checked) -> None:
         for line in checked.notes:
@@ -282,6 +306,25 @@ def _why_no_result(view: JobView) -> str:
     return f"{message} ({'; '.join(reasons)})" if reasons else message
 
 
+class _ProgressFilter:
+    """Chooses the lines that `JobHandle.wait` shows: each new phase at once, and progress within it now and then."""
+
+    def __init__(self) -> None:
+        self._shown_phase = ""
+        self._shown_status = ""
+        self._shown_at = 0.0
+
+    def lets_pass(self, phase: str, status: str, now: float) -> bool:
+        """Return whether to show this status. If so, remember it as the last one shown."""
+        is_progress_due = status != self._shown_status and now - self._shown_at > PROGRESS_SECONDS
+        if phase == self._shown_phase and not is_progress_due:
+            return False
+        self._shown_phase = phase
+        self._shown_status = status
+        self._shown_at = now
+        return True
+
+
 class JobHandle:
     """One job. Its attributes are those of `p2pfl.node.consortium.views.JobView`, as they are at each moment."""
 
@@ -301,7 +344,7 @@ class JobHandle:
     def _entries(self) -> tuple[LedgerFile, JobEntries]:
         """Return the ledger as it is now, and the job's entries in it. Raises if it has none."""
         file = self.consortium.file
-        return file, file.ledger.job(self.id) or file.find(self.id)
+        return file, file.ledger.job(self.id) or file.find(self.id)  # `find` is only there to raise the usual error
 
     def view(self) -> JobView:
         """Return the job as it is now."""
@@ -310,7 +353,8 @@ class JobHandle:
     @property
     def implementation(self) -> Kind[Any]:
         """The job's kind."""
-        return kind_named(proposal_of(self._entries()[1]).kind)
+        _, job = self._entries()
+        return kind_named(proposal_of(job).kind)
 
     def _await_files(self, *, only_terms: bool) -> None:
         """Wait a moment for the files of a proposal that has just arrived."""
@@ -325,7 +369,7 @@ class JobHandle:
             can_arrive = file.me in view.invited and view.state.is_open and not view.problem
             if not can_arrive:
                 return
-            time.sleep(LOOK)
+            time.sleep(POLL_SECONDS)
 
     def terms(self) -> Job[Any]:
         """Return the job with its charter and its files.
@@ -377,7 +421,12 @@ class JobHandle:
         self._await_files(only_terms=False)
         file, job = self._entries()
         decisions.approve(
-            file, self.consortium.signer, job, dataset, {**(options or {}), **keys}, confirm or _telling(tell)
+            file,
+            self.consortium.signer,
+            job,
+            dataset,
+            {**(options or {}), **keys},
+            confirm or _confirm_without_asking(tell),
         )
         return self
 
@@ -406,23 +455,19 @@ class JobHandle:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
         """
         began = time.monotonic()
-        told_phase = told_status = ""
-        told_at = 0.0
+        progress = _ProgressFilter()
         while (view := self.view()).state.is_open:
             now = time.monotonic()
             status = view.problem or view.status()
             if not self.consortium.peer.is_serving:
                 status = f"waits for this member's peer: run `p2pfl serve {self.consortium.file.home.path}`"
-            # A step is one phase, while the count in its status goes on. Any other status is a phase of its own.
+            # While the job runs, its status is a step with a counter. That step is one phase, whatever the count.
             phase = view.step.text if view.step is not None and not view.problem else status
-            is_progress_due = status != told_status and now - told_at > PROGRESS_SECONDS
-            if phase != told_phase or is_progress_due:
-                told_phase, told_status = phase, status
-                told_at = now
+            if progress.lets_pass(phase, status, now):
                 tell(f"{view.state}: {status}")
             if timeout is not None and now - began > timeout:
                 raise TimeoutError(printable(f"job {self.id[:SHORT]} is still {view.state}: {status}"))
-            time.sleep(LOOK)
+            time.sleep(POLL_SECONDS)
         return self
 
     def in_force(self) -> OwnJob[Any]:
@@ -440,11 +485,11 @@ class JobHandle:
             JobEnded: it has ended in another way.
             InvalidConfig: it has not ended, this member took no part, or it was cleaned.
         """
-        self._done()
+        self._require_done()
         return decisions.finished_job(*self._entries())
 
-    def _done(self) -> OwnJob[Any]:
-        """Like `finished`, but also for a job that was cleaned."""
+    def _require_done(self) -> OwnJob[Any]:
+        """Return the job if it is done, or raise like `finished`. Its files may have been removed by `p2pfl clean`."""
         view = self.view()
         if not view.state.is_open and view.state is not State.DONE:
             raise JobEnded(printable(_why_no_result(view)))
@@ -456,21 +501,21 @@ class JobHandle:
 
     def contributions(self) -> Statement:
         """Return each member's value, cost and payment in a training that has contributions; see `finished`."""
-        own = self._done()
+        own = self._require_done()
         _, job = self._entries()
         ends = {name: end for name in self.members if (end := job.first(End, name))}
         return statement_of(own, own.folder / "run", ends)
 
     def passport(self, path: str | os.PathLike[str], exported: Sequence[Path] = ()) -> Path:
         """Write the passport of a job that is done, for the files that were `exported` from it; return its path."""
-        self._done()
+        self._require_done()
         until = time.monotonic() + ARRIVAL_SECONDS
-        # The others end a moment later, and a passport should say what each of them names as the result.
+        # A passport should record each member's result, so wait a moment for connected members that still run.
         while time.monotonic() < until:
             view = self.view()
             running = set(view.members) - view.ended.keys()
             if not running or running.isdisjoint(self.consortium.peer.linked):
                 break
-            time.sleep(LOOK)
+            time.sleep(POLL_SECONDS)
         file, job = self._entries()
-        return _written(Path(path), passport_text(file, self.consortium.signer, job, exported))
+        return _write_audit_file(Path(path), passport_text(file, self.consortium.signer, job, exported))

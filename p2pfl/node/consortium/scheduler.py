@@ -1,15 +1,20 @@
-"""Does what the ledger asks of a standing peer: fetch files, apply policies, start, sign, run and end jobs.
+"""Takes each job through its steps at one member, inside the long-running process `p2pfl serve`.
 
-`JobScheduler.keep` watches the ledger. Whenever something is new, and every few seconds, it makes a *review*: it takes
-the next step for each open job, in `_look_after`. Ordinarily, a job's steps at this member are:
+Members propose, approve and sign jobs by entries in the *ledger*, of which each has a copy. `JobScheduler.keep` watches
+it. Whenever something is new, and every few seconds, it makes a *review*: it takes the next step for each open job, in
+`_look_after`. Ordinarily, a job's steps at this member are:
 
-1. Fetch the proposal's files.
-2. Apply the policies, if one might approve it. Otherwise a person approves, with a command.
-3. Do each *duty* that `p2pfl.gossip.consortium.rules.duty` names: start it as its proposer, sign it, run it.
-4. Settle it: no review looks at it until another entry about it arrives. Some kinds answer requests from then on.
+1. Fetch the proposal's files from another member.
+2. Apply the *policies*, the operator's rules for approving jobs automatically. If none fits, a person approves.
+3. Do each *duty* that `p2pfl.gossip.consortium.rules.duty` names: start the job as its proposer, sign it, run it.
+4. *Settle* it: no review looks at it until another entry about it arrives. Some kinds of job then answer other
+   members' requests, such as those to score rows with a joint model.
 
 A step that takes time runs in a task of its own, and meanwhile that job gets no other step. A step that fails is noted
-as the job's problem, and tried again later.
+as the job's *problem*, and tried again later.
+
+The files of a proposal take room on the disk, so each member may have only so many open proposals. Further ones are
+*put off*: they wait in a queue, and their files are not fetched until there is room.
 """
 
 import logging
@@ -43,21 +48,21 @@ from p2pfl.node.consortium.switchboard import Switchboard
 from p2pfl.node.consortium.views import job_view
 from p2pfl.node.jobs.kind import OwnJob, kind_named
 
-LOOK = 0.1
+POLL_SECONDS = 0.1
 """Seconds between two looks at the ledger's size."""
-REVIEW = 2.0
+REVIEW_SECONDS = 2.0
 """Seconds between two reviews of the open jobs, if nothing happens."""
-RETRY = 5.0
+RETRY_SECONDS = 5.0
 """Seconds before a step that has failed is tried again."""
 CHECK_SECONDS = 3600.0
 """The longest time for a policy's check."""
-CHECK_AGAIN = 600.0
+CHECK_AGAIN_SECONDS = 600.0
 """Seconds before a policy's check that has failed is repeated."""
 
 Tell = Callable[[str, int], None]
 """Prints and logs a line, at a level of `logging`."""
 _Stored = dict[str, list[JobEntries]]
-"""By proposer, its proposals whose files take room here. One review fills it as needed, and then drops it."""
+"""A cache for the time of one review: by proposer, its open proposals whose files are stored here."""
 
 
 @dataclass
@@ -66,17 +71,25 @@ class _OpenJob:
 
     Attributes:
         entries: the job. Holding it keeps it in memory, so that no review has to read it from the disk.
-        told_state: the state that the operator was last told; None if its proposal is still to be announced.
+        reported_state: the state that was last printed for the operator; None until the proposal is announced.
         retry_at: when a step that has failed is tried again, on trio's clock.
     """
 
     entries: JobEntries
-    told_state: State | None
+    reported_state: State | None
     retry_at: float = 0.0
 
 
 class JobScheduler:
-    """Looks after the jobs. No fault of one job reaches another, or the peer."""
+    """Looks after the jobs. No fault of one job reaches another, or the peer.
+
+    Args:
+        file: the member's ledger and settings.
+        signer: its keys.
+        neighbors: the connections to the other members, over which entries and files are exchanged.
+        board: routes other members' streams to the job that they are for.
+        tell: shows a line to the operator.
+    """
 
     def __init__(self, file: LedgerFile, signer: Signer, neighbors: Neighbors, board: Switchboard, tell: Tell) -> None:
         self._file = file
@@ -91,15 +104,15 @@ class JobScheduler:
         self._open: dict[str, _OpenJob] = {}
         """The jobs that each review looks at."""
         self._put_off: defaultdict[str, list[str]] = defaultdict(list)
-        """By proposer, its proposals beyond the limits. A review looks at one of them, however many there are."""
+        """By proposer, the queue of its proposals that are put off. Each review tries the first one again."""
 
         # What goes on for a job, by its id.
         self._tasks: dict[str, trio.CancelScope] = {}
         """What cancels the job's task, while it has one; see `_begin`."""
         self._runners: dict[str, Runner] = {}
-        """For those tasks that run their job."""
+        """What runs the job's process, while its task does that."""
         self._answering: dict[str, bytes] = {}
-        """The hashes of the charters of jobs that are done, and for which other members may still send requests."""
+        """For each finished job that answers requests, the hash of its charter, by which `_board` knows it."""
 
         self._entries_read = 0
         self._has_news = True
@@ -117,13 +130,13 @@ class JobScheduler:
         self._take_earlier_jobs()
         async with trio.open_nursery() as self._nursery:
             while True:
-                if self._has_news or trio.current_time() - reviewed_at > REVIEW:
+                if self._has_news or trio.current_time() - reviewed_at > REVIEW_SECONDS:
                     self._has_news = False
                     reviewed_at = trio.current_time()
                     self._review()
                     self._take_new_entries()  # those that the review has written
                 self._write_peer_state()
-                await trio.sleep(LOOK)
+                await trio.sleep(POLL_SECONDS)
                 self._file.refresh()
                 self._take_new_entries()
 
@@ -133,7 +146,7 @@ class JobScheduler:
         for runner in self._runners.values():
             runner.stopping = True
         while self._runners:
-            await trio.sleep(LOOK)
+            await trio.sleep(POLL_SECONDS)
         self._take_new_entries()
 
     def _take_earlier_jobs(self) -> None:
@@ -161,8 +174,8 @@ class JobScheduler:
                 continue
             if job.id not in self._open:
                 is_new_proposal = entry.id == job.id
-                told_state = None if is_new_proposal else rules.job_status(ledger, job, self._file.me).state
-                self._open[job.id] = _OpenJob(job, told_state)
+                reported_state = None if is_new_proposal else rules.job_status(ledger, job, self._file.me).state
+                self._open[job.id] = _OpenJob(job, reported_state)
             elif entry.author == self._file.me:  # a person may have approved what a policy would not
                 self._open[job.id].retry_at = 0.0
         if new:
@@ -171,20 +184,31 @@ class JobScheduler:
 
     def _review(self) -> None:
         self._read_settings()
+        self._check_for_restore()
+        self._reopen_put_off_jobs()
+        stored: _Stored = {}
+        for job in [each.entries for each in self._open.values()]:
+            if not self._is_stopping:
+                with self._guarded(job):
+                    self._look_after(job, stored)
+
+    def _check_for_restore(self) -> None:
+        """Note whether the folder was restored from a backup, and warn once. Its ledger may then lack entries."""
         was_restored = self._is_restored
         self._is_restored = self._file.is_restored
         if self._is_restored and not was_restored:
             self._tell(
                 "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
             )
-        for waiting in filter(None, self._put_off.values()):
-            if (job := self._file.ledger.job(waiting.pop(0))) is not None:
+
+    def _reopen_put_off_jobs(self) -> None:
+        """Open the first job in each proposer's queue. If there is still no room, `_claim_room` puts it off again."""
+        for queue in self._put_off.values():
+            if not queue:
+                continue
+            job = self._file.ledger.job(queue.pop(0))
+            if job is not None:
                 self._open.setdefault(job.id, _OpenJob(job, State.WAITING))
-        stored: _Stored = {}
-        for job in [each.entries for each in self._open.values()]:
-            if not self._is_stopping:
-                with self._guarded(job):
-                    self._look_after(job, stored)
 
     def _read_settings(self) -> None:
         if self._settings.take_changes(self._tell):  # they may mend what has failed
@@ -199,7 +223,7 @@ class JobScheduler:
         except Exception as error:  # noqa: BLE001 - a proposer chooses the terms, and must not end this peer by them
             text = str(error) if isinstance(error, P2pflError) else f"{type(error).__name__}: {error}"
             if job.id in self._open:  # one that is put off waits for its turn instead
-                self._open[job.id].retry_at = trio.current_time() + RETRY
+                self._open[job.id].retry_at = trio.current_time() + RETRY_SECONDS
             try:
                 is_news = JobFolder.of(self._file.home, job.id).note_problem(text)
             except (P2pflError, OSError):  # the disk is full
@@ -212,29 +236,32 @@ class JobScheduler:
 
     def _look_after(self, job: JobEntries, stored: _Stored) -> None:
         """Take the next step that a job needs of this member, if there is one."""
-        file, me = self._file, self._file.me
-        status = rules.job_status(file.ledger, job, me)
-        self._tell_state(job, status.state)
+        status = rules.job_status(self._file.ledger, job, self._file.me)
+        self._report_state(job, status.state)
         if job.id in self._tasks:
             self._cancel_needless_task(job, status)
             return
-        has_approved = job.first(Approve, me) is not None
-        may_try = trio.current_time() >= self._open[job.id].retry_at
-        # Until then, an open job that is not approved gets no step at all. For the others, only duties wait.
-        if not may_try and not has_approved and status.state.is_open:
+        # After a failure, a job pauses until `retry_at`. While it is open and this member has not approved it, that
+        # holds for all steps. Otherwise it holds only for duties.
+        is_paused = trio.current_time() < self._open[job.id].retry_at
+        if is_paused and status.state.is_open and not self._has_approved(job):
             return
+        self._take_step(job, status, stored, are_duties_paused=is_paused)
+
+    def _take_step(self, job: JobEntries, status: JobStatus, stored: _Stored, *, are_duties_paused: bool) -> None:
+        """Take the first of these steps that applies: fetch files, do a duty, apply the policies, settle."""
+        file = self._file
         folder = JobFolder.of(file.home, job.id)
-        duty = rules.duty(file.ledger, job, me, time.time(), has_begun=folder.has_begun)
-        takes_part = me in (proposal_of(job).invited if status.participants is None else status.participants.members)
+        duty = rules.duty(file.ledger, job, file.me, time.time(), has_begun=folder.has_begun)
+        members = proposal_of(job).invited if status.participants is None else status.participants.members
+        takes_part = file.me in members
         needs_files = takes_part and (status.state.is_open or duty is Duty.RUN)
-        needs_approval = status.state is State.WAITING and me in status.waits_for and not has_approved
+        needs_approval = status.state is State.WAITING and file.me in status.waits_for and not self._has_approved(job)
         if needs_files and folder.missing(proposal_of(job)):
             self._claim_room(job, stored)
             self._fetch(job)
         elif duty is not None:
-            # A whole copy of this folder looks like the original, until another member has sent its entries.
-            trusts_ledger = not self._is_restored and bool(self._neighbors.compared)
-            if trusts_ledger and may_try:
+            if self._trusts_ledger() and not are_duties_paused:
                 self._do(duty, job, status)
         elif needs_approval:
             if not self._is_restored and policy_for(file, job, reads_terms=False) is not None:
@@ -242,19 +269,33 @@ class JobScheduler:
         elif not status.state.is_open or not takes_part:
             self._settle(job, status)
 
-    def _tell_state(self, job: JobEntries, state: State) -> None:
+    def _has_approved(self, job: JobEntries) -> bool:
+        return job.first(Approve, self._file.me) is not None
+
+    def _trusts_ledger(self) -> bool:
+        """Return whether the ledger seems to have all that this member ever wrote, so that no duty is done twice.
+
+        An old copy of the whole folder cannot be told from the original by its files. It shows only when another member
+        sends entries that are missing here. So this peer must have compared its ledger with at least one other.
+        """
+        return not self._is_restored and bool(self._neighbors.compared)
+
+    def _report_state(self, job: JobEntries, state: State) -> None:
         """Tell the operator of a new proposal, or of a job's new state."""
         open_job = self._open[job.id]
-        if open_job.told_state is None:
+        if open_job.reported_state is None:
             self._say(job, f"{job.proposer} proposes {proposal_of(job).kind}: {proposal_of(job).title}")
-        elif state is not open_job.told_state:
+        elif state is not open_job.reported_state:
             view = job_view(self._file, job, self._peer_state.state)
             has_cause = state in (State.FAILED, State.LAPSED) and view.causes
             self._say(job, f"{state}: {view.why_ended()}" if has_cause else state.value)
-        open_job.told_state = state
+        open_job.reported_state = state
 
     def _cancel_needless_task(self, job: JobEntries, status: JobStatus) -> None:
-        """Cancel a job's task if the job is over. Once this member has signed, only its own refusal counts as that."""
+        """Cancel a job's task, such as a fetch, if the job is over for this member.
+
+        Before this member has signed, that is when the job has ended. Afterwards, it is only when this member refuses.
+        """
         if job.id in self._runners:  # a runner stops its process itself, at a good moment
             return
         has_signed = job.first(Sign, self._file.me) is not None
@@ -269,11 +310,11 @@ class JobScheduler:
         if job.first(Sign, self._file.me) is not None:
             self._offer_answers(job, status)
         else:
-            is_approved = job.first(Approve, self._file.me) is not None
+            is_approved = self._has_approved(job)
             JobFolder.of(self._file.home, job.id).discard_files(is_approved=is_approved)
 
     def _offer_answers(self, job: JobEntries, status: JobStatus) -> None:
-        """Take requests for a job that is done, unless this member has refused it since."""
+        """Accept other members' requests for a finished job of a kind that answers them, until this member refuses."""
         has_refused = job.first(Refuse, self._file.me) is not None
         if job.id in self._answering:
             if has_refused:
@@ -299,13 +340,13 @@ class JobScheduler:
 
     def _claim_room(self, job: JobEntries, stored: _Stored) -> None:
         """Count a new proposal towards its proposer's limits; beyond them, put it off and raise `InvalidConfig`."""
-        if job.first(Approve, self._file.me) is not None or JobFolder.of(self._file.home, job.id).files.exists():
+        if self._has_approved(job) or JobFolder.of(self._file.home, job.id).files.exists():
             return  # it has its room already
         if job.proposer not in stored:
             stored[job.proposer] = list(self._stored_proposals(job.proposer))
         try:
             rules.verify_room(stored[job.proposer], proposal_of(job), job.proposer)
-        except InvalidConfig:  # only a proposer that runs another program has more; its files would fill the disk
+        except InvalidConfig:  # An honest proposer keeps to the limits. This one's files could fill the disk.
             del self._open[job.id]
             self._put_off[job.proposer].append(job.id)
             raise
@@ -335,17 +376,17 @@ class JobScheduler:
             self._begin(job, fetch)
 
     async def _apply_policy(self, job: JobEntries) -> None:
-        """Let a process read the terms and the table's header, and answer. That can take much memory."""
+        """Let a child process check the job against the policies, and approve or refuse it. That takes much memory."""
         async with self._policy_lock:  # one at a time, so that `per_day` and `training_epsilon` hold
             if len(rules.open_jobs(self._file.ledger, self._file.me)) >= rules.MAX_OPEN_JOBS:
                 raise InvalidConfig(f"its policy waits, because {self._file.me} has {rules.MAX_OPEN_JOBS} open jobs")
             with trio.move_on_after(CHECK_SECONDS):
-                await run_process(Work.APPROVE, self._file.home, job.id, self._signer, trio.Event(), 0.0)
+                await self._run_child(Work.APPROVE, job)
             self._file.refresh()
         if job.first(Refuse, self._file.me) is not None:
             self._say(job, "refused; `p2pfl jobs` says why", logging.WARNING)
-        elif job.first(Approve, self._file.me) is None:
-            self._open[job.id].retry_at = trio.current_time() + CHECK_AGAIN
+        elif not self._has_approved(job):
+            self._open[job.id].retry_at = trio.current_time() + CHECK_AGAIN_SECONDS
             self._say(job, "waits for a person; `p2pfl jobs` says why no policy approved it", logging.WARNING)
         else:
             self._say(job, "approved by a policy")
@@ -358,7 +399,7 @@ class JobScheduler:
             decisions.sign(file, signer, job)
             JobFolder.of(file.home, job.id).note_problem("")
         elif duty in (Duty.RUN, Duty.GIVE_UP) and status.participants is not None:
-            # A member that is too late to run the job may still fetch its result.
+            # GIVE_UP means that this member is too late to run the job. The runner may still fetch its result.
             own = job_in_force(file, job)
             tell = partial(self._say, job)
             gone = partial(departed, file.ledger, job)
@@ -377,7 +418,7 @@ class JobScheduler:
         finally:
             self._board.remove(own.charter)
             del self._runners[job.id]
-        # At once, because a program that waits for the end asks before the next review.
+        # Do not leave this to the next review: another member may send a request as soon as it sees the job's end.
         self._offer_answers(job, rules.job_status(self._file.ledger, job, self._file.me))
 
     def _wake(self, job_id: str) -> None:
@@ -389,12 +430,19 @@ class JobScheduler:
 
     async def _answer(self, job: JobEntries) -> None:
         JobFolder.of(self._file.home, job.id).note_problem("")
-        if await run_process(Work.ANSWER, self._file.home, job.id, self._signer, trio.Event(), 0.0):
+        exit_code = await self._run_child(Work.ANSWER, job)
+        if exit_code:
             self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
-            await trio.sleep(RETRY)
+            await trio.sleep(RETRY_SECONDS)
+
+    async def _run_child(self, work: Work, job: JobEntries) -> int:
+        """Run a child process until it ends or the task is cancelled, and return its exit code."""
+        never_set = trio.Event()  # Setting it would stop the process gently, which only a running job needs.
+        return await run_process(work, self._file.home, job.id, self._signer, never_set, 0.0)
 
     def _write_peer_state(self) -> None:
-        waiting = [job for job, open_job in self._open.items() if open_job.told_state is State.WAITING]
+        """Update the file from which commands learn whom this peer reaches, and who has received the proposals."""
+        waiting = [job for job, open_job in self._open.items() if open_job.reported_state is State.WAITING]
         before = self._peer_state.state
         self._peer_state.update(waiting, tells_links=not self._is_stopping)
         after = self._peer_state.state

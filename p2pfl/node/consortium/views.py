@@ -1,9 +1,16 @@
-"""Jobs as commands, notebooks and the page show them. Texts in them come from other members: show them as text."""
+"""Sums up the ledger's entries about a job in a `JobView`, which commands, notebooks and the web page show.
+
+A member proposes a job, and invites others. The job is `WAITING` while they approve or refuse it. The proposer then
+starts it with those who have approved; it is `SIGNING` until all of these have signed its terms, and then `RUNNING`.
+A job has *lapsed* if it never came to run. The ledger is the signed record of all these steps.
+
+Titles, notes and reasons come from other members. Show them as plain text, and never as markup.
+"""
 
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import Approve, End, Refuse, Sign, Withdraw
@@ -70,7 +77,10 @@ class JobView:
     causes: dict[str, Cause] = field(default_factory=dict)
 
     def silent(self, me: str) -> tuple[str, ...]:
-        """Return the other members that have the proposal and owe an answer. Only they know if their check failed."""
+        """Return the other members that have received the proposal, and have neither approved nor refused it.
+
+        One of them may be unable to approve because its data fails the job's check. Only that member can see this.
+        """
         owing = ({*self.waits_for} & {*self.received}) - {*self.approved, me}
         return tuple(sorted(owing)) if self.state is State.WAITING else ()
 
@@ -79,8 +89,8 @@ class JobView:
         return vars(self) | {"state": self.state.value, "step": None if self.step is None else self.step._asdict()}
 
     def why_ended(self) -> str:
-        """Return in words at whom the job has failed or lapsed; empty if no member's part has."""
-        # Who has failed only for lack of other members is named only if nobody has another cause.
+        """Return in words which members have made the job fail or lapse, and why; empty if none has."""
+        # `Cause.MEMBERS` means that too few others were left. That follows from other causes, so prefer those.
         first_causes = {name: cause for name, cause in self.causes.items() if cause is not Cause.MEMBERS}
         return "; ".join(cause.sentence(name) for name, cause in (first_causes or self.causes).items())
 
@@ -108,21 +118,11 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
     proposal = proposal_of(job)
     status = job_status(file.ledger, job, me)
     members = () if status.participants is None else tuple(sorted(status.participants.members))
-    takes_part = me in (members or proposal.invited)
     end = job.first(End, me)
     is_done = end is not None and end.outcome == "done"
-    problem = ""
-    step = None
-    if takes_part and (status.state.is_open or status.state in (State.FAILED, State.DONE)):
-        folder = JobFolder.of(file.home, job.id)
-        problem = folder.problem
-        if status.state is State.RUNNING:
-            step = folder.step
-    needs_answer = status.state is State.WAITING and me in status.waits_for and job.first(Approve, me) is None
-    failed_check = JobFolder.of(file.home, job.id).failed_check if needs_answer else ""
-    owes_signature = status.state is State.SIGNING and takes_part and job.first(Sign, me) is None
-    cannot_sign = owes_signature and bool(problem)
-    holders = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
+    local = _local_state(file, job, status, takes_part=me in (members or proposal.invited))
+    # A member that has written any entry about the job must have its proposal.
+    receivers = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
     return JobView(
         id=job.id,
         kind=proposal.kind,
@@ -134,19 +134,53 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         invited=proposal.invited,
         min_members=proposal.min_members,
         members=members,
-        received=tuple(name for name in proposal.invited if name in holders),
+        received=tuple(name for name in proposal.invited if name in receivers),
         approved=status.approved if status.state is State.WAITING else _approvers(job),
         refused=_reasons_against(job),
         ended={entry.author: each.outcome for entry, each in job.of(End) if entry.author in members},
         waits_for=status.waits_for,
-        waits_for_you=needs_answer or cannot_sign,
+        waits_for_you=local.needs_person,
         result=end.result if end is not None and is_done else None,
-        step=step,
-        problem=failed_check or problem,
-        check_failed=bool(failed_check),
+        step=local.step,
+        problem=local.failed_check or local.problem,
+        check_failed=bool(local.failed_check),
         datasets=_datasets(job, status),
         causes=_causes(file, job, status),
     )
+
+
+class _LocalState(NamedTuple):
+    """What only this member knows of a job, from the job's folder.
+
+    Attributes:
+        step: how far its process is; None unless the job runs.
+        problem: why its peer does not go on, or has failed; empty if there is no problem.
+        failed_check: why its data has failed the check before an approval; empty if it has not.
+        needs_person: whether somebody has to answer the proposal, or to mend what keeps the peer from signing.
+    """
+
+    step: Step | None
+    problem: str
+    failed_check: str
+    needs_person: bool
+
+
+def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_part: bool) -> _LocalState:
+    me = file.me
+    state = status.state
+    owes_answer = state is State.WAITING and me in status.waits_for and job.first(Approve, me) is None
+    if owes_answer:
+        folder = JobFolder.of(file.home, job.id)
+        problem = folder.problem if takes_part else ""
+        return _LocalState(step=None, problem=problem, failed_check=folder.failed_check, needs_person=True)
+    may_have_problem = takes_part and (state.is_open or state in (State.FAILED, State.DONE))
+    if not may_have_problem:
+        return _LocalState(step=None, problem="", failed_check="", needs_person=False)
+    folder = JobFolder.of(file.home, job.id)
+    problem = folder.problem
+    step = folder.step if state is State.RUNNING else None
+    owes_signature = state is State.SIGNING and job.first(Sign, me) is None
+    return _LocalState(step, problem, failed_check="", needs_person=owes_signature and bool(problem))
 
 
 def _reasons_against(job: JobEntries) -> dict[str, str]:
@@ -193,9 +227,10 @@ def open_job_views(file: LedgerFile) -> list[JobView]:
 
 
 def first_job_views(file: LedgerFile, ended: int) -> list[JobView]:
-    """Return the beginning of `job_views`: all open jobs, and then so many of those that have ended."""
+    """Return the beginning of `job_views`: all open jobs, and then at most `ended` of the newest ended ones."""
     ended_ids = [job for job, state in file.states().items() if not state.is_open]
-    newest = filter(None, map(file.ledger.job, ended_ids[max(0, len(ended_ids) - ended) :]))
+    newest_ids = ended_ids[max(0, len(ended_ids) - ended) :]
+    newest = filter(None, map(file.ledger.job, newest_ids))
     return _sorted_views(file, [*newest, *file.open_jobs()])
 
 
