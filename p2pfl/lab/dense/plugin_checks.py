@@ -1,4 +1,10 @@
-"""Checks what algorithms and schedules return, so that a mistake in a new one is a line, and not a wrong result."""
+"""Checks the algorithms and topologies that users plug into the simulator, so that a mistake gives a one-line error.
+
+Without these checks it could give a wrong result instead. The simulator keeps the models of all peers in one *flat*
+tensor, whose layout a `Space` describes: `space.n` peers, with `space.stored` values each. An algorithm's *state* is a
+dict of tensors, in which "x" has the models. In each round, its method `propose` returns a `Request` with the tensors
+to average, and its method `apply` gets the averages. A *mixing matrix* has the weights of those averages.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -19,9 +25,10 @@ NEAR = 1e-6
 
 @contextmanager
 def called(owner: object, method: str) -> Iterator[None]:
-    """Turn what a user's method raises into one line, and check that the object keeps nothing from call to call.
+    """Wrap a call to a method of a user's object. Shorten its errors to one line, and check that it changes nothing.
 
-    A run that was stopped goes on with a new object, and would have other results.
+    The object must not keep state in its attributes. A run that was stopped goes on with a new object, and would then
+    have other results.
 
     Raises:
         InvalidConfig: the method failed, or changed an attribute.
@@ -48,19 +55,20 @@ def verify_matrix(matrix: Rows, peers: int) -> None:
         raise InvalidConfig(
             f"the mixing matrix is for {len(matrix.indices)} peers, not for {peers}; correct the schedule"
         )
-    rows = matrix.weights.sum(1)
-    if (np.abs(rows - 1) <= NEAR).all():
+    # The matrix is sparse: row i has the values `weights[i]`, in the columns `indices[i]`.
+    row_sums = matrix.weights.sum(1)
+    if (np.abs(row_sums - 1) <= NEAR).all():
         return
-    columns = np.bincount(matrix.indices.ravel(), matrix.weights.ravel(), peers)
-    if not (np.abs(columns - 1) <= NEAR).all():
-        wrong = int(np.argmax(np.abs(rows - 1)))
+    column_sums = np.bincount(matrix.indices.ravel(), matrix.weights.ravel(), peers)
+    if not (np.abs(column_sums - 1) <= NEAR).all():
+        wrong = int(np.argmax(np.abs(row_sums - 1)))
         raise InvalidConfig(
-            f"neither the rows nor the columns of the mixing matrix sum to 1; row {wrong} sums to {rows[wrong]:.6g}"
+            f"neither the rows nor the columns of the mixing matrix sum to 1; row {wrong} sums to {row_sums[wrong]:.6g}"
         )
 
 
 def verify_state(algorithm: object, method: str, state: object, space: Space) -> None:
-    """Check that a state has the models, and only tensors that an engine can keep for each peer.
+    """Check that a state has the models, and that each other tensor is flat like them, or has one number per peer.
 
     Raises:
         InvalidConfig: it does not.
@@ -69,7 +77,7 @@ def verify_state(algorithm: object, method: str, state: object, space: Space) ->
     if not isinstance(state, Mapping) or "x" not in state:
         raise InvalidConfig(f'{name} must return a dict of tensors in which "x" has the models')
     for key, tensor in state.items():
-        _verify_shape(f"{name} returned {key!r}", tensor, space, numbers=key != "x")
+        _verify_shape(f"{name} returned {key!r}", tensor, space, allows_scalars=key != "x")
 
 
 def verify_request(algorithm: object, request: object, space: Space) -> None:
@@ -82,19 +90,19 @@ def verify_request(algorithm: object, request: object, space: Space) -> None:
     if not isinstance(request, Request) or not isinstance(request.vectors, tuple) or not request.vectors:
         raise InvalidConfig(f"{name} must return the state and a Request((vector, ...)), the models first")
     for vector in request.vectors:
-        _verify_shape(f"{name} requested a vector", vector, space, numbers=False)
+        _verify_shape(f"{name} requested a vector", vector, space, allows_scalars=False)
     for scalar in request.scalars:
         if not isinstance(scalar, Tensor) or scalar.shape != (space.n,):
             raise InvalidConfig(f"{name}: a scalar must be a tensor with one number for each peer, [{space.n}]")
 
 
 def verify_numbers(algorithm: object, reply: Request, state: Mapping[str, Tensor]) -> None:
-    """Check that models are numbers after the first round, if the averages are.
+    """Check that the models have no NaN after the first round, if the averages in `reply` were finite.
 
-    In later rounds, training may diverge, which is a result.
+    A NaN so early is a mistake in the algorithm. In later rounds it may mean that training diverges, which is a result.
 
     Raises:
-        InvalidConfig: they are not.
+        InvalidConfig: they have one.
     """
     if bool(torch.isnan(state["x"]).any()) and _are_finite((*reply.vectors, *reply.scalars)):
         raise InvalidConfig(
@@ -106,10 +114,12 @@ def _are_finite(tensors: Iterable[Tensor]) -> bool:
     return all(bool(tensor.isfinite().all()) for tensor in tensors)
 
 
-def _verify_shape(words: str, tensor: object, space: Space, *, numbers: bool) -> None:
-    flat = space.n * space.stored
-    if isinstance(tensor, Tensor) and (tensor.shape == (flat,) or (numbers and tensor.shape == (space.n,))):
+def _verify_shape(subject: str, tensor: object, space: Space, *, allows_scalars: bool) -> None:
+    """Check that a tensor is flat or, if that is allowed, has one number per peer. `subject` begins the message."""
+    flat_size = space.n * space.stored
+    allowed_shapes = [(flat_size,), (space.n,)] if allows_scalars else [(flat_size,)]
+    if isinstance(tensor, Tensor) and tensor.shape in allowed_shapes:
         return
     actual = f"of shape {list(tensor.shape)}" if isinstance(tensor, Tensor) else f"of type {type(tensor).__name__}"
-    rest = f", or one number for each peer, [{space.n}]" if numbers else ""
-    raise InvalidConfig(f"{words} {actual}; it must be flat like x, [{flat}]{rest}")
+    alternative = f", or one number for each peer, [{space.n}]" if allows_scalars else ""
+    raise InvalidConfig(f"{subject} {actual}; it must be flat like x, [{flat_size}]{alternative}")

@@ -1,4 +1,13 @@
-"""What a checkpoint keeps beside vectors and the optimizer: tensors in no vector, schedules, and a task's own state."""
+"""Saves and restores the parts of a peer's training state that a checkpoint would otherwise miss.
+
+A checkpoint has the optimizer's state and the model's *vector*: the floating-point tensors that peers average. To go on
+exactly after a restart, a trainer also needs:
+
+* the model's tensors that change but are not in the vector (`HeldTensors`);
+* the state of the *task*, the user's object that defines the model and its training, and of the task's learning-rate
+  schedules (`task_state` and `restore_task`);
+* the state of other objects of the user's, such as random generators (`state_of` and `load_into`).
+"""
 
 import gc
 from collections import Counter
@@ -16,12 +25,20 @@ from p2pfl.learning.loading.task_errors import blame
 from p2pfl.learning.task_contract import Task
 from p2pfl.learning.tensor_codec import encode
 
+_CHANGING = {"last_epoch", "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+"""The attributes of torch's schedules that change during training, and so are no settings."""
+
 
 class HeldTensors:
-    """The tensors of a model that stay with one peer: integers, and buffers that had infinite values at the start."""
+    """The tensors of a model that cannot be averaged, so that each peer has to save its own.
+
+    These are integer tensors, such as the counter of a batch norm, and buffers that begin with infinite values, such as
+    a running minimum. Many of those buffers never change, such as attention masks, so only changed ones are saved.
+    """
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._model = model
+        # The vector leaves out two kinds of floating-point tensors: the task's constants, and these buffers.
         infinite_buffers = names_not_in_vector(model) - constants_of(task).keys()
         self._first_checksums = fingerprints(model, infinite_buffers)
 
@@ -35,8 +52,8 @@ class HeldTensors:
             if name in changed or not tensor.is_floating_point()
         }
 
-    def matching(self, given: Mapping[str, Tensor]) -> list[tuple[Tensor, Tensor]]:
-        """Return pairs of a tensor of the model and its saved values.
+    def matching(self, saved: Mapping[str, Tensor]) -> list[tuple[Tensor, Tensor]]:
+        """Pair each saved tensor, as `state` returned them, with the model's tensor: (the model's, the saved one).
 
         Raises:
             ValueError: the saved tensors belong to another model.
@@ -44,10 +61,10 @@ class HeldTensors:
         tensors = _tensors(self._model)
         required = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
         allowed = required | self._first_checksums.keys()
-        has_right_names = required <= given.keys() <= allowed
-        if not (has_right_names and all(_are_alike(value, tensors[name]) for name, value in given.items())):
+        has_right_names = required <= saved.keys() <= allowed
+        if not (has_right_names and all(_are_alike(value, tensors[name]) for name, value in saved.items())):
             raise ValueError("it belongs to a model with other tensors")
-        return [(tensors[name], value) for name, value in given.items()]
+        return [(tensors[name], value) for name, value in saved.items()]
 
 
 def _tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -61,12 +78,14 @@ def _are_alike(one: Tensor, other: Tensor) -> bool:
 def task_state(task: Task, optimizer: torch.optim.Optimizer) -> dict[str, object]:
     """Return what a task keeps beside its optimizer: its `state_dict`, and the states of learning-rate schedules."""
     with blame(task, "state_dict"):
-        own = dict(task.state_dict())
-    return {"own": own, "schedules": [_encodable(each) for each in schedules_of(task, optimizer)]}
+        of_task = dict(task.state_dict())
+    return {"own": of_task, "schedules": [_encodable(each) for each in schedules_of(task, optimizer)]}
 
 
 def restore_task(task: Task, optimizer: torch.optim.Optimizer, state: Mapping[str, Any] | None) -> list[str]:
     """Give a task back what `task_state` returned, after its new optimizer got its state.
+
+    `state` is None if the checkpoint has none. Then all schedules start anew.
 
     Returns:
         Notes for the user about what could not be restored, one line each.
@@ -89,9 +108,9 @@ def restore_task(task: Task, optimizer: torch.optim.Optimizer, state: Mapping[st
     return lost
 
 
-def state_of(kept: Any) -> Any:
-    """Return the state of a generator, or of an object with `state_dict`, in the types that a checkpoint holds."""
-    return kept.get_state() if isinstance(kept, torch.Generator) else _plain(kept.state_dict())
+def state_of(stateful: Any) -> Any:
+    """Return the state of a `torch.Generator` or an object with `state_dict`, in types that a checkpoint holds."""
+    return stateful.get_state() if isinstance(stateful, torch.Generator) else _plain(stateful.state_dict())
 
 
 def _plain(value: Any) -> Any:
@@ -103,14 +122,14 @@ def _plain(value: Any) -> Any:
     return value.item() if isinstance(value, np.generic) else value
 
 
-def load_into(kept: Any, state: Any) -> None:
+def load_into(stateful: Any, state: Any) -> None:
     """Give an object back what `state_of` returned."""
-    if isinstance(kept, torch.Generator):
-        kept.set_state(state)
+    if isinstance(stateful, torch.Generator):
+        stateful.set_state(state)
         return
     # A checkpoint turns a `Counter` into a dict, but `MultiStepLR` needs its milestones as a `Counter` again.
-    counted = {name for name in state if isinstance(getattr(kept, str(name), None), Counter)}
-    kept.load_state_dict({name: Counter(value) if name in counted else value for name, value in state.items()})
+    counted = {name for name in state if isinstance(getattr(stateful, str(name), None), Counter)}
+    stateful.load_state_dict({name: Counter(value) if name in counted else value for name, value in state.items()})
 
 
 def schedules_of(task: Task, optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
@@ -120,15 +139,16 @@ def schedules_of(task: Task, optimizer: torch.optim.Optimizer) -> list[LRSchedul
     them only in a hook of the optimizer. So the garbage collector is asked what refers to the optimizer.
     """
     candidates = list(vars(task).values())
-    # Both are signs of a schedule; without one, the search would cost a tenth of a second for nothing.
-    if hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer._optimizer_step_post_hooks:
+    # The search takes a tenth of a second. Skip it unless a schedule has wrapped `step`, or there is a hook.
+    may_have_schedule = hasattr(optimizer.step, "_wrapped_by_lr_sched") or optimizer._optimizer_step_post_hooks
+    if may_have_schedule:
         candidates += _objects_referring_to(optimizer)
     schedules = {id(each): each for each in candidates if _is_schedule(each, optimizer)}
     # A schedule such as `SequentialLR` saves the states of the schedules in it.
     nested = {id(inner) for schedule in schedules.values() for inner in getattr(schedule, "_schedulers", ())}
     outermost = [schedule for identity, schedule in schedules.items() if identity not in nested]
-    # The collector's order changes from process to process, but what the schedules were made with does not.
-    return sorted(outermost, key=_made_with)
+    # The collector's order changes from process to process, so sort the schedules by their settings.
+    return sorted(outermost, key=_sort_key)
 
 
 def _objects_referring_to(optimizer: torch.optim.Optimizer) -> list[Any]:
@@ -144,7 +164,7 @@ def _is_schedule(value: object, optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(value, LRScheduler) and getattr(value, "optimizer", None) is optimizer
 
 
-def _made_with(schedule: LRScheduler) -> tuple[str, str, str]:
+def _sort_key(schedule: LRScheduler) -> tuple[str, str, str]:
     """Return a schedule's class, first rates and settings, such as gamma. Nothing in it changes with the steps."""
     settings = [
         (name, value)
@@ -152,9 +172,6 @@ def _made_with(schedule: LRScheduler) -> tuple[str, str, str]:
         if isinstance(value, int | float | str) and not name.startswith("_") and name not in _CHANGING
     ]
     return type(schedule).__name__, str(getattr(schedule, "base_lrs", "")), str(sorted(settings))
-
-
-_CHANGING = {"last_epoch", "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
 
 
 def _encodable(schedule: LRScheduler) -> dict[str, Any] | None:

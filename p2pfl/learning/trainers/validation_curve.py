@@ -1,16 +1,18 @@
-"""What one member's held-out examples say about the averages that it has seen. No value here may leave the member.
+"""Tracks the loss of each round's averaged model on one member's held-out examples. No value may leave the member.
 
-Members differ in their shares of the classes, or in the mean of the target, so each would prefer another bias in the
-outputs. That must not look like a lie. So models are compared by their fitted loss: the loss with the bias that suits
-this member's examples. The plain loss is the ordinary one.
+Members stop a training early by losses that they report to each other, and any of them may lie. So `StoppingTrainer`
+calls `add` in each round. When the others want to stop, it checks their decision with `still_falls` and `rejects`.
 
-The curve answers two questions, each with a round of its own:
+Each model gets two losses. The *plain* loss is the ordinary one. The *fitted* loss is measured after adding a constant
+to each output, the *bias*, chosen to suit this member's examples. Members differ in their shares of the classes, or in
+the mean of the target. So an honest average can have a poor plain loss here, and the fitted loss forgives that.
 
-    which model to keep (`best`)    that of the lowest loss: the fitted one for classes, and the plain one otherwise
-    what to judge others against    the *reference*: the round of the lowest fitted loss
+Two of the recorded rounds matter:
 
-To tell a difference from chance, the examples are divided into blocks, and two models are compared block by block.
-`StoppingTrainer` calls `add` in each round, and asks `still_falls` and `rejects` when the others want to stop.
+* The *best* round has the model to keep. It has the lowest fitted loss in a classification, else the lowest plain loss.
+* The *reference* is what other models are compared with. It has the lowest fitted loss.
+
+To tell a difference from chance, the examples are divided into *blocks*, and two models are compared block by block.
 """
 
 import math
@@ -38,7 +40,7 @@ FITTED_MARGIN, PLAIN_MARGIN = 0.02, 1 / 3
 TIE = 1e-3
 """Fitted losses are equal within this share of the plain loss. With only one class, they are all nearly 0. A guess."""
 FITTING_STEPS = 10
-"""Of iterative scaling, which fits the bias of a classifier. A guess."""
+"""How many steps of iterative scaling fit the bias of a classifier. A guess."""
 FITTED, PLAIN = 0, 1
 """The rows of the two losses in what `ValidationCurve.measure` returns."""
 
@@ -61,14 +63,14 @@ class ValidationCurve:
         self._patience = patience
         self._checksum = zlib.crc32(targets.detach().double().numpy().tobytes())
         self._losses: dict[int, Tensor] = {}
-        """By round, as `measure` returns them: of the recent rounds, and the one or two that `_forget_old` keeps."""
+        """What `measure` returned, by round. Of the rounds that are no longer recent, at most two are kept."""
         self.best: Vector = np.empty(0, np.float32)
 
     def add(self, round: int, model: Vector, outputs: Tensor) -> None:
         """Record the model with which a round began, and its outputs for the held-out examples, [n, ...]."""
         losses = self.measure(outputs)
         self._losses[round] = losses
-        # The bias of a number is part of its error: a model that is off by a constant must not be kept.
+        # In a regression, a model that is off by a constant must not be kept, and only the plain loss shows that.
         kind = FITTED if are_classes(outputs, self._targets) else PLAIN
         best_round = self._with_lowest(kind, self._losses)
         above_best = (losses[kind] - self._losses[best_round][kind]).mean()
@@ -77,7 +79,7 @@ class ValidationCurve:
         self._forget_old(round, keep=best_round)
 
     def _forget_old(self, round: int, keep: int) -> None:
-        """Forget the rounds that are no longer recent, except `keep` and the reference among them."""
+        """Forget the rounds that are no longer recent, except `keep` and the one with the lowest fitted loss."""
         old_rounds = self._old_rounds(round)
         if not old_rounds:
             return
@@ -92,9 +94,9 @@ class ValidationCurve:
         reference = self._losses[self._reference_among(self._losses)]
         if _exceeds(losses, reference, FITTED, FITTED_MARGIN):
             return True
-        # The fitted loss does not show that a classifier has not even learned which classes are rare.
-        usual = torch.stack(list(self._losses.values())).mean(0)
-        return are_classes(outputs, self._targets) and _exceeds(losses, usual, PLAIN, PLAIN_MARGIN)
+        # A classifier with a far wrong bias passes that test. So also compare its plain loss with the recorded mean.
+        mean_losses = torch.stack(list(self._losses.values())).mean(0)
+        return are_classes(outputs, self._targets) and _exceeds(losses, mean_losses, PLAIN, PLAIN_MARGIN)
 
     def still_falls(self, round: int) -> bool:
         """Return whether a model of the last `patience` rounds is clearly better than all before."""
@@ -142,18 +144,18 @@ class ValidationCurve:
         task = self._task
         targets = self._targets
         count = max(1, min(BLOCKS, len(targets) // 2))
-        blocks = [slice(first, None, count) for first in range(count)]
-        rows = self._of_rows(outputs.double())
-        if rows is None:  # No bias can be fitted, so the task's loss stands for both.
+        blocks = [slice(first, None, count) for first in range(count)]  # each takes every count-th example
+        of_examples = self._losses_of_examples(outputs.double())
+        if of_examples is None:  # No bias can be fitted, so the task's loss stands for both.
             of_task = [float(task.loss(outputs[block], targets[block])) for block in blocks]
             losses = torch.tensor([of_task, of_task])
         else:
-            losses = torch.stack([rows[:, block].mean(1) for block in blocks], 1)
+            losses = torch.stack([of_examples[:, block].mean(1) for block in blocks], 1)
         if not losses.isfinite().all():  # Such a model is worse than any other.
             return torch.full((2, count), torch.finfo(torch.float32).max, dtype=torch.float64)
         return losses.double()
 
-    def _of_rows(self, outputs: Tensor) -> Tensor | None:
+    def _losses_of_examples(self, outputs: Tensor) -> Tensor | None:
         """Return both losses of each example, [2, n]; None unless the outputs are logits or estimate the targets."""
         targets = self._targets
         if are_classes(outputs, targets):

@@ -1,4 +1,10 @@
-"""A charter checked with the files it names: the task, the initial model and the topology. Needs torch."""
+"""Opens the charter of a training, and checks it against the files that it names. Needs torch.
+
+A *charter* is the members' agreement on a training. It is *in force* once all have signed it. It names the *task*, the
+Python class that defines the model and reads the data, and the file of the initial model, each with its hash.
+
+`open_federation` raises at the first fault. `task_faults` lists faults instead, also for a charter that is not signed.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -21,18 +27,24 @@ from p2pfl.node.disk.store import sha256_of
 
 @dataclass(frozen=True)
 class Federation:
-    """A charter in force, its loaded task, and the file of its initial model."""
+    """A charter in force, with what a peer needs to train under it.
+
+    Attributes:
+        charter: the charter.
+        task: the task as it was loaded from its file; `task.task` is the `Task` object itself.
+        model_path: the file of the initial model.
+    """
 
     charter: Charter
     task: LoadedTask
     model_path: Path
 
     def of_member(self, settings: Mapping[str, object]) -> "Federation":
-        """Return the federation with the task of a member with this `[data]` table; see `Task.for_member`."""
+        """Return a copy whose task is adapted to one member. `settings` is the table `[data]` of its `peer.toml`."""
         return self.with_task(task_of_member(self.task.task, self.charter, settings))
 
     def with_task(self, task: Task) -> "Federation":
-        """Return the federation with another form of its task."""
+        """Return a copy with another `Task` object."""
         return replace(self, task=replace(self.task, task=task))
 
 
@@ -74,6 +86,7 @@ def task_faults(path: Path, charter: Charter) -> list[str]:
 
 
 def _check_model_file(path: Path, charter: Charter) -> Path:
+    """Return the path of the initial model, after checking that the file has the charter's hash."""
     model_path = path.parent / charter.model.file
     actual = sha256_of(model_path, "the initial model")
     if actual != charter.model.sha256:
@@ -85,9 +98,12 @@ def _check_model_file(path: Path, charter: Charter) -> Path:
 
 
 def _check_model_fits(path: Path, charter: Charter, task: LoadedTask, model_path: Path) -> None:
+    """Check that the initial model loads into the task's model, and has the charter's number of parameters."""
     model = make_model(task.task)
     try:
         load_model(model_path, model)
+        # Tensors that training never changes are not sent, and do not count as parameters. Store them in the task,
+        # and mark them in the model, so that `layout` leaves them out.
         hold_constants(task.task, model, charter.model)
         mark(task.task, model)
     except InvalidConfig as error:

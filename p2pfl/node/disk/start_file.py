@@ -1,9 +1,14 @@
-"""The model with which a peer begins under a charter that continues an earlier one.
+"""Prepares the model with which a peer begins, when the members continue a training under a new charter.
 
-A peer brings two files along to the new run folder (`carry_over`), and makes a third (`write_start`):
+A *charter* is the members' signed agreement on a training, and each has a *run folder* for its files. An *average* is
+the result of a round, which all members have in common. It lacks the tensors that are never averaged: integers, and
+*personal* tensors, which some algorithms leave to each member. So a member's model is an average plus its own tensors.
 
-* `CARRIED_FILE` is its own last model. It stays with the member, for the tensors that are never averaged.
-* `OFFERED_FILE` is the charter's initial model with the tensors of its last average. Other members may get it. Equal
+`carry_over` brings two files along to the new run folder. Once the members have agreed on a model, `write_start`
+makes a third:
+
+* `CARRIED_FILE` is the member's own last model. It stays with the member, and supplies the tensors never averaged.
+* `OFFERED_FILE` is the charter's initial model, overwritten with the last average. Other members may get it. Equal
   averages give equal files, so members can compare hashes; also with release 0.1, if all tensors are averaged.
 * `START_FILE` is the model that the members agree on, with this member's own tensors from `CARRIED_FILE`.
 """
@@ -34,14 +39,14 @@ from p2pfl.node.disk.store import make_folder, replace_durably, sha256_of, store
 from p2pfl.node.disk.tensor_file import file_of_tensors, open_tensors, tensors_in
 
 NO_ROUNDS = -1
-"""The rounds of a `Start` that stands for no average."""
+"""The value of `Start.rounds` for a member that has no average."""
 BEFORE_FIRST_ROUND = -1
-"""In `CONTRIBUTORS_FILE`, the round of those who contributed under an earlier charter."""
+"""`CONTRIBUTORS_FILE` has the round of each member's first contribution. This one means an earlier charter."""
 
 
 @dataclass(frozen=True, order=True)
 class Start:
-    """An average that a member has.
+    """Identifies the average that a member could start from, so that members can compare theirs.
 
     Attributes:
         rounds: after how many rounds it had this average; `NO_ROUNDS` if it has none.
@@ -53,7 +58,7 @@ class Start:
 
 
 def start_in(path: Path | None) -> Start:
-    """Return what a file with an average holds; `Start()` if there is no such file."""
+    """Return the `Start` of a file with an average; one with `NO_ROUNDS` if there is no such file."""
     if path is None:
         return Start()
     rounds = metadata_in(path).get("rounds", "")
@@ -77,16 +82,30 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
     for name in (BEST_FILE, HELD_OUT_FILE):
         if (previous / name).exists():
             link(previous / name, following / name)
+    _carry_contributors(previous, following)
+    (following / START_FILE).unlink(missing_ok=True)
+    if initial is not None:
+        _write_offer(previous, following, initial)
+
+
+def _carry_contributors(previous: Path, following: Path) -> None:
+    """Bring along the names of the members that have contributed to the model, if they are on record."""
     with suppress(OSError, ValueError):
         names = json.loads((previous / CONTRIBUTORS_FILE).read_bytes())
         first_rounds = dict.fromkeys(names, BEFORE_FIRST_ROUND)
         replace_durably(following / CONTRIBUTORS_FILE, [json.dumps(first_rounds).encode()])
-    (following / START_FILE).unlink(missing_ok=True)
-    # Who has adopted no average under the earlier charter still has the one that it began with.
-    last = first_file(previous, AVERAGE_FILE, OFFERED_FILE)
-    if last is not None and initial is not None:
-        rounds = metadata_in(last).get("rounds", "0") if last.name == AVERAGE_FILE else "0"
-        write_over(initial, last, following / OFFERED_FILE, {"rounds": rounds})
+
+
+def _write_offer(previous: Path, following: Path, initial: Path) -> None:
+    """Write `OFFERED_FILE`, unless this member has never had an average."""
+    average = previous / AVERAGE_FILE
+    earlier_offer = previous / OFFERED_FILE
+    if average.exists():
+        rounds = metadata_in(average).get("rounds", "0")
+        write_over(initial, average, following / OFFERED_FILE, {"rounds": rounds})
+    elif earlier_offer.exists():
+        # This member finished no round under the earlier charter, so it offers the average that it began with.
+        write_over(initial, earlier_offer, following / OFFERED_FILE, {"rounds": "0"})
 
 
 def first_file(folder: Path, *names: str) -> Path | None:
@@ -95,7 +114,7 @@ def first_file(folder: Path, *names: str) -> Path | None:
 
 
 def write_start(charter: Charter, common: Path, run: Path) -> None:
-    """Write `START_FILE`: a model that other members may have too, with the tensors that this member never averages.
+    """Write `START_FILE` into the folder `run`: the agreed model `common`, with this member's own tensors in it.
 
     Raises:
         P2pflError: a file cannot be read or written.
@@ -119,18 +138,25 @@ def never_averaged(charter: Charter, model: Path) -> set[str]:
 def write_over(
     model: Path, average: Path, target: Path, metadata: dict[str, str], only: set[str] | None = None
 ) -> None:
-    """Write a model in which the tensors of another file, or `only` some, have taken the place of its own.
+    """Write a copy of a model in which tensors are replaced by those of the same name in another file.
+
+    Args:
+        model: the file to copy.
+        average: the file with the replacements; usually an average, but it may be any model.
+        target: the file to write. It may be one of the other two.
+        metadata: the metadata of the new file.
+        only: the names of the tensors to replace; by default all that `average` has.
 
     Raises:
         P2pflError: a file cannot be read or written, or the average has other tensors than the model.
     """
-    # What the model carries, such as its tokenizer, stays; see `p2pfl.learning.starting_point`.
-    carried = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")}
+    # Keep the files that are attached to the model as metadata, such as its tokenizer; see `learning.starting_point`.
+    attachments = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")}
     with open_tensors(model) as (model_file, originals), open_tensors(average) as (average_file, replacements):
         in_file_order = sorted(originals, key=lambda name: (originals[name].start, originals[name].end))
         sources = {name: (model_file, originals[name]) for name in in_file_order}
         names = replacements.keys() if only is None else replacements.keys() & only
-        # The tensors of `only` are personal, and a member's head may have a size of its own.
+        # Callers give `only` for personal tensors, such as a last layer, whose size may differ between members.
         may_change_shape = only is not None
         for name in names:
             tensor = replacements[name]
@@ -138,7 +164,7 @@ def write_over(
             if not (has_same_type and (may_change_shape or originals[name].shape == tensor.shape)):
                 raise InvalidConfig(f"{average}: has other tensors than {model}")
             sources[name] = average_file, tensor
-        replace_durably(target, file_of_tensors(sources, carried | metadata))
+        replace_durably(target, file_of_tensors(sources, attachments | metadata))
 
 
 def link(source: Path, target: Path) -> None:

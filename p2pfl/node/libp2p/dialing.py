@@ -1,6 +1,12 @@
-"""Connecting to members at the addresses they are known by, directly or through a relay.
+"""Connects to other members at their addresses, directly or through a relay. The transport in `host.py` uses it.
 
-Replaces libp2p's own way to dial, which remembers failed addresses and waits before it tries them again.
+A member may have several addresses. A `Race` (`p2pfl.node.network.racing`) tries them at nearly the same time, and
+keeps the first that works. For each address it calls back `Dialer.open`, and then `Dialer.shake_hands`.
+
+A *relay* is a peer that forwards connections to a member that cannot be dialed, such as one behind a firewall. That
+member keeps a *reservation* at the relay, and a forwarded connection is called a *circuit*.
+
+This replaces libp2p's own way to dial, which remembers failed addresses and waits before it tries them again.
 """
 
 import errno
@@ -31,8 +37,8 @@ RELAY_DEADLINE = Seconds(10.0)
 RENEW_EVERY = 20.0
 """Seconds between renewals of a reservation. After a restart of the relay, a member cannot be reached for this long. A
 guess."""
-GONE = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""Errors of a machine without an address of the family that it should dial."""
+NO_ROUTE_ERRNOS = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""The errors with which a socket says that this machine cannot reach an IP address at all."""
 
 
 class Dialer:
@@ -45,7 +51,7 @@ class Dialer:
         identity: this peer's id.
         roster: the members. Only these are dialed, and `relays`.
         relays: the relays that are not members.
-        needs: what a connection through a relay must carry.
+        needs: how many bytes and seconds a relay must allow for each circuit.
         is_connected: returns whether there is an authenticated connection to a peer.
     """
 
@@ -71,6 +77,7 @@ class Dialer:
         self._needs = needs
         self._is_connected = is_connected
         self._attempts: dict[PeerId, trio.Lock] = {}
+        """For each peer, a lock that is held while `connect` dials it."""
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout: Seconds) -> None:
         """Connect to a member, unless there is a connection; see `p2pfl.node.network.transport.Transport.connect`.
@@ -109,7 +116,14 @@ class Dialer:
         raise Unreachable(f"{peer} does not answer: {'; '.join(failures) or 'no address is known'}")
 
     async def probe(self, peer: PeerId, address: str, timeout: Seconds, *, keep: bool = False) -> None:
-        """Dial one address of a member, even if there is a connection; see `Libp2pTransport.probe`."""
+        """Test one address of a member by a new connection, even if there is one already. `p2pfl doctor` uses this.
+
+        The new connection is closed again, unless `keep` is set or it leads through a relay.
+
+        Raises:
+            Unreachable: nobody answered there as this member.
+            RemoteError: one side refused the other.
+        """
         if peer == self._identity or peer not in self._roster:
             raise Unreachable("is this peer itself, or not on the roster")
         try:
@@ -117,6 +131,7 @@ class Dialer:
         except InvalidConfig as error:
             raise Unreachable(str(error)) from error
         if parsed.relay and parsed.peer == self._identity:
+            # This peer is the relay. It cannot dial itself, but the address works if the member is connected to it.
             if not self._is_connected(peer):
                 raise Unreachable("leads through this peer, which has no connection to it")
             return
@@ -140,7 +155,7 @@ class Dialer:
         except Unreachable:
             raise
         except Exception as error:
-            if address.is_ip and not address.relay and errno_in(error) in GONE:
+            if address.is_ip and not address.relay and errno_in(error) in NO_ROUTE_ERRNOS:
                 raise _no_route(4 if address.kind == "ip4" else 6) from error
             raise Unreachable(explain(error)) from error
 
@@ -184,7 +199,7 @@ class Dialer:
 
 
 class _Ways:
-    """How a dialer connects to one member; see `p2pfl.node.network.racing.Ways`."""
+    """The steps that a `Race` calls to connect to one member; implements `p2pfl.node.network.racing.Ways`."""
 
     def __init__(self, dialer: Dialer, peer: PeerId) -> None:
         self._dialer = dialer
@@ -202,6 +217,10 @@ class _Ways:
 
 
 def _no_route(version: int) -> Unreachable:
+    """Return the error for an address of this IP version, 4 or 6, to which the machine has no route.
+
+    It is a `NoRoute` if the machine lacks that version altogether. Then the failure says nothing about the member.
+    """
     if own_addresses(version):
         return Unreachable(f"{NO_WAY} route to this address: is it a private one?")
     return NoRoute(f"{NO_WAY} IPv{version} connection")

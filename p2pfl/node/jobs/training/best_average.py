@@ -1,11 +1,15 @@
-"""Keeps the average that was best on a member's held-out data, and ends with it if that data rejects the last one.
+"""Protects a member from a ruined final model, by keeping the average that was best on its own held-out data.
 
-Among three to eight members no median and no norm check stops a liar, and one lie in the last round can ruin a model.
-This needs no message, so it holds under every charter. It finds no backdoor.
+In each round of a training, the members' models are averaged. Among three to eight members, neither a median nor a
+limit on updates stops a member that lies, and one lie in the last round can ruin the model. So a member ends with its
+best earlier average if its data rejects the last one. This needs no message. It finds no backdoor.
 
 To *judge* a model is to measure its losses on the held-out rows (see `p2pfl.learning.own_judgment`). The data *rejects*
 a model whose losses are clearly above those of the best one. A peer calls `OwnBest.see` during the rounds, and
 `OwnBest.choose` at their end.
+
+A training may continue an earlier job, or an earlier version of the members' agreement, the charter. The best model
+from there is *carried* over, and competes with the new averages.
 """
 
 import math
@@ -35,13 +39,16 @@ from p2pfl.node.jobs.training.ending import NOT_JUDGED, mark_unjudged
 from p2pfl.node.jobs.training.setup import Peer
 
 SPACING = 1.1
-"""By which factor the rounds of two judgments differ at least: each may cost a pass over the data, and a file."""
-SETTLED = 5
-"""From this round on, an average's bias is the federation's, and not that of the initial model."""
+"""After a judgment in round r, the next is after round `SPACING` * r. Each may cost a pass over the data."""
+BIAS_LEARNED_ROUNDS = 5
+"""After so many rounds, an average has learned the bias of its outputs, such as how frequent each class is. Only then
+may a later model be rejected for having a worse bias."""
 ALONE_PARAMETERS = 10**6
 ALONE_STEPS = 1000
 ALONE_SECONDS = 10.0
-"""These three are the most that a peer spends on a model of its own data alone. `p2pfl alone` has no such limits."""
+"""At the end, a peer trains a model on its own data alone, for comparison. These three limit the cost."""
+FROM_EARLIER_TRAINING = 0
+"""The value of `Chosen.earlier` for a model that was carried over."""
 
 REPLACED = (
     "this member's held-out data clearly rejects the last average, so its model is the average after {rounds} rounds"
@@ -58,8 +65,8 @@ class Chosen(NamedTuple):
 
     Attributes:
         model: float32 [size].
-        earlier: None for the last average. Else the rounds of the earlier one that replaces it; 0 if that is from an
-            earlier version or job.
+        earlier: None if the model is the last average. If an earlier average replaces that, the number of rounds after
+            which it was made, or `FROM_EARLIER_TRAINING`.
         warnings: for the operator.
     """
 
@@ -102,7 +109,8 @@ class OwnBest:
         with suppress(OSError, SafetensorError, ValueError, KeyError), safe_open(self._path, "pt") as file:
             about = file.metadata() or {}
             if file.get_slice("model").get_shape() == [peer.trainer.size]:
-                # That of the earlier version counts too. Else removing a liar would bring its last average back.
+                # A model from an earlier charter counts too. After a liar is removed, training may go on from the
+                # average that it has ruined, and only this model shows how bad that is.
                 if about["charter"] != peer.started.charter:
                     self._origin = _Origin.EARLIER_UNMEASURED
                 self._best_rounds = int(about["rounds"])
@@ -130,7 +138,10 @@ class OwnBest:
 
     @contextmanager
     def _noting_failure(self) -> Iterator[None]:
-        """Make a failure a warning, under terms by which no example may end a training."""
+        """Turn an error into a warning, if the charter hides failures; else let it pass.
+
+        Under differential privacy, a member that stops because of one bad example would tell the others about it.
+        """
         try:
             yield
         except Exception as error:
@@ -148,6 +159,7 @@ class OwnBest:
         self._best_losses = losses
         self._best_rounds = rounds
         self._origin = _Origin.THIS_TRAINING
+        # `Losses` has those of the model itself, and those of a blank model that knows nothing, as a yardstick.
         tensors = {"model": model, "own": losses.model.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
@@ -160,12 +172,13 @@ class OwnBest:
             is_carried = self._origin is not _Origin.THIS_TRAINING
             origin = " of an earlier version or job" if is_carried else ""
             warning = REPLACED.format(rounds=self._best_rounds, of=origin)
-            earlier = 0 if is_carried else self._best_rounds
+            earlier = FROM_EARLIER_TRAINING if is_carried else self._best_rounds
             chosen = Chosen(self._stored_best(), earlier, (warning,))
             losses = self._best_losses
         if not is_done or losses is None:
             return chosen
         alone = self._losses_alone()
+        # The model trained alone has a bias that suits this member's data, so ignore the bias in this comparison.
         if alone is not None and losses.are_clearly_above(alone, counts_bias=False):
             return chosen._replace(warnings=(*chosen.warnings, WORSE_THAN_ALONE))
         return chosen
@@ -185,11 +198,14 @@ class OwnBest:
     def _rejects(self, losses: Losses) -> bool:
         """Return whether these losses are clearly above those of the best model."""
         return self._best_losses is not None and losses.are_clearly_above(
-            self._best_losses, counts_bias=self._best_rounds >= SETTLED
+            self._best_losses, counts_bias=self._best_rounds >= BIAS_LEARNED_ROUNDS
         )
 
     def _losses(self, model: Vector, loss: float | None) -> Losses | None:
-        """Return a model's losses on the held-out rows. If the task gives none, use the mean `loss`; else None."""
+        """Return a model's losses on the held-out rows.
+
+        If the task has no loss for single rows, they are made from the mean `loss`. If that is None too, return None.
+        """
         peer = self._peer
         assign(peer.trainer.model, model)
         losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
@@ -225,7 +241,10 @@ class OwnBest:
 
 
 def judge_fetched(home: Home, signer: Signer | None = None) -> str:
-    """Judge a fetched model as a peer judges its last average, and write the verdict into it; return the warning.
+    """Judge the final model that a member has fetched from the others, because it missed the end of the training.
+
+    The model is treated like a last average: its file may get a warning, and the best average in its place. Returns
+    that warning, or an empty text.
 
     A failure is a warning too: the member has the others' result, whatever has become of its data.
     """

@@ -1,8 +1,14 @@
-"""Finds a member's value, before the training begins. Needs torch.
+"""Estimates what a member's data is worth to a training, its *value*, before the training begins. Needs torch.
 
-Each member trains a model on its own rows alone. Then all compute the *basis* in masked sums: the hashes of these
-models, and the pooled products of their held-out rows. Each makes up rows from those products. Its *value* is how much
-better than guessing its own model is on them.
+1. Each member trains a model on its own rows alone.
+2. The members compute two masked sums, which show only the totals. The first gives all of them the hash of each model.
+   The second adds up the products of all pairs of columns over their held-out rows, from which means and covariances
+   follow. The hashes and the products together are the *basis*.
+3. Each member draws the same synthetic test set with these means and covariances. Its value is how much better than
+   guessing its own model does on that set.
+
+A member notes its progress in its *record*, a file in the job's folder, so that a restart skips what is done.
+docs/design/contributions.md gives the reasons for this method.
 """
 
 import hashlib
@@ -61,7 +67,7 @@ def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) 
 
 
 def value_of(task: Task, model_file: Path, basis: dict[str, object]) -> float:
-    """Return the value of a model on the rows that are made up from the pooled sums. Auditors call this, too."""
+    """Return the value of a model on the synthetic test set of a basis. Auditors call this, too."""
     inputs, targets = made_up_rows(np.array(basis["products"], float), len(task.classes))
     model = make_model(task)
     load_model(model_file, model)
@@ -70,7 +76,7 @@ def value_of(task: Task, model_file: Path, basis: dict[str, object]) -> float:
     return round(max(0.0, above_chance(outputs, targets)), 6)
 
 
-def _digest(data: Data) -> str:
+def _held_out_digest(data: Data) -> str:
     return hashlib.sha256(data.test.inputs.numpy().tobytes() + data.test.targets.numpy().tobytes()).hexdigest()
 
 
@@ -91,7 +97,8 @@ def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime)
     with privately():
         save_model(job.folder / FOLDER / MODEL_FILE, model, {"member": job.member})
     metrics = Trainer(task, data, local_steps=1, batch_size=terms.batch_size, clip_norm=0.0, seed=0).evaluate(vector)
-    note(job.folder, alone={key: each for key, each in metrics.items() if math.isfinite(each)}, rows=_digest(data))
+    finite_metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    note(job.folder, alone=finite_metrics, rows=_held_out_digest(data))
 
 
 def _agree_on_basis(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime, min_rows: int) -> None:
@@ -99,24 +106,32 @@ def _agree_on_basis(job: OwnJob[Charter], task: Task, data: Data, runtime: Runti
     charter = job.charter
     record = read_record(job.folder)
     folder = job.folder / FOLDER
-    if record.rows != _digest(data):
+    if record.rows != _held_out_digest(data):
+        # After a restart, the others could subtract the earlier sum from the new one, and see the changed rows.
         raise RoundFailed("the rows have changed since the job began, and two sums would show the change")
     if record.starts >= MAX_STARTS:
         raise RoundFailed(f"the sum has started {MAX_STARTS} times")
     note(job.folder, starts=record.starts + 1)
     inputs = data.test.inputs.double().numpy()
     targets = data.test.targets.numpy()
-    basis = partial(_basis, job, sha256_of(folder / MODEL_FILE, "the own model"), inputs, targets, len(task.classes))
-    names = dict(zip(charter.roster(), charter.names(), strict=True))
-    me = charter.names().index(job.member)
-    party = Party(charter.hash(), charter.roster()[me], names, min_rows, record.starts, 16 * inputs.nbytes)
+    model_sha256 = sha256_of(folder / MODEL_FILE, "the own model")
+    compute_basis = partial(_basis, job, model_sha256, inputs, targets, len(task.classes))
+    party = Party(
+        charter=charter.hash(),
+        me=charter.roster()[charter.names().index(job.member)],
+        names=dict(zip(charter.roster(), charter.names(), strict=True)),
+        min_rows=min_rows,
+        start=record.starts,
+        table_bytes=16 * inputs.nbytes,  # only decides whether the sums are computed in a thread
+    )
+    # The protocol of studies runs any generator of masked sums, and ends when all members agree on what it returns.
     machine = StudyMachine(
-        party, suite(charter.security.suite), basis, os.urandom, endings_in(folder), runtime.progress
+        party, suite(charter.security.suite), compute_basis, os.urandom, endings_in(folder), runtime.progress
     )
     runtime.progress("waits for the other members")
-    # On lanes of its own: members that are done here already begin to train.
-    apart = replace(runtime, transport=runtime.second_transport or runtime.transport)
-    run_machine(job, apart, machine, lambda ending: keep_ending(folder, ending))
+    # Use separate connections, because members that are done here already begin to train on the usual ones.
+    separate_runtime = replace(runtime, transport=runtime.second_transport or runtime.transport)
+    run_machine(job, separate_runtime, machine, lambda ending: keep_ending(folder, ending))
     if machine.agreed is None:
         raise RoundFailed("the members have not agreed on the sum")
     if why := json.loads(machine.agreed.answer).get("no_answer"):
@@ -132,11 +147,11 @@ def _basis(
     classes: int,
     member: StudyMember,
 ) -> Sums[bytes]:
-    """Ask for the masked sums of the basis, as a study does; return the basis as JSON.
+    """Compute the basis, and return it as JSON. Each `yield` gives this member's part of a sum, and gets the total.
 
     `inputs`, [rows, width], and `targets`, [rows], are this member's held-out rows.
     """
-    # The hashes come first. A free rider could else train on the made-up rows.
+    # The hashes come first, and fix the models. Else a member without data could train on the synthetic test set.
     # Each member puts its hash into a row of its own, so the sum has all hashes: uint64 [members, 4].
     own_hash = np.frombuffer(bytes.fromhex(model_sha256), "<u8")
     table = np.zeros((member.members, len(own_hash)), np.uint64)
@@ -145,6 +160,6 @@ def _basis(
     models = {name: row.astype("<u8").tobytes().hex() for name, row in zip(job.charter.names(), hashes, strict=True)}
     try:
         products = yield from pooled_products(member, inputs, targets, classes)
-    except NoAnswer as error:  # All members find it, and end in the usual way.
+    except NoAnswer as error:  # All members get the same error, so they can agree on it as their answer.
         return json.dumps({"no_answer": str(error)}).encode()
     return json.dumps({"format": 1, "job": job.id, "models": models, "products": products.tolist()}).encode()
