@@ -1,6 +1,8 @@
-"""The elliptic curve of each suite, for matching and for base transfers: secp256k1, or SM2 under the suite `gm`.
+"""The elliptic curve of each suite, secp256k1, or SM2 under the Chinese cipher suite `gm`.
 
-Both have prime order, so every point of the curve is in the group. The libraries multiply in variable time.
+It serves private matching of ids, and the oblivious transfers from which all further ones are extended.
+
+Both curves have prime order, so every point of the curve is in the group. The libraries multiply in variable time.
 """
 
 from collections.abc import Callable
@@ -16,9 +18,10 @@ from p2pfl.core.errors import Malformed
 from p2pfl.crypto import sm2
 
 POINT_BYTES = 65
-"""A point on the wire: 4, x and y. Half the size would cost a square root, which takes longer than sending y."""
+"""A point is sent uncompressed (SEC 1): the byte 0x04, then x and y with 32 bytes each. The compressed form, the byte
+0x02 and x, would cost the receiver a square root, which takes longer than sending y."""
 Times = Callable[[bytes], bytes | None]
-"""Multiplies a point, given as on the wire or as 2 and its x. Returns None for what is not on the curve."""
+"""Multiplies a point in either form by a fixed scalar. Returns it uncompressed, or None if it is not on the curve."""
 
 
 @dataclass(frozen=True)

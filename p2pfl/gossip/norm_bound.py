@@ -46,9 +46,9 @@ class NormBound:
         has_statistics: whether the first average brings statistics of the members' tables, each between -1 and 1.
         local_steps: the steps of a round, if the charter has no C, so that `OwnSteps` measures one; else 0.
         has_tracker: whether the second half of a vector is the tracker of gradient tracking. The algorithm's
-        corrections
-            would keep a false one for ever.
-        statistics: where buffers have places of their own, and so a bound of their own; None if none has.
+            corrections would keep a false one for ever.
+        statistics: where the vector holds values that are measured and not trained, which have a bound of their own;
+            None if nowhere. They are the tables' statistics if `has_statistics`, and else `running` ones.
     """
 
     step: float
@@ -60,7 +60,7 @@ class NormBound:
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":
-        """Return a charter's bound, given the attributes before noise and rounding; None if the step is 0."""
+        """Return a charter's bound, for a `step` C that does not yet allow for noise and rounding; None if it is 0."""
         return cls._with_errors(charter, step, values) if step else None
 
     @classmethod
@@ -83,7 +83,8 @@ class NormBound:
         if averaging.masks == "on":
             members = min(len(charter.members), MAX_GROUP)
             deviation = 0.0 if noise is None else noise.deviation
-            # The value of the lowest bit, in words of 32 bits for models or of 16 bits for changes.
+            # Masked sums are in fixed point, with 32 bits for models or 16 bits for changes. `word` is the value of
+            # their lowest bit. Dividing by the smallest weight, in units of 1 / WEIGHT_ONE, enlarges that error.
             word = max(averaging.clip / 2**31, (averaging.max_change or 0.0) / 2**15) * members
             rounding = word * WEIGHT_ONE / min_weight(averaging)
             error = rounding + deviation / math.sqrt(min_survivors(charter))  # in one value of an average

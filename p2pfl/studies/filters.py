@@ -98,7 +98,7 @@ def _read_condition(tokens: Tokens, depth: int) -> Condition:
 
 
 def _read_list(tokens: Tokens) -> list[str]:
-    tokens.take("c")
+    tokens.take("c")  # Optional, as users of R write `region %in% c('north', 'east')`.
     tokens.expect(r"\(", "a list such as ('a', 'b')")
     constants = [_read_constant(tokens)]
     while tokens.take(","):
@@ -124,8 +124,8 @@ def columns_in(condition: Condition) -> Iterator[str]:
 def matches(condition: Condition, rows: Rows, *, is_strict: bool = True) -> Array:
     """Return which rows meet a condition, bool [rows]. A row without a value meets no comparison of that column.
 
-    A value that its category does not list has no size. If `is_strict`, it is an error to compare it by size. If not,
-    it counts as missing there, and so no row can cause an error.
+    A category whose levels are numbers can be compared by < and >, except for values that the study does not list as
+    levels. If `is_strict`, such a value is an error. If not, it counts as missing, and so no row can cause an error.
 
     Raises:
         InvalidConfig: a constant does not fit its column.
@@ -141,6 +141,8 @@ def matches(condition: Condition, rows: Rows, *, is_strict: bool = True) -> Arra
 
 def rows_by_alternative(condition: Condition, rows: Rows, is_open: Array | bool = True) -> list[int]:
     """Return for each alternative in a filter how many rows it adds to the alternatives before it.
+
+    A study refuses `A or B` if B adds few rows, since subtracting the answer for A alone would reveal them.
 
     Args:
         condition: the filter, or a part of it.
@@ -169,6 +171,7 @@ def _compared(comparison: Comparison, rows: Rows, *, is_strict: bool) -> Array:
         if not any(is_named):
             listed = ", ".join(column.listed_levels[:10])
             raise InvalidConfig(f"the filter: {column.name!r} has no value {constant!r}, but {listed}; see --levels")
+        # `recoded` gives 1 for the rows whose level is the constant, and 0 for the others.
         return np.asarray(compare(column.recoded(is_named), 1) & has_value)
     if math.isnan(numeral(constant)):
         raise InvalidConfig(f"the filter: compare {column.name!r} by {sign} with a number, not {constant!r}")

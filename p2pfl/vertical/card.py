@@ -2,6 +2,10 @@
 
 A person's score is the base, plus the points of the person's bin in each column, plus each partner's points. Points are
 relative to the average person in training, so a negative one is a reason against the applicant.
+
+The model is a weighted sum of *inputs*, which are indicators. One of the kind `from` is 1 if a number is at least
+`input.at`, and one of the kind `level` is 1 if a category has the level at that position. The card finds a bin's points
+by applying the column's inputs to one value in the bin. The label holder has a `Model`, and a partner has a `Part`.
 """
 
 import math
@@ -85,7 +89,7 @@ def card_of(part: Model | Part, terms: VerticalTerms) -> Card | None:
         bins = _levels(of_column, column) if column.values else _ranges(of_column, column)
         for label, value in [*bins, (MISSING, math.nan)]:
             effect = of_column.of(np.array([[value]])).item()
-            lines.append(CardLine(name, label, 0.0 - scale.lost(effect)))
+            lines.append(CardLine(name, label, 0.0 - scale.lost(effect)))  # Plain negation could give -0.0.
     return Card(tuple(lines), scale, tuple(part.widths) if isinstance(part, Model) else ())
 
 
@@ -99,6 +103,7 @@ def _only_column(model: Linear, column: int) -> Linear:
 def _levels(model: Linear, terms: ColumnTerms) -> Iterator[tuple[str, float]]:
     """Yield the name and the position of each level that has an input, and then one position for all others."""
     names = terms.values or ()
+    # The position after the last name stands for all levels that are rare or new.
     with_input = {int(input.at) for input in model.inputs if input.kind == "level"}
     for position in sorted(with_input):
         yield (names[position] if position < len(names) else "(rare or new)"), position

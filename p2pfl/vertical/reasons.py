@@ -4,8 +4,11 @@ An *effect* is how far one column or partner moves a row's margin from that of a
 is the log odds of the predicted class, or the predicted number. A partner counts as a whole, because the label holder
 has only its total. If it has agreed to more, its strongest columns follow its name: `shop: returns, late`.
 
-Under shared leaves, nobody can split the joint trees by column. So the label holder's columns have their effects in the
-trees that it has grown alone, and what a turn adds to those is one reason: `joint trees with shop`.
+If the joint trees' leaves stay secret-shared, nobody can split them by column. So the label holder's columns have their
+effects in the trees that it has grown alone, and all trees with one partner are one reason: `joint trees with shop`.
+
+`x` is the label holder's columns, [columns, rows]. `given` has each partner's scores, or its answers to the trees'
+splits, [scores or answers, rows]; it is None for the model without partners. `Model.widths` says how many each gives.
 """
 
 from collections.abc import Mapping, Sequence
@@ -81,9 +84,9 @@ def _effects(model: Model, x: Array, given: Mapping[str, Array] | None) -> Array
 
 
 def _with_named_columns(model: Model, partner: str, given: Array) -> str:
-    """Return a partner's name, with the columns that it has named in its `Part.of` for one person."""
+    """Return a partner's name, with the columns that raise one person's score most, as the partner has told them."""
     columns = model.named_columns[partner]
-    _, code = given
+    _, code = given  # After the score comes one number that encodes the positions of these columns.
     named = ", ".join(columns[place] for place in columns_in_code(code) if place < len(columns))
     return f"{partner}: {named}" if named else partner
 

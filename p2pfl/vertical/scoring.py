@@ -2,6 +2,13 @@
 
 A partner learns how many people are scored, and not who. docs/design/matching.md has the argument. If leaves are
 shared, the values are encrypted, and `shared_scoring.py` turns them into scores.
+
+The table (`crypto/tag_table.py`) is an array of *cells* that look random. A person's *tag*, a hash of the id under the
+partner's key, picks some cells, which give that person's 64-bit *words*. The first word is 0, and the others hold a
+*record*: the partner's score, or its answers to the trees' splits. A stranger's tag gives random words, so the first
+word shows whether the partner knows the person. Under shared leaves, a record holds encrypted *entries* of answers.
+
+A partner calls `scoring_table`. The label holder calls `score`, whose `Lookup` obtains tags and reads the table.
 """
 
 import math
@@ -57,7 +64,7 @@ class Answers(NamedTuple):
 
     Attributes:
         is_known: whether the partner knows each, bool [rows].
-        given: its `Part.of`, [scores or questions, rows]. That means nothing for those whom it does not know.
+        given: its scores or answers, [scores or questions, rows]. They mean nothing for those whom it does not know.
     """
 
     is_known: Array
@@ -104,8 +111,9 @@ def scoring_table(
     # A new key for each table. Under the old one, earlier look-ups would read the new values without being counted.
     salt, secret = entropy(SALT_BYTES), entropy(Key.SECRET_BYTES)
     encrypted = _records(suite, salt, part, people.x, entropy)
-    data = np.ascontiguousarray(encrypted.records).view(np.uint8)  # It follows the first word, which stays 0.
+    data = np.ascontiguousarray(encrypted.records).view(np.uint8)  # [rows, bytes of a record]
     values = np.zeros((len(people.ids), part.words), "<u8")
+    # Each record goes to its person's line, after the first word, which stays 0.
     values.view(np.uint8)[people.id_of_row, WORD_BYTES : WORD_BYTES + data.shape[1]] = data
 
     key = Key(suite, salt, secret, multiplier)
@@ -120,7 +128,7 @@ def scoring_table(
 
 def _records(suite: Suite, salt: bytes, part: Part, x: Array, entropy: Entropy) -> EncryptedAnswers:
     """Return each row's record for the table. Only under shared leaves is it encrypted, and comes with keys."""
-    if part.turn is not None:
+    if part.turn is not None:  # the partner's part of trees with shared leaves
         return encrypt_answers(suite, salt, part.turn, x, entropy)
     given = part.of(x).T
     records = np.packbits(given, 1) if part.score is None else given.astype("<f8")  # A bit for an answer, or a score.

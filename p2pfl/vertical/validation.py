@@ -1,7 +1,10 @@
 """Measures the label holder's model on rows with known targets: its predictions, and how much it needs each column.
 
-The rows are the job's held-out ones, or those of a later file. Each comes with what the partners gave for its person,
-so nothing here asks a partner.
+The rows are the job's held-out ones, or those of a later file. Each comes with the partners' scores or answers for
+its person, so nothing here asks a partner. `models.py` explains these, margins, and the three kinds of joint model.
+
+A column's importance is measured by permutation: shuffle its cells among the rows, predict again, and see how far the
+metric falls. `shuffled_columns` gives the function for that, for each column.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,7 +27,7 @@ class KnownRows:
 
     Attributes:
         x: the label holder's columns, [columns, rows].
-        given: each partner's `Part.of`, [scores or questions, rows]; empty for a model without partners.
+        given: by partner, its scores or its answers to the trees' splits, [scores or splits, rows]; empty if none.
         y: the targets, [rows]: numbers, or 1 for the predicted class and else 0.
         weights: the sample weights, [rows].
     """
@@ -53,11 +56,11 @@ class KnownRows:
 
 
 Shuffled = Callable[[Array], Array]
-"""Returns a model's predictions when one column's cells are put into an order, int [rows]."""
+"""Returns a model's predictions after one column's cells are reordered by the given permutation, int [rows]."""
 
 
 def shuffled_columns(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
-    """Yield the name of each column of the label holder, then of each partner, with what predicts without it."""
+    """Yield the name of each column of the label holder, then of each partner, with its `Shuffled` function."""
     part = model.together or model.alone
     if isinstance(part, SharedTrees):
         yield from _shuffled_under_shared_leaves(model, rows)
@@ -65,7 +68,7 @@ def shuffled_columns(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuff
     if isinstance(part, Trees):
         for place, name in enumerate(model.columns):
             yield name, partial(_with_shuffled_column, model, rows, place)
-    else:  # A sum needs no new pass over all columns.
+    else:  # A linear model needs no new pass over all columns: only the shuffled term of its sum changes.
         margins = joint_margins(part, rows.x, list(rows.given.values()))
         for name, effects in zip(model.columns, column_effects(part, rows.x), strict=True):
             yield name, partial(_with_shuffled_effects, model, margins, effects)
@@ -76,14 +79,14 @@ def shuffled_columns(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuff
 def _shuffled_under_shared_leaves(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
     """Shuffle a column only in the trees that were grown alone: the joint ones would need the partners."""
     additions = model.additions(rows.x, rows.given)
-    of_turns = np.sum(list(additions.values()), axis=0)
+    of_joint_trees = np.sum(list(additions.values()), axis=0)
 
     def with_shuffled_column(place: int, order: Array) -> Array:
-        return model.from_margins(model.alone.of(_shuffled(rows.x, place, order)) + of_turns)
+        return model.from_margins(model.alone.of(_shuffled(rows.x, place, order)) + of_joint_trees)
 
     for place, name in enumerate(model.columns):
         yield name, partial(with_shuffled_column, place)
-    margins = model.alone.of(rows.x) + of_turns
+    margins = model.alone.of(rows.x) + of_joint_trees
     for partner, addition in additions.items():
         yield model.name_of_score(partner), partial(_with_shuffled_effects, model, margins, addition)
 

@@ -1,7 +1,8 @@
 """Which draft may follow the charter in force, and what members say about such a draft.
 
-A draft has no field for who proposed it, and peers of release 0.1 refuse unknown fields. So members sign their
-`DraftResponse` apart from the draft, and pass it on beside it.
+The *charter* is the contract that all members have signed, and a *draft* is a proposed next version of it. A draft has
+no field for who proposed it, and peers of release 0.1 refuse unknown fields. So members sign their `DraftResponse`
+apart from the draft, and pass it on beside it.
 """
 
 import hashlib
@@ -33,7 +34,7 @@ class DraftResponse(NamedTuple):
 
 
 def continues(draft: BaseCharter, present: BaseCharter) -> bool:
-    """Return whether a draft is a later version of a charter, for the same task and initial model or for none."""
+    """Return whether a draft is a later version of a charter, with the same name, task and model (if it has any)."""
     return (
         draft.continues == present.hash().hex()
         and all(getattr(draft, key, None) == getattr(present, key, None) for key in ("name", "task", "model"))
@@ -57,8 +58,8 @@ def draft_id(draft: BaseCharter, kept: Collection[str]) -> bytes:
 
     Args:
         draft: any copy of it.
-        kept: its `kept_keys` when it was proposed. Without them in the name, a member could block a draft with a copy
-            that has other keys.
+        kept: its `kept_keys` when it was proposed. They are hashed in place of the members, whose entries change as
+            they join. Without them, a member could block a draft with a copy that has the same id but other keys.
     """
     return hashlib.sha256(canonical(["p2pfl/draft/1", draft.terms() | {"members": sorted(kept)}])).digest()
 

@@ -1,11 +1,17 @@
 """Proof that a session released an average, so that members can pass it on without being trusted.
 
-The average is the sum over the *survivors*, and is made in chunks. The signed sum of a chunk is its *result*. T is
+A *session* is one group's attempt to average in a round. Its *enrollment* is the signed list of its members. They vote
+on the *survivors*, whose vectors go into the sum, and T equal votes are a *certificate*.
+
+The sum is made in chunks, each by the members that *hold* that chunk. The signed sum of a chunk is its *result*. T is
 three quarters of the members; see `rules.threshold`.
 
 The proof has enough votes for the same survivors, and a signed result of every chunk. With `averaging.protection`,
 more members than may collude have also signed that they adopted these results. After training, a *base* (last average)
 that the members have in common is released without a sum. Then T signatures that they adopted it are the whole proof.
+
+A sender collects the proof with `proof_of`, and a member that catches up checks it with `verified_release`. A comment
+above a check names the attack that it prevents.
 """
 
 import hashlib
@@ -71,7 +77,7 @@ class Released:
 
     @property
     def results(self) -> bytes:
-        """What members sign that have adopted this; see `Adopted`."""
+        """The digest that a member signs in `Adopted` when it takes this average as its model."""
         return results_digest(self.digests) if self.digests else NO_RESULTS
 
     def is_as(self, other: "Released") -> bool:
@@ -131,6 +137,7 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
     terms = enrolled.terms
     votes = statements.signed(SecondVote if certificate.is_second else Vote, enrolled.id)
     enrollments = statements.signed(Enrollment, enrolled.attempt).values()
+    # One attempt can have rival enrollments. The proof needs one that describes this very session.
     of_session = [
         each
         for each in enrollments

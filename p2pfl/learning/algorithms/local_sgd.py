@@ -1,6 +1,9 @@
 """Local steps followed by averaging: the basic algorithm, and a variant that limits how far local steps drift.
 
 In formulas, x are the peers' models, and W is the mixing matrix: W x gives each peer a weighted mean of its neighbors.
+
+In a round, an engine calls `propose` for the local steps, averages the requested vectors, and passes the averages to
+`apply`. A peer has a *missed round* if it gets no average; each class says what then becomes of its state.
 """
 
 from dataclasses import dataclass
@@ -19,8 +22,8 @@ class LocalSgd(Algorithm):
     """x becomes W (x after the local steps).
 
     With one step per round this is D-PSGD, with the step before the averaging. With more steps it is local SGD, with
-    exact averages FedAvg, and with momentum DFedAvgM. On the random graphs of EL-Oracle or EL-Local it is epidemic
-    learning (de Vos et al. 2023, arXiv 2310.01972).
+    exact averages FedAvg, and with momentum DFedAvgM. On the random graphs of de Vos et al. (2023, arXiv
+    2310.01972) it is their epidemic learning.
 
     Differences between peers move its fixed point. For the losses f_i = |x - b_i|^2 / 2 and one step per round of
     learning rate g it is [I - (1 - g) W]^-1 g W b. Its mean is exact, and the peers' deviation from the mean grows with
@@ -47,7 +50,8 @@ class LocalSgd(Algorithm):
 
     def __post_init__(self) -> None:
         fraction("beta", self.beta)
-        object.__setattr__(self, "plain", self.beta > 0.0)  # Momentum on top of the task's optimizer needs plain SGD.
+        # `Algorithm.plain` demands plain SGD in place of the task's own optimizer, since we add the momentum ourselves.
+        object.__setattr__(self, "plain", self.beta > 0.0)
 
     def init(self, x: Tensor, space: Space) -> State:
         """Start without momentum."""

@@ -1,7 +1,8 @@
 """The terms of a training that adds noise for each row: what `--epsilon` stands for in every command.
 
 The noise follows from the terms alone, so what a training costs of a budget depends on nobody's rows. Functions here
-take the tables of a charter as plain values, before they are validated as a whole. This module loads no torch.
+take the *tables* of a charter: its TOML sections, such as `[training]`, as nested dicts that are not yet validated.
+`[privacy.examples]` has the settings of DP-SGD, where an *example* is one row. This module loads no torch.
 """
 
 import math
@@ -175,6 +176,7 @@ def plain_training(charter: Charter) -> TrainingTerms:
     """
     if not charter.hides_examples:
         return charter.training
+    # A setting that differs from the default for noise was chosen by a person, and stays. The others are reset.
     chosen = {key for key, value in TRAINING.items() if getattr(charter.training, key) != value}
     usual = {key: value for key, value in _usual_training(charter).items() if key not in chosen}
     if charter.training.rounds > MAX_WITH_PATIENCE:

@@ -1,5 +1,8 @@
 """The processes of a standing peer: how it starts one, and what runs in it.
 
+The *standing peer* is the long-running `p2pfl serve` of a member. It calls `run_process` for each piece of `Work`, and
+the child process runs `main`. Members record proposals, approvals and ends of jobs in a shared *ledger*.
+
     python -m p2pfl.node.consortium.process WORK CONFIG JOB
 
 The keys come through standard input, which then stays open: when it ends, the standing peer is gone. Such a process
@@ -137,7 +140,7 @@ def _work_on_job(work: Work, file: LedgerFile, job: str, folder: JobFolder, sign
     own = job_in_force(file, file.find(job))
     kind = kind_named(own.kind)
     transport = JobTransport(file.home, own.charter)
-    second_transport = JobTransport(file.home, own.charter, "second/")
+    second_transport = JobTransport(file.home, own.charter, "second/")  # for a job with two protocols in a row
     runtime = Runtime(transport, signer, folder.progress, second_transport, partial(_dropped_out, file, job))
     with exclusive(folder.path, "the job's last process is still ending"):
         if work is Work.RUN:
@@ -174,7 +177,7 @@ def _line_for(error: Exception) -> str:
 
 
 def adopt() -> Signer:
-    """Read the keys, and end this process together with the standing peer."""
+    """Make this process a child of the standing peer: read the keys that it sends, and exit as soon as it is gone."""
     pipe = os.fdopen(os.dup(0), "rb", buffering=0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # so that nothing else reads the pipe as standard input
     keys = pipe.readline()
@@ -198,7 +201,7 @@ def _fetched_result(file: LedgerFile, job: OwnJob[Any]) -> Result:
     """Return the result in the job's folder, with the rounds that the ledger names for it."""
     kind = kind_named(job.kind)
     digest = kind.digest_of(job.folder / str(kind.shared_result))
-    ends = file.find(job.id).firsts(End).values()
+    ends = file.find(job.id).firsts(End).values()  # each member's entry on how the job ended for it
     return Result(digest, next(end.rounds for end in ends if end.result == digest))
 
 

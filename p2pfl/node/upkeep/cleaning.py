@@ -3,6 +3,9 @@
 `p2pfl clean` and the retention time use it. It removes only what `REMOVED` names, and the proposal's files other than
 terms and code. So the ledger stays, and all that a guard or a budget remembers of a job. So does the evidence of a
 member's contribution, by which members pay each other.
+
+The *ledger* is the members' shared log of signed entries about jobs, such as `End` and `Refuse`. `job.firsts(End)` has
+the earliest such entry of each member, by name. `all_leftovers` lists what could go, and `remove` deletes it.
 """
 
 import shutil
@@ -86,7 +89,8 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             needed_for = "its model still scores; `p2pfl refuse` ends that"
         elif is_held(folder.path):
             needed_for = "a process of it still runs"
-        elif is_recent and duty(file.ledger, job, file.me, now) is not None:  # A late signature can still start it.
+        elif is_recent and duty(file.ledger, job, file.me, now) is not None:
+            # The peer still has a step to take, and while approvals are valid, a late signature can start the job.
             needed_for = "`p2pfl serve` has yet to end it"
         elif job.id in continued:
             needed_for = "an open job continues it"

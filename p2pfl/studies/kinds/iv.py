@@ -1,4 +1,11 @@
-"""The study "iv": weights of evidence and information values. `binning.py` finds the bins."""
+"""The study "iv": weights of evidence and information values. `binning.py` finds the bins.
+
+Credit scoring ranks columns by their information value (IV). A bin's weight of evidence (WoE) compares its share of
+the rows without the event with its share of those with it, and the IV is a weighted sum of a column's WoE.
+
+A *small cell* is a count of so few rows that it would expose them. Its bin is joined with another one, and if that
+loses too much, the IV is hidden. Methods that return `Sums` are generators, which yield to sum over all members.
+"""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -120,7 +127,7 @@ def _notes_on_losses(binnings: Mapping[str, Binning]) -> list[str]:
     if joined := ", ".join(name for name, each in binnings.items() if each.has_joined and not each.is_hidden):
         notes.append(f"In {joined}, small cells have joined those with the nearest rate, which lowers the IV.")
     for name, each in binnings.items():
-        if each.free_value is not None:
+        if each.free_value is not None:  # the IV before the bins were made monotone, if that is clearly higher
             notes.append(
                 f"The rate of events rises and falls with {name}, so monotone bins lose information. "
                 f"With --not-monotone {name} its IV is {each.free_value:.3f}."

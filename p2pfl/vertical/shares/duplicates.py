@@ -1,7 +1,15 @@
 """Moves shared values between people and the label holder's rows, of which a person may have several.
 
 The partner learns the number of rows, and not whose they are. The label holder sorts its rows by person. Then row i
-belongs to person i - g, where its *lag* g counts the rows up to i that repeat a person.
+belongs to person i - g, where its *lag* g counts the rows up to i that repeat a person. For example:
+
+    row i     0 1 2 3 4
+    person    0 0 1 2 2
+    lag g     0 1 1 1 2
+
+For the people's values [a, b, c], `spread` gives the rows [a, a, b, c, c]. It starts from [a, b, c, 0, 0]. The step for
+bit 1 copies c two positions on, and that for bit 0 copies a, b and c one position on. `gather` goes the other way.
+Values are *shared words*: integers of which each of the two members has an additive secret share.
 
 `spread` moves each person's value down by the lags of its rows, in one step for each bit of the lags, the highest
 first. After the step for bit k, the value for row i is at the position i - (g mod 2^k). That position is the person
@@ -9,7 +17,8 @@ plus the lag's high bits, and neither of these falls from one row to the next. S
 have the same person and the same high bits, and want the same move. This is the oblivious distribution of Krastnikov,
 Kerschbaum and Stebila (VLDB 2020), with copies, and with moves that the label holder knows in the clear.
 
-Each step is one `words.times`, so the cost is the rows times the logarithm of the repeats.
+Each step multiplies shared words by the label holder's secret bits (`words.times`), once for each row. So the cost is
+the rows times the logarithm of the repeats.
 """
 
 import numpy as np
@@ -56,6 +65,7 @@ class Duplicates:
         values[: self.people] = x
         for bit in reversed(range(len(self._moves))):
             distance = 1 << bit
+            # A position whose bit is 1 adds the difference, and so takes the earlier value. The others add 0.
             changes = values[:-distance] - values[distance:]
             values[distance:] += yield from times(party, HOLDER, self._moves[bit, distance:], changes)
         return values

@@ -26,14 +26,15 @@ ELEMENTWISE = (
     torch.optim.Rprop,
     torch.optim.ASGD,
 )
-"""Torch's optimizers that update each parameter only from its own gradients, and keep 0 while these are 0."""
+"""Torch's optimizers that update each parameter only from its own gradients, and leave a parameter of 0 unchanged
+while its gradients are 0."""
 
 OWN = "optimizer/"
 """How the names of an optimizer's tensors begin in the state of an engine."""
 
 
 def is_steered(optimizer: torch.optim.Optimizer, model: nn.Module) -> bool:
-    """Return whether an optimizer's class and settings do not say all that its steps do to a model."""
+    """Return whether an optimizer has a hook or a learning rate schedule, or leaves out trainable parameters."""
     has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
     moved = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     is_whole = all(id(parameter) in moved for parameter in model.parameters() if parameter.requires_grad)
@@ -82,7 +83,7 @@ class OwnOptimizer:
 
         Args:
             part: the chunk.
-            params: [m, *stored] for each tensor of the model.
+            params: each tensor of the model, stacked along a first axis with one entry for each peer of the chunk.
             gradients: like `params`.
         """
         if part.start not in self._optimizers:

@@ -3,6 +3,9 @@
 Each partner has a `_Line`, whose thread makes one exchange at a time; `connection.py` has the exchange. Requests
 that arrive meanwhile wait, and are then asked together. So many clients need no more streams than one, and a large
 table goes on arriving after the request that called for it has stopped waiting.
+
+`Asker` runs at the label holder when it scores with a vertical model. A partner first sends its *table* of hidden
+values for all its people. A *look-up* then opens the value of one id, and the partner allows only so many in a day.
 """
 
 import os
@@ -79,7 +82,7 @@ class _Line:
         self._exchanges = 0
         self._progress = ""  # The last line on the progress of the present exchange.
         self._refusal = ""  # Why the partner has refused the last exchange that reached it, if it has.
-        self._lock = threading.Condition()  # For the two below.
+        self._lock = threading.Condition()  # Guards `_waiting` and `_has_thread`.
         self._waiting: list[_Request] = []
         self._has_thread = False
 
@@ -134,7 +137,8 @@ class _Line:
     def _take_waiting(self) -> list[_Request]:
         """Return all requests that wait. If there are none, the thread must end."""
         with self._lock:
-            # A program that asks only once leaves no stream open. A peer takes four, and then resets the oldest.
+            # Wait for more requests only from the second exchange on, so that a program that asks once leaves no stream
+            # open. A peer accepts only four streams at a time, and resets the oldest for a fifth.
             if self._exchanges > 1:
                 self._lock.wait_for(lambda: self._waiting, LINGER_SECONDS)
             requests = self._waiting

@@ -1,4 +1,9 @@
-"""A vertical job on files, in one process."""
+"""Rehearses a vertical job: one process plays all members, each from a local file, so that users can try a job out.
+
+In a vertical job, the *label holder* has the target column, and *partners* have other columns about the same people.
+The action `transfer` gives each partner a model of its own columns. An *answer* is a reading option, which says how a
+file or a column is written, such as its decimal mark.
+"""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
