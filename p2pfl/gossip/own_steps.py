@@ -1,11 +1,13 @@
-"""The norm bound for charters that do not say how long an update may be: each peer measures its own.
+"""Measures the length of a peer's own updates, to derive the norm bound if the charter does not give one.
 
-A peer's own steps are the only ones that it can trust (as in ClippedGossip: He, Karimireddy, Jaggi 2022, arXiv
-2202.01545). It takes twice its longest update so far as C, rounded up to a power of two. So a clipped average tells
+The *norm bound* (`norm_bound.py`) limits how far an average may move a peer's model in one round, so that a lying
+member can do little harm. It is `STEPS` times C, where C is the largest L2 norm of an honest member's update.
+
+A peer can trust only its own updates (as in ClippedGossip: He, Karimireddy, Jaggi 2022, arXiv 2202.01545). So it takes
+twice its longest update so far as C, rounded up to a power of two. Thanks to the rounding, a clipped average tells
 little about that update, and members with similar data clip alike.
 
-C is the length of an honest update, from which the bound follows (`norm_bound.py`). The machines call `note` after
-each round's local steps, and `note_average` for each average.
+The peer calls `note` after each round's local steps and `note_average` for each average, and then reads `bound`.
 
 Three lengths come from something else than local steps, and so must not widen the bound for good:
 
@@ -38,7 +40,8 @@ class OwnSteps:
     """One peer's norm bound as it is now.
 
     Args:
-        bound: from the plan. Unless it has `local_steps`, it never changes.
+        bound: the planned bound, from the charter. If its `local_steps` is 0, the charter gives C, and nothing is
+            measured here. Otherwise `local_steps` is the number of steps in a full round, and C has to be measured.
         initial: the common initial model, float32 [parameters].
     """
 
@@ -49,7 +52,7 @@ class OwnSteps:
         self._is_provisional = False
         """Whether the next update replaces `_longest`, even if it is shorter."""
         self._least = 0.0
-        """The shortest that an update counts."""
+        """A shorter update counts as if it had this length; see `LEAST`."""
         if bound is not None and bound.local_steps:
             model = initial[: bound.values]
             self._least = LEAST * rough_distance(model, np.broadcast_to(np.float32(0), model.shape))
@@ -69,27 +72,27 @@ class OwnSteps:
         if not 0 < self._longest < math.inf:
             return None
         length = max(self._longest, self._return_length)
-        step = 2.0 ** math.ceil(math.log2(2 * length))
-        return replace(planned, step=planned.step + step, local_steps=0)
+        measured_c = 2.0 ** math.ceil(math.log2(2 * length))
+        # The planned `step` only allows for rounding errors. With `local_steps=0`, the result has a fixed C.
+        return replace(planned, step=planned.step + measured_c, local_steps=0)
 
     def resume(self, initial: Vector, checkpoint: Checkpoint) -> None:
         """Estimate the updates before a restart, as if they had been a random walk from the initial model.
 
-        A liar can have led the model far away. So the estimate counts only until this peer has made steps, and the
-        peer goes on as after an average beyond C. But the return to the best average at the end of training is as long
-        as many updates. It counts up to the estimate, until the next steps.
+        A liar may have led the model far away, which inflates the estimate. So it is provisional, and the measured
+        length may only grow slowly from now on. The estimate also caps the length of a return to the best average.
         """
         planned = self._planned
         if planned is not None and planned.local_steps and checkpoint.round > 0:
-            way = planned.length(checkpoint.base, initial)
-            self._longest = max(way / math.sqrt(checkpoint.round), self._least) if way else 0.0
+            distance = planned.length(checkpoint.base, initial)
+            self._longest = max(distance / math.sqrt(checkpoint.round), self._least) if distance else 0.0
             self._resumed_length = self._longest
             self._is_provisional = True
             self._grows_slowly = True
 
     def note_average(self, distance: float) -> None:
-        """Count an average that was so many bounds away."""
-        if distance * STEPS > 1:  # beyond C
+        """Note an average's `distance` from this peer's last one, as a multiple of the norm bound."""
+        if distance * STEPS > 1:  # The bound is `STEPS` times C, so this average was farther away than C.
             self._grows_slowly = True
 
     def note(self, trained: Trained, base: Vector, *, has_statistics: bool = False) -> float:
@@ -105,7 +108,7 @@ class OwnSteps:
             return math.inf
         norm = planned.length(trained.vector, base)
 
-        # The length that counts is that of a whole round: the others may be faster, and make all its steps.
+        # Scale the length up to that of a full round: faster members may have made all of its steps.
         length = norm
         if trained.steps:
             length *= max(1.0, planned.local_steps / trained.steps)

@@ -1,4 +1,7 @@
-"""Random projections of a vector of words: a few numbers that show how long the vector is, and little else.
+"""Random projections of a vector: a few numbers that show how long the vector is, and little else.
+
+Members use them to prove that their masked updates are not too long (`gossip/round/checks/projector.py`). A vector is
+encoded as *words*, which are integers modulo 2^32, and cut into *chunks*, which are projected one at a time.
 
 **Method.** The words x of a chunk are arranged as a matrix X with rows of `WIDTH` words, and multiplied by two random
 matrices with entries of -1, 0, 0 and 1, each with the same probability:
@@ -45,14 +48,17 @@ Words = NDArray[np.uint32]
 
 
 def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequence[tuple[int, Source]]) -> Words:
-    """Return the projection of a linear combination of several versions of one chunk.
+    """Return the projection of one chunk of a linear combination of vectors.
+
+    For example, an update is the trained model less the old one, so its `parts` are `[(1, trained), (-1, old)]`.
 
     Args:
-        suite: the charter's suite.
-        layout: how the vector is cut, into words of 32 bits.
+        suite: the ciphers that the charter names.
+        layout: how vectors are cut into chunks.
         index: the number of the chunk.
-        key: from which the matrices are expanded, `suite.key_bytes` long.
-        parts: each version of the chunk with its factor.
+        key: the seed of the matrices A and B, `suite.key_bytes` long.
+        parts: for each vector its factor and a `Source`: a function that copies the bytes of its chunk, from a given
+            offset on, into a buffer. A chunk's bytes are a header and then the words.
 
     Returns:
         uint32 [PROJECTIONS], modulo 2^32.
@@ -67,20 +73,25 @@ def project(suite: Suite, layout: Layout, index: int, key: bytes, parts: Sequenc
 
 
 def _first_product(random: Keystream, chunk: Span, parts: Sequence[tuple[int, Source]]) -> NDArray[np.float64]:
-    """Return Y = A X, [PROJECTIONS, WIDTH]. It is exact, because |x| <= 2^31, and a chunk has less than 2^22 rows."""
+    """Return Y = A X, [PROJECTIONS, WIDTH]. X is read `_ROWS` rows at a time, so it is never in memory as a whole.
+
+    The float64 result is exact, because each word is at most 2^31 in size, and a chunk has less than 2^22 rows.
+    """
     y = np.zeros((PROJECTIONS, WIDTH))
     # These buffers hold `_ROWS` rows of X, and the columns of A that belong to them.
     words = np.empty(_ROWS * WIDTH, np.uint32)
     scratch = np.empty(_ROWS * WIDTH, "<u4")
     x = np.empty((_ROWS, WIDTH))
     a_bits: NDArray[np.uint8] = np.empty(_ROWS * _A_BYTES_PER_ROW, np.uint8)
+    # Each chunk takes its A from another section of the random stream, given by the chunk's byte offset in the vector.
     a_position = _B_BYTES + chunk.position
-    for first in range(0, chunk.count, words.size):
+    for first in range(0, chunk.count, words.size):  # `first` and `count` are in words
         count = min(words.size, chunk.count - first)
-        words[:] = 0
+        words[:] = 0  # After the chunk's end, X is padded with zeros.
         _add_parts(words[:count], parts, HEADER_BYTES + 4 * first, scratch[:count])
         x.reshape(-1)[:] = words.view(np.int32)
-        random.expand_into(a_position + first // WIDTH * _A_BYTES_PER_ROW, a_bits.data)
+        first_row = first // WIDTH
+        random.expand_into(a_position + first_row * _A_BYTES_PER_ROW, a_bits.data)
         a = _entries(a_bits).reshape(_ROWS, PROJECTIONS).T
         for row in range(0, math.ceil(count / WIDTH), _BLOCK_ROWS):
             y += a[:, row : row + _BLOCK_ROWS] @ x[row : row + _BLOCK_ROWS]

@@ -1,11 +1,20 @@
-"""Runs a circuit (`gates.py`) at one member, as a sequence of exchanges (`post.py`). It does no I/O.
+"""Runs one member's part of a joint computation on secret shares. It does no I/O.
 
-One engine is an *attempt*. It begins with a key agreement between all pairs of members, and no key or share outlives
-it. Then it evaluates the gates of one circuit after another, round by round. With the same entropy, it sends the same
-bytes.
+The computation is a *circuit* (`gates.py`): a generator that yields, round by round, a list of *gates*, the operations
+that need messages. The engine carries out each gate's protocol, and sends the results back into the circuit.
 
-The *chain* is a hash over all that the members must have in common: the charter, the public keys, the form of every
-gate, and every value that was opened to all.
+The engine's methods are generators too. They yield a `Post` (`post.py`), which lists the messages to send and to
+expect. The caller exchanges these messages and fills in the expected arrays before it resumes the generator.
+
+Members are named by their *place*, an index from 0. The *holders* have the first places, and each has one share of
+every secret. To multiply, holders need correlated randomness. Either a third member, the *dealer*, gives it to them, or
+they make it by oblivious transfers.
+
+One engine serves one *attempt* at a job. It begins with a key agreement between all pairs of members, and no key or
+share outlives it. With the same entropy, it sends the same bytes.
+
+The *chain* is a running hash over all that the members must have in common: the charter, the public keys, the form of
+every gate, and every value that was *opened*, or revealed, to all.
 """
 
 from collections.abc import Mapping
@@ -44,17 +53,17 @@ class Engine:
     """One member's part in one attempt. The links must be private and authentic: the dealer may not overhear holders.
 
     Args:
-        roles: the member's.
-        suite: the charter's.
-        charter: its hash.
-        entropy: returns so many secret random bytes.
-        secret: gives the random last bits of the reals in an `Ask`. Only this member knows it. Attempts with the same
-            secret and the same inputs open the same values. By default it is new.
+        roles: this member's place, and who the holders and the dealer are.
+        suite: the ciphers and hashes that the charter names.
+        charter: the charter's hash.
+        entropy: returns the given number of secret random bytes.
+        secret: the seed of the random last bits that a `SumRequest` gives to real numbers. Only this member knows it.
+            Attempts with the same secret and the same inputs open the same values. By default it is new.
 
     Attributes:
-        chain: the hash chain so far. Sender and receiver of a message have the same, unless one has gone astray.
+        chain: the hash chain so far. If two members' chains differ, they no longer run the same computation.
         rounds: how many rounds of gates are done.
-        openings: how many of their gates were an `Ask`, or an `Open` to all.
+        openings: how many of their gates revealed a value to all members.
     """
 
     def __init__(
@@ -91,13 +100,14 @@ class Engine:
                 result: Result = end.value
                 return result
             self._extend_chain([form_of(gate) for gate in gates])
-            yield from products.refill(gates)
+            yield from products.refill(gates)  # prepares the correlated randomness that these gates will use
+            # `side_by_side` runs several protocols at once, and merges their messages into common exchanges.
             results = yield from side_by_side(self._protocol_of(gate, sums, products) for gate in gates)
             self._note_opened(gates, results)
             self.rounds += 1
 
     def _agree_on_secrets(self) -> Exchanges[dict[int, Pair]]:
-        """Return a new `Pair` with each other member, by the suite's Diffie-Hellman agreement."""
+        """Agree on a secret with each other member by Diffie-Hellman. A `Pair` derives keystreams from one secret."""
         place, agreement = self._roles.place, self._suite.agreement
         peers = [peer for peer in range(self._roles.members) if peer != place]
         own_keys = key_pair(agreement, self._entropy(PRIVATE_BYTES))
@@ -105,17 +115,19 @@ class Engine:
         for peer in peers:
             post.send(peer, np.frombuffer(own_keys.public, np.uint8))
         received = {peer: post.expect(peer, (agreement.public_bytes,)) for peer in peers}
-        yield post
+        yield post  # Afterwards the arrays in `received` are filled.
         public_keys = {peer: key.tobytes() for peer, key in received.items()} | {place: own_keys.public}
         self._extend_chain([public_keys[member] for member in range(self._roles.members)])
         secrets = {peer: agreement.shared_secret(own_keys.private, public_keys[peer]) for peer in peers}
         return {peer: Pair(self._suite, place, peer, secret, self.chain) for peer, secret in secrets.items()}
 
     def _start_products(self, pairs: Mapping[int, Pair]) -> Exchanges[Products]:
+        """Set up the gates that multiply. A holder needs a source of correlated randomness with each other holder."""
         roles = self._roles
         other_holders = [peer for peer in pairs if roles.holds and peer < roles.holders]
         sources = {peer: self._source_with(peer, pairs) for peer in other_holders}
         yield from side_by_side(source.start() for source in sources.values())
+        # There is a dealer only beside exactly two holders, whose places are 0 and 1.
         dealer = Dealer(pairs[0], pairs[1]) if roles.place == roles.dealer else None
         return Products(roles, sources, dealer)
 
@@ -154,7 +166,7 @@ class Engine:
     def _note_opened(self, gates: list[Gate], results: list[Any]) -> None:
         """Add to the chain what all members have read in this round."""
         for gate, values in zip(gates, results, strict=True):
-            if isinstance(gate, SumRequest) or (isinstance(gate, Open) and gate.readers is None):
+            if isinstance(gate, SumRequest) or (isinstance(gate, Open) and gate.readers is None):  # None: everybody
                 self._extend_chain([self._suite.hash(values.tobytes())])
                 self.openings += 1
 

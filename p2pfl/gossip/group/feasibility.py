@@ -1,7 +1,14 @@
-"""Whether the members of a charter can average as it says. Each `*_faults` returns a line for each reason why not.
+"""Checks that a training's settings for averaging can work with its members. The *charter* holds both.
 
-`topology_faults`, the first function, asks all the others. Members average in *groups*, or on an *overlay*, a fixed
-graph, in *stars*: a member with its neighbors. The defense `norm-check` has members prove the length of their updates.
+Each `*_faults` function returns one line for each problem, and an empty list if there is none. So `a() or b()` gives
+the problems of the first check that fails. `topology_faults` is the entry point, and calls all the others.
+
+- Members average in *groups*, or on an *overlay*, a fixed graph. There, each member averages in a *star* with its
+  neighbors.
+- *Masks* hide each update within the sum of a group or star. *Colluders* are members that pool what they see, and
+  *survivors* are those whose updates end up in a sum.
+- The defense `norm-check` has members prove the length of their updates. `group-median` takes the median of the groups'
+  averages.
 """
 
 import math
@@ -24,12 +31,13 @@ if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
     import networkx as nx
 
 MIN_MEASURED = 5
-"""The fewest members that can find out who lies about the length of its update. One is suspended, and a liar must not
-be able to prevent the sum of the four that are left."""
+"""The fewest members for `norm-check`. While they find out who lies about the length of its update, one member is left
+out of the sum. Four must remain, so that a liar among them cannot prevent that sum."""
 MIN_ROOM = 16
-"""How many times `training.clip_norm` must fit into `averaging.clip`, so that no projection overflows its words."""
+"""How many times `training.clip_norm` must fit into `averaging.clip`, so that the proof of a length cannot overflow."""
 MAX_TOLD = 0.25
-"""The largest accepted `told_by_lengths`. A guess: from the sum of eight updates alone, the cosine is 0.35."""
+"""The most that the proofs of length may reveal of an update, as the cosine that `told_by_lengths` returns. A guess:
+for comparison, the plain sum of eight updates already has a cosine of 0.35 to each of them."""
 
 
 def topology_faults(charter: Charter) -> list[str]:
@@ -124,11 +132,11 @@ def length_faults(charter: Charter) -> list[str]:
 
 
 def told_by_lengths(charter: Charter) -> float:
-    """Return how close an estimate of an update comes that is the same in all rounds, as a cosine.
+    """Return how much `norm-check` reveals of an update that is the same in all rounds, from 0 (nothing) to 1 (all).
 
-    Each round shows `PROJECTIONS` random linear functions of each chunk, and there are as many chunks as members.
-    Together they determine the update's part in a subspace of so many dimensions. Its expected squared cosine is the
-    share of these dimensions, if all parameters change.
+    The number is the cosine between the update and the best estimate of it. Each round reveals `PROJECTIONS` random
+    linear functions of each chunk of the update, and there are as many chunks as members. Each function reveals one
+    dimension. The expected squared cosine is the revealed fraction of all dimensions, if all parameters change.
     """
     shown = charter.rounds * len(charter.members) * PROJECTIONS
     return min(1.0, math.sqrt(shown / charter.model.parameters))
@@ -177,7 +185,7 @@ def _star_faults(averaging: AveragingTerms, graph: "nx.Graph") -> list[str]:
 
 
 def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[str]:
-    """Return why the members cannot add the noise that the charter asks for, or cannot stop in one round.
+    """Return why the members cannot add the noise that the charter asks for, or are too many for early stopping.
 
     Args:
         charter: with at least two members.
@@ -203,12 +211,12 @@ def privacy_faults(charter: Charter, graph: "nx.Graph | None" = None) -> list[st
             f"privacy.survivors is {needed}, but some groups or stars have only {smallest} members; "
             "lower it, or make them larger"
         ]
-    # Bits and range of each kind of word: those of whole models, and those of changes if the charter has them.
-    sizes = [(32, averaging.clip)]
+    # Values are summed as integers, which must have room for the noise. Whole models take 32 bits, and changes 16.
+    bits_and_clips = [(32, averaging.clip)]
     if averaging.max_change is not None:
-        sizes.append((16, averaging.max_change))
+        bits_and_clips.append((16, averaging.max_change))
     try:
-        for bits, clip in sizes:
+        for bits, clip in bits_and_clips:
             verify_room(Ring(bits, largest, clip, noise.deviation), noise, charter.model.parameters)
     except InvalidConfig as error:
         return [f"privacy: {error}; change privacy.noise or training.clip_norm, or set averaging.bits to 32"]
@@ -226,7 +234,10 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
 
 
 def _combining_faults(charter: Charter) -> list[str]:
-    """Return why the sums of many members would be too large, or their committee too small. Only cohorts cause that."""
+    """Return why the groups are too large, in a training that has too many members for one sum and combines groups.
+
+    That happens only with `averaging.regroup = never`, where fixed sets of members, the *cohorts*, share each group.
+    """
     size = charter.averaging.group_size
     _, largest = group_sizes(len(charter.members), charter.averaging)
     if largest > 2 * size or min_survivors(charter) >= 2 * size:

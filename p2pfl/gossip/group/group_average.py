@@ -1,7 +1,12 @@
-"""One group's average, as far as it has come to a peer that combines all groups' averages (`group_median.py`).
+"""Tracks the download of one group's average, at a peer that combines the averages of all groups.
 
-A member of that group, the *source*, has proved the average, and sends it in *chunks*. A chunk is requested, offered by
-the source, received, and checked against the proof. Then its values are a *part*, which stays until it is combined.
+`group_median.py` keeps a `GroupAverage` for each group, and sends the messages. A member of that group, the *source*,
+has shown signed statements with the hash of each *chunk* of the average, and then sends the chunks. A chunk goes
+through these states, so that only a few are in memory at a time:
+
+    requested (`Transfer.coming`) > received (`Transfer.checking`) > verified (`GroupAverage.parts`) > combined, dropped
+
+If a source is late or sends a false chunk, its transfer ends, and another member of the group sends the rest.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +18,7 @@ from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.release import Released
 
 _WINDOW = 1 << 18
-"""How many values of one average are requested or held at a time, if two chunks have fewer: 1 MiB."""
+"""No further chunk is requested once so many values (1 MiB) are under way or in memory. But two chunks always fit."""
 _AT_ONCE = 4
 """How many chunks are requested at a time: a link queues so many payloads, and drops further ones."""
 
@@ -23,8 +28,8 @@ class Transfer:
     """The sending of an average by one source. Chunks are named by their numbers.
 
     Attributes:
-        source: the sender's place in the roster.
-        released: what it has proved.
+        source: the sender's index in the list of members.
+        released: the signed description of the average, with the number of chunks and their hashes.
         due: when it must have sent the next chunk; infinity if none is requested.
         coming: the chunks that were requested and have not come, with their sizes in values.
         checking: the chunks that came and are being checked, with their sizes.
@@ -44,15 +49,16 @@ class GroupAverage:
     """What is here of one group's average.
 
     Attributes:
-        members: the group.
+        members: the members of the group.
         parameters: how many values the average has.
         search: finds a source, or gives up.
-        transfer: None while there is no source.
-        parts: by the index of their first value, float32 [values].
+        transfer: the download from the present source; None while there is no source.
+        parts: the verified chunks, float32 [values] each, by the index of their first value in the average.
         requested: the index of the first value that was not requested.
-        weight: of its members together, in units of 1 / WEIGHT_ONE; 0 before chunk 0 is here.
-        survivors: who is in it.
-        look_at: when it next needs attention; minus infinity for at once. Of many groups, an input concerns only one.
+        weight: the total weight of the group's members, in units of 1 / WEIGHT_ONE; 0 before chunk 0 is here.
+        survivors: the members whose vectors are in the average.
+        look_at: the time at which `group_median.py` must next process this group; minus infinity for at once. So it
+            need not go through all groups after each message.
     """
 
     members: tuple[int, ...]
@@ -67,7 +73,7 @@ class GroupAverage:
 
     @property
     def counts(self) -> bool:
-        """Whether the average is here, or still waited for."""
+        """Whether this group takes part in the combination: its average is here, or may still come."""
         return not self.search.has_given_up
 
     @property
@@ -94,11 +100,11 @@ class GroupAverage:
         return min([at for at in times if now < at], default=inf)
 
     def request_chunks(self, transfer: Transfer, due: float) -> list[int]:
-        """Return the further chunks for which there is room, and count them as requested."""
+        """Return the next chunks for which there is room, and mark them as requested. The first must come by `due`."""
         requests = []
         chunks = transfer.released.format.chunks
         while self.requested < self.parameters and self._has_room(transfer):
-            # A new source's first chunk may begin before the first value that is missing.
+            # Find the chunk with the first missing value. After a change of source, it may begin before that value.
             chunk = next(each for each in range(chunks) if self._end_of(each, chunks) > self.requested)
             first, end = bounds(self.parameters, chunks, chunk)
             if not transfer.coming:
@@ -117,17 +123,19 @@ class GroupAverage:
         return len(transfer.coming) < _AT_ONCE and (len(sizes) < 2 or sum(sizes) < _WINDOW)
 
     def add_part(self, transfer: Transfer, chunk: int, values: Vector, weight: int) -> None:
-        """Keep the values of a chunk that was found right, float32 [its size]. `weight` is the group's, as it says."""
+        """Keep a verified chunk's `values`, float32 [its size]. `weight` is what it states as the group's weight."""
         del transfer.checking[chunk]
         first, _ = bounds(self.parameters, transfer.released.format.chunks, chunk)
         self.parts[first] = values
-        # Split mean: a liar can put another weight into each chunk, and choose which comes first.
+        # All peers must use the same weight, so only chunk 0 decides. A liar could put another weight into each chunk,
+        # and choose which one reaches a peer first.
         if chunk == 0:
             self.weight = weight
 
     def reject(self, transfer: Transfer, chunk: int, now: float) -> None:
         """Let the transfer fail, because a chunk contradicts its proof. Another member has to send it."""
         self.search.rule_out(transfer.source)
+        # The chunk now looks overdue, so the caller ends this transfer as it does after any timeout.
         transfer.coming[chunk] = transfer.checking.pop(chunk)
         transfer.due = now
 

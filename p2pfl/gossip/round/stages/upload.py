@@ -1,14 +1,21 @@
-"""Upload: send this peer's own vector, once, chunk by chunk.
+"""The stage of a round in which this peer sends its own vector to be summed. It does no I/O, and returns effects.
 
-Before the first byte leaves, it is on the disk that the update is spent: after a crash it must not enter a second sum.
+The members that sum together form a *session*. Each cuts its vector into one *chunk* for each *aggregator*, a member
+that sums this chunk of all vectors. Chunk i goes to the i-th aggregator. The chunk that this peer sums itself goes to
+its *deputy*, who stands in if this peer fails. At the end the peer signs the chunks' hashes, its *commitments*.
 
-A vector is cut into one chunk for each *aggregator*, which sums it, and has a *deputy* to stand in for it. Chunk i goes
-to the i-th aggregator, and the chunk that this peer sums itself goes to its deputy. Under masks a chunk is masked when
-it is sent, and forgotten. If somebody needs it again, it is masked again, and leaves only if it is what was committed
-to: other values under the same masks would show the difference.
+Each method returns a computation or a write to disk. When that is done, the round calls the next method:
 
-Each step ends in a computation or a record, whose answer calls the next: `begin`, under masks `hide`, and then
-`cut_next` and `send` in turn, once for each chunk.
+1. `begin`, and under masks then `hide`. They record on disk that the update is *spent* before any byte leaves, because
+   after a crash it must not enter a second sum.
+2. `cut_next` and `send` in turn, once for each chunk.
+3. Only if a chunk is needed again: `send_again` or `give_to_deputy`, and under masks then `masked_again`.
+
+Under masks a chunk is masked when it is sent, and may then be forgotten to save memory. A chunk that is masked again
+leaves only if it matches its commitment: other values under the same masks would show the difference.
+
+The *base* is this peer's last average, from which its training started. `Holdings` is the store of a session's chunks,
+which all stages share. Its *certificate*, once there, fixes the *survivors*: the members whose vectors are in the sum.
 """
 
 import numpy as np
@@ -33,9 +40,10 @@ class Upload:
     """The second stage of a round: this peer's own vector.
 
     Attributes:
-        vector: float32 [parameters], what local training gave; None before. Once the upload has begun, it becomes the
-            change from the base if changes are summed, and parts of it are replaced by those of the average if not.
-        clipped: how many of its values were beyond the clip.
+        vector: float32 [parameters], the result of local training; None before. Its memory is reused once the upload
+            has begun: it then holds the change from the base if the session sums changes. If the session sums whole
+            models, the average is written over it part by part.
+        clipped: how many of its values were too large for masking, and were clipped.
         is_change: whether it is the change from the base.
         is_spent: whether any of it may have left this peer in this round, so that the update must not be used again.
         is_sent: whether all chunks have left.
@@ -87,29 +95,25 @@ class Upload:
         self._commitments = {}
         self._masking_again_for = {}
 
-    # Once
+    # The first upload
 
     def begin(self, began: Began, holdings: Holdings, secrets: Secrets | None) -> list[Effect]:
         """Begin to upload, unless that happened before, or the others wait no longer.
 
-        Where members may stop training, those with another base may contribute known models, which hide nothing. So
-        unless enough for a sum have this peer's base, it uploads that base in place of its update. Otherwise
-        enough of them have to be in the sum, too; see `AnonymitySets`.
-
         Args:
-            began: the proof that all members are ready.
-            holdings: that session's payloads.
-            secrets: this peer's secrets; None without masks.
+            began: the proof that all members of the session are ready.
+            holdings: that session's chunks.
+            secrets: the keys of this peer's masks; None without masks.
         """
         context = self.context
         enrolled = began.enrolled
         vector = self.vector
         is_late = context.deadlines.is_over(Wait.COLLECT) or holdings.certificate is not None
-        # Differencing: an update in two sums of different members shows in their difference.
+        # Differencing: if an update were in two sums of different members, their difference could show it.
         if self.is_spent or vector is None or is_late:
             return []
         self.is_spent = True
-        self.is_change = bool(enrolled.base)
+        self.is_change = bool(enrolled.base)  # The session names a base only if it sums changes.
         if secrets is None:
             return [self._persist(enrolled.id)]
         base = context.base if enrolled.base else self._public_base
@@ -117,24 +121,29 @@ class Upload:
         last_average = context.last_average
         longest = self.longest
         if context.terms.may_stop and last_average is not None and not self._is_hidden(enrolled):
+            # The sum would not hide the update, so this peer uploads its untrained base instead.
             vector = last_average.copy()
             self._metrics = Metrics()
 
-        def hide() -> MaskedVector:
+        def mask() -> MaskedVector:
             sent = shortened(vector, last_average, longest) if longest and last_average is not None else vector
             return secrets.mask(sent, self._weight, self._metrics, chunks, enrolled.base, base)
 
-        return [Compute(context.key(Step.MASK), hide, vector.nbytes)]
+        return [Compute(context.key(Step.MASK), mask, vector.nbytes)]
 
     def _is_hidden(self, enrolled: Enrolled) -> bool:
-        """Return whether enough members for a sum have this peer's base."""
+        """Return whether enough members have this peer's base to hide its update in a sum.
+
+        That matters where members may stop training. One with another base may have stopped, and upload a model that
+        is already known. `AnonymitySets` later checks that enough members with this base are really in the sum.
+        """
         adverts = self.context.statements.of(Advert, enrolled.attempt)
         with_same_base = [who for who in enrolled.members if adverts[who].base == self.context.base_digest]
         # Known summands: the others may upload models that the attacker knows, and subtracts.
         return len(with_same_base) >= self.context.terms.min_survivors
 
     def hide(self, masked: MaskedVector, session: bytes) -> list[Effect]:
-        """Take the vector under its masks."""
+        """Store the masked vector that the computation of `begin` has returned, and record that the update is spent."""
         self.masked = masked
         self.clipped = masked.clipped
         self.vector = masked.values.view(np.float32)
@@ -157,7 +166,9 @@ class Upload:
         if vector is None or (certificate is not None and me not in certificate.survivors):
             return []  # nobody waits for the rest
         chunks = len(enrolled.aggregators)
-        chunk = (enrolled.members.index(me) + 1 + len(self._commitments)) % chunks
+        first_chunk = enrolled.members.index(me) + 1
+        chunks_sent = len(self._commitments)
+        chunk = (first_chunk + chunks_sent) % chunks
         weight = self._weight
         metrics = self._metrics
 
@@ -175,6 +186,8 @@ class Upload:
         enrolled = holdings.enrolled
         self._commitments[chunk] = commitment
         self._headers[chunk] = payload.data.cast("B")[:HEADER_BYTES].tobytes()
+        # Where sums are checked, the masked vector stays for the checks, and can give the chunk again. Elsewhere the
+        # chunk itself is kept, and the masked vector is dropped after the last one.
         if not context.is_checked or self.masked is None:
             holdings.sent[chunk] = payload
         aggregator, deputy = enrolled.holders(chunk)
@@ -195,14 +208,14 @@ class Upload:
             Commitments(round, enrolled.id, tuple(self._commitments[chunk] for chunk in chunks))
         )
 
-    # Again
+    # Chunks that are needed again
 
     def can_send_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether a chunk was sent, and is here or can be masked again."""
         return chunk in self._commitments and (chunk in holdings.sent or self._can_mask_again(holdings, chunk))
 
     def _can_mask_again(self, holdings: Holdings, chunk: int) -> bool:
-        """Return whether this part of the vector is still what was sent; the average may be written over it."""
+        """Return whether this part of the vector is intact. Once its sum is here, the average may overwrite it."""
         is_settled = any(chunk in each for each in (holdings.results, holdings.decoding, holdings.verdicts))
         return self.context.is_checked and self.masked is not None and chunk in self._commitments and not is_settled
 
@@ -214,13 +227,14 @@ class Upload:
         return self._mask_again(holdings, chunk, {receiver})
 
     def give_to_deputy(self, holdings: Holdings, chunk: int) -> list[Effect]:
-        """Put an own chunk among the uploads, for this peer to sum it as a deputy."""
+        """Add this peer's own chunk to the summands, when it has to sum that chunk as the deputy of a failed member."""
         if chunk in holdings.sent:
             holdings.uploads[chunk, self.context.terms.me] = Hashed(holdings.sent[chunk], self._commitments[chunk])
             return []
         return self._mask_again(holdings, chunk, set())
 
     def _mask_again(self, holdings: Holdings, chunk: int, receivers: set[int]) -> list[Effect]:
+        """Start to mask a chunk again, unless that is under way. `masked_again` will send it to the `receivers`."""
         masked = self.masked
         if masked is None or not self._can_mask_again(holdings, chunk):
             return []
@@ -240,6 +254,7 @@ class Upload:
         # Mask reuse: two different chunks under the same masks would show their difference.
         if receivers is None or commitment != self._commitments.get(chunk) or chunk in holdings.results:
             return []
+        # Keep it if this peer sums that chunk, or repeats its sum to check the aggregator.
         if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounting:
             holdings.sent[chunk] = payload
         session = holdings.enrolled.id
