@@ -1,4 +1,8 @@
-"""A job's folder at a member, `jobs/ID`, and the job as its kind gets it.
+"""Reads and writes a job's folder at a member, `jobs/ID`, and builds the objects that describe the job.
+
+A job is one training, study or vertical job; that is its *kind*. A member proposes it with its *terms*, the settings.
+Invited members approve it, and those that take part sign its *charter*: the terms with the list of members. The
+*ledger* is the members' shared record of these steps. What only this member needs is in the folder:
 
     files/          the proposal's files
     options.json    what the approver gave beside the data set
@@ -12,7 +16,7 @@
     data.json       digests of the data that the job has read; see `p2pfl.node.disk.data_digests`
     log.txt         the job's steps and problems at this member, a line each; it may quote data
 
-All other files there belong to the kind of job.
+Any other files there are written by the code of the job's kind.
 
 The functions at the end put a job together from the ledger and this folder. Each builds on the one before:
 
@@ -93,7 +97,7 @@ class JobFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        # What `progress` has last written and when, and the steps that it has put into the log.
+        # What the method `progress` has last written and when, and the steps that it has put into the log.
         self._written_text = ""
         self._written_at = 0.0
         self._logged_steps: set[str] = set()
@@ -120,7 +124,7 @@ class JobFolder:
         return [name for name in names if not (self.files / name).exists()]
 
     def discard_files(self, *, is_approved: bool = False) -> None:
-        """Remove the files of a job that will never run, but for terms of a usual size.
+        """Remove the files of a job that will never run. Its terms stay, unless they are larger than `KEPT_BYTES`.
 
         Of a job that this member has approved, all small files stay, so that it can propose the job again.
         """
@@ -142,11 +146,11 @@ class JobFolder:
 
     @property
     def options(self) -> dict[str, Any]:
-        """What the approver gave."""
+        """The options with which this member has approved the job."""
         return self._read("options.json") or {}
 
     def keep_options(self, options: Mapping[str, Any]) -> None:
-        """Write what the approver gave."""
+        """Write the options of this member's approval."""
         write_atomic(self.path / "options.json", json.dumps(options).encode(), KEY_MODE)
 
     @property
@@ -186,7 +190,7 @@ class JobFolder:
         return None
 
     def progress(self, text: str, done: int = 0, total: int = 0) -> None:
-        """See `p2pfl.node.jobs.kind.Progress`."""
+        """Record that the job is at the step `text`, with `done` of `total` parts finished. Writes are throttled."""
         now = time.monotonic()
         step = Step(text, int(done), int(total), self._time_left.seconds(text, int(done), int(total), now))
         is_other_step = text != self._written_text
@@ -285,6 +289,12 @@ def job_charter(
 ) -> BaseCharter:
     """Return a job's charter with the signatures so far; before the start, a draft with all who are invited.
 
+    Args:
+        version: the consortium's charter under which the job was proposed.
+        job: the job's entries in the ledger.
+        terms: the proposal's terms.
+        participants: who takes part, with their approvals and signatures; None before the job's start has fixed that.
+
     Raises:
         InvalidConfig: the terms are wrong, or of another kind than the proposal says.
     """
@@ -319,9 +329,11 @@ def open_job(file: LedgerFile, job: JobEntries, folder: JobFolder | None = None)
     if has_taken_part and not folder.files.exists():
         raise InvalidConfig(f"{folder.path}: the job's files are gone", advice="restore that folder from your backup")
     charter = job_charter(file.ledger.versions[job.version].charter, job, folder.terms(), participants)
-    fewest = proposal.min_members if participants is None else len(participants.members)
+    min_members = proposal.min_members if participants is None else len(participants.members)
     datasets = {} if participants is None else participants.datasets
-    return Job(job.id, proposal.kind, charter, job.proposer, fewest, proposal.continues, folder.path, datasets=datasets)
+    return Job(
+        job.id, proposal.kind, charter, job.proposer, min_members, proposal.continues, folder.path, datasets=datasets
+    )
 
 
 def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mapping[str, Any]) -> OwnJob[Any]:
@@ -331,6 +343,7 @@ def with_own_part(file: LedgerFile, job: Job[Any], dataset: str, options: Mappin
         InvalidConfig: there is no such data set, or an option does not fit the kind of job.
     """
     chosen = validate(kind_named(job.kind).options, dict(options), f"the options of a job of the kind {job.kind}")
+    # The code of a kind does not get the ledger. It gets functions for the few things that it may look up there.
     return OwnJob(
         **vars(job),
         home=file.home,
@@ -375,13 +388,16 @@ def job_in_force(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     return own
 
 
-def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
-    """Return the jobs that have revealed something, or still may, except the one with the id `but`."""
+def _earlier(file: LedgerFile, present_job_id: str) -> tuple[EarlierJob, ...]:
+    """Return the other jobs that have revealed something of members' data, or still may.
+
+    Limits on disclosure need them, because two results together can show what neither shows alone.
+    """
     earlier = []
     for job in file.ledger.proposals():
         status = job_status(file.ledger, job, file.me)
         participants = status.participants
-        if job.id == but or participants is None or not participants.signs:
+        if job.id == present_job_id or participants is None or not participants.signs:
             continue
         if not (participants.is_in_force or status.state.is_open):
             continue  # it never came into force here, and never will, so it has revealed nothing
@@ -397,7 +413,7 @@ def _earlier(file: LedgerFile, but: str) -> tuple[EarlierJob, ...]:
 
 
 def _result_of(job: JobEntries, participants: Participants, me: str) -> str | None:
-    """Return the digest of the result that this member names, or else most others do; None if nobody names one."""
+    """Return the digest of the result that this member has reported, or else the most reported one, or None."""
     own_end = job.first(End, me)
     if own_end is not None and own_end.result:
         return own_end.result
@@ -436,6 +452,7 @@ class _Refusals:
 
 
 def _ask(home: Home, charter: BaseCharter, member: str) -> AbstractAsyncContextManager[DuplexStream]:
+    """Open a stream for a request about this job to another member."""
     from p2pfl.node.consortium.job_transport import ask  # noqa: PLC0415 - `p2pfl jobs` needs no trio
 
     return ask(home, charter, member)

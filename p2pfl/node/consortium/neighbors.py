@@ -1,4 +1,10 @@
-"""A standing peer's dealings with the other standing peers: the exchange of entries, and the files of jobs."""
+"""Keeps this member's standing peer linked to those of the others, to synchronize the ledger and to fetch files.
+
+The *standing peer* is the process `p2pfl serve`. The *ledger* is the members' shared record of jobs, a set of signed
+*entries*. Peers compare their ledgers, and send each other what is missing. That protocol is the state machine
+`Exchange`, which does no I/O; a `Driver` runs it on the network. The files of a proposal and the results of jobs are
+not in the ledger, and are fetched from a member that has them.
+"""
 
 import time
 from collections import defaultdict
@@ -36,7 +42,7 @@ MAX_RESULT_BYTES = 16 << 30
 
 
 class _NoTraining:
-    """Stands for the trainer that a `Driver` asks for."""
+    """A `Driver` also runs trainings, and so requires a worker that trains. This is the placeholder for it."""
 
     def train(self, *_: object) -> NoReturn:
         raise OutOfTurn("the ledger's machine does not train")
@@ -52,7 +58,7 @@ class _Links(NamedTuple):
 
 
 class Neighbors:
-    """The other members, as far as they are reached.
+    """The links to the other members' standing peers.
 
     `keep` runs once for each version of the charter. Between two such runs, no member is linked and nothing is sent.
 
@@ -71,7 +77,7 @@ class Neighbors:
         # For each member, so that one that sends slowly holds up no other member's proposals.
         self._fetching = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(files.AT_ONCE))
         self._compared_earlier: set[str] = set()
-        """What `compared` was when the links of the last version ended."""
+        """The members whose entries were fetched under earlier versions of the charter; see `compared`."""
         self.contacts = Contacts(file)
 
     async def keep(
@@ -84,9 +90,16 @@ class Neighbors:
         lanes = LedgerLanes(transport)
         exchange = Exchange(file.ledger, file.me, time.time)
         sign_addresses = address_signer(charter, signer.identity, file.home.config.announce)
-        hooks = Hooks(self._emit, lambda *_: None, self._persist)
+        hooks = Hooks(emit=self._emit, adopt=lambda *_: None, persist=self._persist)  # There is no model to adopt.
         driver = Driver(
-            exchange, lanes, addresses, charter.hash(), _NoTraining(), hooks, None, sign_addresses, int(time.time())
+            machine=exchange,
+            transport=lanes,
+            addresses=addresses,
+            charter=charter.hash(),
+            worker=_NoTraining(),
+            hooks=hooks,
+            moved=sign_addresses,
+            sequence=int(time.time()),  # numbers this peer's announcements of its addresses, also across restarts
         )
         transport.set_stream_handler(files.PROTOCOL, self._serve_file, at_once=files.AT_ONCE)
 
@@ -114,7 +127,7 @@ class Neighbors:
     def spread(self) -> None:
         """Pass on what has been added to the ledger."""
         if self._links is not None:
-            self._links.driver.feed(TimerFired(NEWS))
+            self._links.driver.feed(TimerFired(NEWS))  # This timer makes the exchange look for new entries.
 
     def hint(self, peer: PeerId, address: str) -> None:
         """Take a member's address from the local network."""
@@ -133,7 +146,7 @@ class Neighbors:
 
     @property
     def without_jobs(self) -> set[str]:
-        """The members that are connected, and keep no ledger."""
+        """The members that are connected, but whose program keeps no ledger, and so cannot take part in jobs."""
         peers = set() if self._links is None else self._links.lanes.without_ledger()
         return {each.name for each in self._file.charter.members if each.peer_id in peers}
 

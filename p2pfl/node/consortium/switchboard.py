@@ -1,15 +1,22 @@
-"""Copies lanes between the processes of jobs and the standing peer's connections. `job_transport` is the other end.
+"""A proxy that lets the processes of jobs talk to other members over the connections of the standing peer.
+
+The *standing peer* is the process `p2pfl serve`, which always runs and owns the connections to the other members. Each
+job runs in a process of its own, and reaches this proxy through `job_transport.py`:
 
     a job's process  <- Unix socket ->  Switchboard  <- libp2p stream ->  another member
 
-Each lane has a socket and a stream of its own, and `_copy` joins the two. A lane comes about in one of two ways:
+A *lane* is one such byte channel. It has a socket and a stream of its own, and `_copy` joins the two. A lane comes
+about in one of two ways:
 
 * Outward: the process connects a socket and says `open`, and `_call` opens the stream.
 * Inward: the process connects a socket and says `accept`. That socket waits in a queue until a member opens a stream
   of the same name, and `_receive` takes it from there.
 
-A name is one of `LaneKind`, of which there is one to each member and on which only the opener writes. Any other name
-is that of two-way streams, such as `ASK`. A job is known by the hash of its charter.
+Lanes have names. Those named `control` and `bulk` (`LaneKind`) are one-way: only the opener writes, and it has one of
+each to a member. Lanes with any other name are two-way, and several may be open at once. On those named `ASK`, members
+send requests about a finished job, which a process called the *answerer* serves. It is started on demand.
+
+A job is identified by the hash of its charter, in hexadecimal.
 """
 
 import mmap
@@ -42,8 +49,9 @@ ANSWERER_SECONDS = 120
 DRAIN_SECONDS = 60.0
 """How long the last data of a job that has ended may take to leave."""
 STREAMS_AT_ONCE = 4
+"""How many two-way lanes of one name a member may have open to a job."""
 
-_LANES = tuple(LaneKind)
+_ONE_WAY_NAMES = tuple(LaneKind)
 
 
 class _Queue(NamedTuple):
@@ -55,14 +63,15 @@ class _Queue(NamedTuple):
 
 @dataclass
 class _Route:
-    """One job.
+    """What the switchboard knows of one job.
 
     Attributes:
         members: who may open its lanes.
-        is_own: whether it is the charter's own training. That has the lanes of `p2pfl peer`, and so works with it.
-        wake: starts the process that answers requests; None if nothing does.
+        is_own: whether the job is the training that the consortium's own charter describes. Its lanes then have the
+            same protocol names as those of the command `p2pfl peer`, so that members who run that command can join.
+        wake: starts the job's answerer; None if it has none.
         waiting: by the name of a lane, the sockets at which the job's process waits for one.
-        opened: for each lane that the process has opened, what cancels its copying.
+        opened: for each lane that the process has opened, the scope that cancels its copying. `_call` makes the keys.
     """
 
     members: Collection[PeerId]
@@ -73,14 +82,14 @@ class _Route:
 
 
 class Switchboard:
-    """Joins the jobs to the connections, which change with each version of the charter."""
+    """The proxy. Jobs stay registered while the transport is replaced, as it is for each version of the charter."""
 
     def __init__(self) -> None:
         self._transport: Libp2pTransport | None = None
         self._routes: dict[str, _Route] = {}
 
     def connect(self, transport: Libp2pTransport | None) -> None:
-        """Use a transport that runs; None while there is none."""
+        """Switch to a running transport, or to None while there is none, and register all jobs' lanes with it."""
         self._transport = transport
         for job, route in self._routes.items():
             for name in route.waiting:
@@ -201,8 +210,8 @@ class Switchboard:
             why = f"{peer} is not connected" if is_lost else f"{peer} does not run this job now"
             await lane.say(error=why, is_lost=is_lost)
             return
-        # A lane replaces the member's last one of its kind. A stream replaces nothing, so its key equals no other.
-        key = (peer, name) if name in _LANES else object()
+        # A one-way lane replaces the last one with this peer and name. A two-way lane gets a unique key instead.
+        key = (peer, name) if name in _ONE_WAY_NAMES else object()
         if key in route.opened:  # the process has given that lane up; a member that reads nothing would keep it open
             route.opened[key].cancel()
         try:
@@ -225,7 +234,7 @@ class Switchboard:
         """Register the lanes of this name with the present transport, if there is one."""
         if self._transport is not None:
             protocol = _protocol(job, route, name)
-            at_once = 1 if name in _LANES else STREAMS_AT_ONCE
+            at_once = 1 if name in _ONE_WAY_NAMES else STREAMS_AT_ONCE
             self._transport.set_stream_handler(protocol, partial(self._receive, route, name), at_once=at_once)
 
     async def _receive(self, route: _Route, name: str, stream: MuxedDuplexStream) -> None:
@@ -236,16 +245,16 @@ class Switchboard:
         if lane is not None:
             with lane.socket:
                 if name == LaneKind.BULK:
-                    stream.widen()
-                await _copy(lane, stream, carries_output=name not in _LANES)
+                    stream.widen()  # a larger receive window, for large payloads
+                await _copy(lane, stream, carries_output=name not in _ONE_WAY_NAMES)
 
 
 def _protocol(job: str, route: _Route, name: str) -> str:
-    return str(PROTOCOLS[LaneKind(name)]) if route.is_own and name in _LANES else f"/p2pfl/job/{job}/{name}"
+    return str(PROTOCOLS[LaneKind(name)]) if route.is_own and name in _ONE_WAY_NAMES else f"/p2pfl/job/{job}/{name}"
 
 
 async def _waiting_socket(route: _Route, name: str, peer: PeerId) -> SocketLane | None:
-    """Return a socket at which the job's process waits, and that has been told of `peer`; None if there is none."""
+    """Take a waiting socket of the job's process, and tell it that `peer` calls. Return None if none comes in time."""
     receiver = route.waiting[name].receiver
     seconds = ANSWERER_SECONDS if name == ASK else ACCEPT_SECONDS
     for _ in range(seconds):  # second by second, because an answerer that is just ending must be woken again

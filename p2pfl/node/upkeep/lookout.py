@@ -1,4 +1,7 @@
-"""Finds what is new for the operator of a standing peer.
+"""Decides which notices to send to the person who operates a member's standing peer, the process `p2pfl serve`.
+
+The peer calls `Lookout.news` from time to time; each call is a *look*. Jobs are read from the *ledger*, the members'
+shared list of signed entries, such as proposals and approvals.
 
 There are two sorts of news. The *end* of a job happens once. A *condition* lasts: a job waits, a member is away, the
 disk is nearly full. A condition is announced when it begins, and again only after it has not held for a day.
@@ -29,7 +32,7 @@ from p2pfl.node.upkeep.notices import Notice
 
 MEMORY_FILE = "announced.json"
 LAPSE_WARNING = 2 * DAY
-"""How long before a job lapses the operator is told, in seconds."""
+"""An approval *lapses*, or expires, if its job does not start in time. The warning comes so many seconds before."""
 HOUR = 3600
 
 
@@ -66,7 +69,7 @@ class Lookout:
 
         Args:
             home: the member, with its present settings for notices.
-            peer: whom its peer reaches.
+            peer: which other members its peer is connected to.
             now: the time, in seconds since 1970.
         """
         jobs = self._jobs_to_look_at()
@@ -78,30 +81,36 @@ class Lookout:
                 conditions += self._conditions_of(home, job, view, now)
             elif self._file.me in view.approved:
                 ends.append(notices.job_ended(home, view))
-        holding = {f"{notice.event} {notice.about}": notice for notice in conditions}
-        begun = [notice for key, notice in holding.items() if key not in self._memory.conditions]
-        self._remember(views, [*holding], int(now // HOUR))
-        return [*begun, *ends]
+        condition_by_key = {f"{notice.event} {notice.about}": notice for notice in conditions}
+        new_conditions = [notice for key, notice in condition_by_key.items() if key not in self._memory.conditions]
+        self._remember(views, list(condition_by_key), int(now // HOUR))
+        return [*new_conditions, *ends]
 
     def _jobs_to_look_at(self) -> list[JobEntries]:
         """Return the jobs that were open at the last look, and those proposed since."""
         ledger = self._file.ledger
-        proposed = [entry.id for entry in ledger.entries[self._memory.entries :] if entry.id == entry.job]
+        new_entries = ledger.entries[self._memory.entries :]
+        proposed = [entry.id for entry in new_entries if entry.id == entry.job]  # A job has the id of its proposal.
         jobs = map(ledger.job, dict.fromkeys([*self._memory.open_jobs, *proposed]))
         return [job for job in jobs if job is not None and job.proposal is not None]
 
     def _conditions_of(self, home: Home, job: JobEntries, view: JobView, now: float) -> Iterator[Notice]:
+        """Yield notices on an open job: that it waits for this member's decision, and that it will soon lapse."""
         me = self._file.me
         if view.waits_for_you and not self._is_left_to_policy(job, view):
             yield notices.job_waits(home, view)
         is_concerned = view.waits_for_you or me in view.approved
         if is_concerned and view.state in (State.WAITING, State.SIGNING):
+            # The job cannot go on for this member once its own approval has lapsed, or the proposer's.
             lapses_at = min(_lapse_of_approval(job, me), _lapse_of_approval(job, job.proposer))
             if 0 < lapses_at - now < LAPSE_WARNING:
                 yield notices.approval_lapses(home, view, lapses_at)
 
     def _is_left_to_policy(self, job: JobEntries, view: JobView) -> bool:
-        """Return whether a policy may still approve a job. Once its check has failed, the job has a problem."""
+        """Return whether a *policy*, a rule of this member for automatic approval, may still approve the job.
+
+        It will not if its check has failed, which sets `view.problem`, or if the folder was restored from a backup.
+        """
         if view.problem or self._file.is_restored:
             return False
         with suppress(InvalidConfig):  # no policy approves it
@@ -109,20 +118,24 @@ class Lookout:
         return False
 
     def _waiting_changes(self, home: Home) -> Iterator[Notice]:
+        """Yield a notice for each proposed change of the charter that waits for this member."""
         for change in Drafts(home, self._file.charter).open():
             if self._file.me in change.waits_for:
                 yield notices.change_waits(home, change)
 
     def _absences(self, home: Home, peer: PeerState, now: float) -> Iterator[Notice]:
-        away = {*self._file.charter.names()} - {self._file.me, *peer.linked, *peer.without_jobs}
+        """Yield a notice for each member that has been out of reach for too long."""
+        reached = {self._file.me, *peer.linked, *peer.without_jobs}  # The last are connected, but keep no ledger.
+        away = set(self._file.charter.names()) - reached
         self._away_since = {name: self._away_since.get(name, now) for name in sorted(away)}
         for name, since in self._away_since.items():
             if now - since >= home.config.notices.away_hours * HOUR:
                 yield notices.member_away(home, name, now - since)
 
-    def _remember(self, views: list[JobView], holding: list[str], hour: int) -> None:
+    def _remember(self, views: list[JobView], condition_keys: list[str], hour: int) -> None:
+        """Store what this look has seen, and forget the conditions that have not held for a day."""
         recent = {key: last for key, last in self._memory.conditions.items() if hour - last <= DAY // HOUR}
-        conditions = recent | dict.fromkeys(holding, hour)
+        conditions = recent | dict.fromkeys(condition_keys, hour)
         memory = _Memory(entries=len(self._file.ledger.entries), open_jobs=_open_ids(views), conditions=conditions)
         if memory != self._memory:
             self._keep(memory)
