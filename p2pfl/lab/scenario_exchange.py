@@ -6,6 +6,10 @@ parts, of which each wraps the next. A request passes through those that the sce
     Counted > Repeated > Attacked > Compressed > Masked > Bounded > Global > Mixing or Robust
 
 This module puts them together, and refuses combinations that do not work.
+
+A *scenario* is the description of a simulated experiment. It runs with several random *seeds* side by side, as one
+batch. A *schedule* gives each round's mixing matrix, the weights with which peers average each other's vectors. A
+*rule* says how a peer combines these vectors: by the mean, or by a robust defense such as a median.
 """
 
 import math
@@ -80,28 +84,20 @@ class ScenarioExchange:
         terms = scenario.averaging
         compression = scenario.compression
         seeds = scenario.seeds
-        is_median = isinstance(self._rule, MedianOfGroups)
         # Each part wraps those before it, so a request passes through them from the last to the first.
         exchange: Exchange
         exchange = Mixing(schedule) if isinstance(self._rule, Mean) else Robust(schedule, self._rule, scenario.peers)
         if terms.global_every:
             exchange = Global(exchange, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
-            sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and terms.masks == "off"
-            graph = schedule if sees_neighbors else None
-            exchange = Bounded(
-                exchange, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph
-            )
+            exchange = self._bounded(exchange, start)
             self.memories.append(exchange)
-        limit = None
+        limit = None  # on the values that attackers send
         if terms.masks == "on":
-            groups = max(1, scenario.peers // terms.group_size)
-            largest_group = math.ceil(scenario.peers / groups)
-            ring = Ring(MASKED_BITS, largest_group, terms.clip)
+            ring = self._ring()
             exchange = Masked(exchange, ring)
-            # What attackers send stays within the clip even after rounding to float32, so that the run does not fail
-            # because of them: only honest peers can exceed it.
-            limit = ring.largest / float(ring.factor(WEIGHT_ONE)) * (1 - 2**-20)
+            limit = _largest_safe_value(ring)
+        # CHOCO-SGD compresses as a part of the algorithm, and so needs no compression here.
         if compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
             exchange = Compressed(
                 exchange, setup.compress, schedule, seeds, start, feedback=compression.error_feedback,
@@ -116,16 +112,38 @@ class ScenarioExchange:
             self.memories.append(exchange)
         if terms.gossip_steps > 1:
             exchange = Repeated(exchange, terms.gossip_steps)
-        return Counted(exchange, setup.compress, start.shape[1] if setup.shared is None else len(setup.shared))
+        exchanged_values = start.shape[1] if setup.shared is None else len(setup.shared)
+        return Counted(exchange, setup.compress, exchanged_values)
+
+    def _bounded(self, exchange: Exchange, start: NDArray[np.float32]) -> Bounded:
+        """Wrap an exchange so that no average moves a peer farther than the norm bound."""
+        scenario = self._scenario
+        sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and scenario.averaging.masks == "off"
+        graph = self._schedule if sees_neighbors else None
+        is_median = isinstance(self._rule, MedianOfGroups)
+        return Bounded(exchange, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph)
+
+    def _ring(self) -> Ring:
+        """Return the fixed-point encoding of masked values, with room for the sum of the largest group."""
+        peers = self._scenario.peers
+        terms = self._scenario.averaging
+        groups = max(1, peers // terms.group_size)
+        largest_group = math.ceil(peers / groups)
+        return Ring(MASKED_BITS, largest_group, terms.clip)
 
     def bill(self, schedule: Present) -> Bill:
         """Return the counter of a seed's modelled bytes and seconds."""
-        summed = self._setup.compress.linear and not isinstance(self._setup.algorithm, ChocoSgd)
+        # A group can sum by all-reduce only if compressed vectors can be added, and the rule needs only their sum.
+        can_add_vectors = self._setup.compress.linear and not isinstance(self._setup.algorithm, ChocoSgd)
+        uses_all_reduce = self._grouped and can_add_vectors and not self._rule.needs_individual_updates
         return Bill(
-            self._scenario.cost, schedule, steps=self._setup.steps, announced=isinstance(self._rule, MedianOfGroups),
+            self._scenario.cost,
+            schedule,
+            steps=self._setup.steps,
+            announced=isinstance(self._rule, MedianOfGroups),
             global_every=self._scenario.averaging.global_every,
-            summed=self._grouped and summed and not self._rule.needs_individual_updates,
-        )  # fmt: skip
+            summed=uses_all_reduce,
+        )
 
     @property
     def _grouped(self) -> bool:
@@ -136,7 +154,8 @@ class ScenarioExchange:
         topology = self._scenario.averaging.topology
         compression = self._scenario.compression
         needs_copies = isinstance(self._setup.algorithm, ChocoSgd) or not self._setup.compress.linear
-        if needs_copies and schedule.schedule.period != 1:
+        do_neighbors_change = schedule.schedule.period != 1  # The period is 1 if all rounds have the same matrix.
+        if needs_copies and do_neighbors_change:
             raise InvalidConfig(
                 f"compression by {compression.name} needs a copy of each neighbor's vectors, and with {topology} "
                 "neighbors change; take a topology that does not, or rand-k"
@@ -145,7 +164,7 @@ class ScenarioExchange:
             self._verify_norm_check(self._first_matrix(schedule))
         if isinstance(self._rule, Mean):  # also the norm check, which takes the mean
             return
-        if schedule.column:
+        if schedule.column:  # The columns of its matrices sum to 1, and not the rows.
             raise InvalidConfig(f"a defense needs weights whose rows sum to 1, and those of {topology} do not")
         weights = self._first_matrix(schedule)
         if isinstance(self._rule, MedianOfGroups):
@@ -179,8 +198,17 @@ class ScenarioExchange:
             raise InvalidConfig(f"{GROUP_MEDIAN} needs {MIN_GROUPS} groups, not {count}; make them smaller")
 
 
+def _largest_safe_value(ring: Ring) -> float:
+    """Return the largest value that the ring can encode even after rounding to float32.
+
+    Attackers are kept below it, so that the run does not fail because of them: only honest peers can exceed the clip.
+    """
+    rounding_margin = 1 - 2**-20
+    return ring.largest / float(ring.factor(WEIGHT_ONE)) * rounding_margin
+
+
 def _rule_of(scenario: Scenario) -> Rule:
-    """Make the robust rule of a scenario."""
+    """Make the robust rule of a scenario: a built-in one by its name, or the user's own class from a file."""
     terms = scenario.defense
     if not is_own(terms.rule):
         return rule(terms.rule, **terms.model_dump(exclude={"rule", "options"}))
