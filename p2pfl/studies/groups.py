@@ -1,4 +1,9 @@
-"""The groups of `--by`: which rows and groups may take part, and how the groups' answers become one."""
+"""Supports `--by COLUMN`, which repeats a study for each *level*, or value, of a categorical column.
+
+The first functions leave out what would disclose single rows. A level is *small* if so few rows have it that a member,
+after subtracting its own, would learn about a few persons (`crypto/small_cells.py`). These functions are generators:
+each `yield from` computes masked sums with the other members. `side_by_side` then merges the groups' answers into one.
+"""
 
 import itertools
 from collections.abc import Mapping, Sequence
@@ -14,7 +19,7 @@ from p2pfl.studies.rows import Column, Rows, count, take
 
 
 class HiddenColumn(Column):
-    """A column whose values have all been made missing. What an answer would say of it is hidden."""
+    """A column whose values were all made missing to protect a few rows. Answers show its figures as hidden."""
 
 
 def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[str, Rows], list[str]]]:
@@ -24,7 +29,8 @@ def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[st
         NoAnswer: there is no such level.
     """
     column = rows[by]
-    # No group's size is summed: less the open cells of that group, it would be the hidden one.
+    # The groups' sizes are tested, but never revealed. If an answer hides one count within a group, anybody could get
+    # it by subtracting the shown counts from the group's size.
     is_small = yield from small_cells(member, column.counts())
     is_used = yield from has_rows(member, np.where(is_small, 0, column.counts()))
     if not is_used.any():
@@ -47,14 +53,15 @@ def without_rare_levels(member: StudyMember, rows: Rows, categories: Sequence[st
     is_kept = np.ones(count(rows), bool)
     for column, is_small in zip(columns, small, strict=True):
         rare += [f"{column.name} = {level}" for level in itertools.compress(column.levels, is_small)]
-        is_kept &= column.recoded(is_small.tolist()) != 1  # A row without a value gives NaN, and stays.
+        has_small_level = column.recoded(is_small.tolist()) == 1  # A row without a value gives NaN, and stays.
+        is_kept &= ~has_small_level
     return take(rows, is_kept), rare
 
 
 def without_rare_numbers(
     member: StudyMember, rows: Rows, numbers: Sequence[str], required: Sequence[str]
 ) -> Sums[tuple[Rows, list[str]]]:
-    """Return the rows with those of the `numbers` made missing in which few rows differ, and names for these columns.
+    """Hide the columns among `numbers` that are constant but for a few rows. Return the rows, and what was hidden.
 
     Each group's answer would show whether the column varies in it, and so the group of these few rows.
 
@@ -91,12 +98,12 @@ def side_by_side(by: str, answers: Mapping[str, Answer], notes: Sequence[str]) -
 
 def _stacked_tables(by: str, answers: Mapping[str, Answer]) -> list[Table]:
     """Return the groups' tables with the group in front. Those with the same name and columns become one."""
-    stacked: dict[tuple[str, ...], Table] = {}
+    stacked: dict[tuple[str, tuple[str, ...]], Table] = {}  # by the table's name and its columns
     for number, (level, answer) in enumerate(answers.items(), 1):
         for table in answer.tables:
-            key = (table.name, *table.columns)
+            key = (table.name, tuple(table.columns))
             if key not in stacked:
-                is_name_taken = any(other[0] == table.name for other in stacked)
+                is_name_taken = any(other_name == table.name for other_name, _ in stacked)
                 name = f"{table.name}-{number}" if is_name_taken else table.name
                 stacked[key] = replace(table, name=name, columns=[by, *table.columns], rows=[])
             lines = [[level, *line] for line in table.rows]

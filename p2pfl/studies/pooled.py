@@ -1,6 +1,10 @@
-"""Quantiles, ranks, means and variances over all members' rows, under the rules on small cells.
+"""Quantiles, ranks, means and variances over the rows of all members, which are called *pooled*.
 
-A sample is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples
+No member sees another's rows. The functions are generators, and each `yield from` computes masked sums with the other
+members. A figure that would describe fewer than `member.min_rows` rows is *hidden*; `small_cells` tests for that
+without revealing the count.
+
+A *sample* is this member's values of one number, float64 [rows], without missing ones. Each function takes many samples
 at once, because a sum costs a network delay whatever its length.
 """
 
@@ -39,9 +43,10 @@ def doubled_midranks(ties: Array) -> Array:
 
 
 def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> Sums[list[Ranks]]:
-    """Return the ranks of samples with so many pooled `rows`. Rows tie if they share a bin of about 2 `min_rows` rows.
+    """Return approximate pooled ranks for each sample. `rows` has each sample's pooled number of rows.
 
-    Exact ranks would need every row's value. The histogram of the bins is summed without labels.
+    Exact ranks would need every row's value. So values are put into bins of about 2 `min_rows` rows, only the sizes of
+    the bins are summed, and the rows of a bin count as tied.
     """
     # Twice min_rows leaves most bins large enough although they are uneven. A ranking needs at least 2 bins.
     bins = np.clip(rows // (2 * member.min_rows), 2, MAX_RANK_BINS)
@@ -54,8 +59,10 @@ def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> 
 
 def _ranks(member: StudyMember, cuts: Array, sizes: Array, bin_of_row: Array) -> Ranks:
     """Return the ranks of one sample, given the cuts between its bins and their pooled sizes."""
-    # A bin below min_rows joins a neighbor: a sum of ranks would show the label of the only row with the worst grade.
-    # The pooled size decides. Beside a large member, `small_cells` would tie whole grades.
+    # A bin below min_rows is merged with the bin before it, or at the start with the next large one. Otherwise a sum of
+    # ranks by group would show the group of, say, the only row with the lowest value.
+    # The pooled size decides that. The stricter `small_cells` would also merge large bins, if one member has nearly all
+    # of their rows.
     begins_tie = sizes >= member.min_rows
     tie_of_bin = (begins_tie.cumsum() - 1).clip(0)
     ties = sums_by(tie_of_bin, sizes)
@@ -98,11 +105,11 @@ def moments(
     Args:
         member: this member.
         samples: its samples.
-        shares: of the quantiles, between 0 and 1. They are interpolated as in pandas, and by default in R (type 7).
-        closed: whether mean and variance are hidden in any case, and not tested; one flag, or one for each sample.
+        shares: which quantiles to return, such as 0.25 and 0.75. They are interpolated as in pandas and R (type 7).
+        closed: true to hide a sample's mean and variance whatever its values are; one flag, or one for each sample.
         weights: of each sample's rows, above 0. Only mean and variance are weighted, as by `svyvar` in R.
     """
-    is_open = ~np.broadcast_to(np.asarray(closed, bool), len(samples))
+    may_show_mean = ~np.broadcast_to(np.asarray(closed, bool), len(samples))
     counts = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
     # The values of a sample whose count is hidden enter no sum: they are those of a few rows.
     samples = emptied_unless(counts > 0, samples)
@@ -110,9 +117,9 @@ def moments(
 
     # If nearly all rows have one value, the mean would show the few others: the one patient with a rare diagnosis.
     differing = np.array([(sample != median).sum() for sample, median in zip(samples, medians, strict=True)], np.int64)
-    few_differ = yield from small_cells(member, np.where(is_open, differing, 0))
-    has_mean = is_open & (counts > 0) & ~few_differ
-    totals = counts
+    few_differ = yield from small_cells(member, np.where(may_show_mean, differing, 0))
+    has_mean = may_show_mean & (counts > 0) & ~few_differ
+    totals = counts  # of the weights, which are 1 by default
     if weights is None:
         weights = [np.broadcast_to(1.0, len(sample)) for sample in samples]
     else:
@@ -130,7 +137,10 @@ def moments(
 
 
 def total_weights(member: StudyMember, weights: Sequence[Array]) -> Sums[Array]:
-    """Return the pooled sum of each set of weights; NaN if one row has most of it, and would be their weighted mean."""
+    """Return the pooled sum of each sample's weights.
+
+    It is NaN if one row has more than half of it, because the weighted mean would then be close to that row's value.
+    """
     totals = yield from total_of("weights", [each.sum() for each in weights])
     own_heavy = [(2 * each > total).sum() for each, total in zip(weights, totals, strict=True)]
     has_heavy_row = yield from has_rows(member, np.array(own_heavy, np.int64))
@@ -154,11 +164,15 @@ def _medians_and_quantiles(
     # A quantile near an end would be the value of one of the few most extreme rows. The search for it would show that
     # value too, so the median is searched in its place.
     is_shown = (lower_rank >= member.min_rows - 1) & (upper_rank <= counts[:, None] - member.min_rows)
-    ranks = np.c_[middle_rank, np.where(is_shown, lower_rank, middle_rank), np.where(is_shown, upper_rank, middle_rank)]
+    searched_lower = np.where(is_shown, lower_rank, middle_rank)
+    searched_upper = np.where(is_shown, upper_rank, middle_rank)
+
+    # All ranks go into one search. These are their columns in `ranks`, `values` and `is_exact`.
+    median, lower, upper = 0, slice(1, 1 + len(shares)), slice(1 + len(shares), None)
+    ranks = np.hstack([middle_rank, searched_lower, searched_upper])
     results = yield from values_at(member, samples, list(ranks))
     values = np.array([searched.values for searched in results]).reshape(ranks.shape)
     is_exact = np.array([searched.is_exact for searched in results], bool).reshape(ranks.shape)
-    median, lower, upper = 0, slice(1, 1 + len(shares)), slice(1 + len(shares), None)  # the columns of `ranks`
     is_shown &= is_exact[:, lower] & is_exact[:, upper]
     with np.errstate(all="ignore"):  # The search in an empty sample ends at NaN.
         quantiles = values[:, lower] + (values[:, upper] - values[:, lower]) * (position - lower_rank)
@@ -168,7 +182,10 @@ def _medians_and_quantiles(
 def _means_and_variances(
     samples: Sequence[Array], weights: Sequence[Array], totals: Array, centers: Array
 ) -> Sums[tuple[Array, Array]]:
-    """Return means and mean squares about them, in two passes. With its median as center, a constant has exactly 0."""
+    """Return the weighted means, and the mean squared deviations from them. `totals` are the sums of the weights.
+
+    The `centers`, the medians, are subtracted first. So a constant sample gets a variance of exactly 0.
+    """
     centered = [sample - center for sample, center in zip(samples, centers, strict=True)]
     sums = yield from total_of("means", [(w * x).sum() for w, x in zip(weights, centered, strict=True)])
     means = sums / totals

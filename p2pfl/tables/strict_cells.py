@@ -1,6 +1,11 @@
-"""Reads the cells of `strict.py`. Each cell's value follows from its own text and the member's `reading`.
+"""Converts the cells of a table to numbers, levels and keys, for a study with differential privacy.
 
-A cell that could be read in two ways is missing, until `reading` says which holds.
+Such a study's noise hides one row only if that row cannot change how other rows are read (see `strict.py`). So nothing
+is guessed from a column as a whole. A cell's value follows from its own text and from `reading`, the options that the
+member has declared for the column. A cell that could be read in two ways counts as missing, unless `reading` decides.
+
+Columns of text are dictionary-encoded: a list of the distinct texts, and for each row a *code*, its index in that list.
+A null has the code -1. So the functions convert each distinct text once, and append one entry for the nulls.
 """
 
 import math
@@ -40,19 +45,26 @@ def numbers_in(cells: Any, reading: ColumnOptions) -> NDArray[np.float64]:
         values = floats(cells)
         is_date = np.zeros(len(values), bool)
     else:
-        written, codes = cell_texts(cells)
-        texts = without_signs(written, reading.limits).to_pylist()
-        numbers = np.array([_number(text, reading) for text in texts], float) * limit_factors(written, reading.limits)
-        years = np.full(len(texts), np.nan)
-        unread = [at for at in np.flatnonzero(np.isnan(numbers)) if texts[at] not in reading.missing]
-        years[unread] = _years([texts[at] for at in unread], reading.dates)
-        # A null has the code -1, which selects the entry that is added here.
-        values = np.append(np.fmax(numbers, years), np.nan)[codes]
-        is_date = ~np.isnan(np.append(years, np.nan)[codes])
+        values, is_date = _numbers_in_texts(cells, reading)
     values = np.where(np.isfinite(values) & ~is_coded(values, reading.missing), values, np.nan)
-    if reading.notation == "date":  # The other numbers count days, as 20240702 and 45475 do.
+    if reading.notation == "date":  # Plain numbers are dates too, such as 20240702, or Excel's day number 45475.
         values = np.where(is_date, values, as_years(values))
     return np.asarray(values + 0.0)  # Adding 0 makes 0 of -0.
+
+
+def _numbers_in_texts(cells: Any, reading: ColumnOptions) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+    """Return each row's number or date as float64 [rows], NaN if it has neither; and which rows have a date."""
+    written, codes = cell_texts(cells)
+    # Laboratories write `<0.2` for a value below what they can measure. `reading.limits` says which number that is.
+    texts = without_signs(written, reading.limits).to_pylist()
+    numbers = np.array([_number(text, reading) for text in texts], float) * limit_factors(written, reading.limits)
+
+    # Texts that are no numbers may be dates.
+    years = np.full(len(texts), np.nan)
+    unread = [at for at in np.flatnonzero(np.isnan(numbers)) if texts[at] not in reading.missing]
+    years[unread] = _years([texts[at] for at in unread], reading.dates)
+    number_or_year = np.where(np.isnan(numbers), years, numbers)
+    return np.append(number_or_year, np.nan)[codes], np.append(~np.isnan(years), False)[codes]
 
 
 def _number(text: str, reading: ColumnOptions) -> float:
@@ -77,7 +89,11 @@ def _plain_number(text: str, reading: ColumnOptions) -> float:
 
 
 def _years(texts: Sequence[str], order: str | None) -> NDArray[np.float64]:
-    """Return dates as years. Without an `order`, none like 25/11/2020 is read: only the late days would be."""
+    """Return dates as years with a fraction, and NaN for other texts. `order` says whether day or month comes first.
+
+    Without it, all dates of the form 05/11/2020 are NaN, even a clear one such as 25/11/2020. Reading only those would
+    keep just the days after the 12th, and so bias the column.
+    """
     dates = read_dates(texts)
     if order is None:
         return np.where(dates.needs_order, np.nan, dates.day_first)
@@ -85,7 +101,7 @@ def _years(texts: Sequence[str], order: str | None) -> NDArray[np.float64]:
 
 
 def places_in(column: TextColumn, levels: Sequence[str], reading: ColumnOptions) -> NDArray[np.float64]:
-    """Return each row's place among `levels`, float64 [rows]: their number for another value, NaN for none."""
+    """Return each row's index in `levels`, float64 [rows]; `len(levels)` if its value is unlisted, NaN if missing."""
     place_of_level = {level: float(place) for place, level in enumerate(levels)}
     spelled_as_listed = same_texts(column.values, levels)
     missing_codes = {folded(code) for code in reading.missing}
@@ -100,10 +116,11 @@ def places_in(column: TextColumn, levels: Sequence[str], reading: ColumnOptions)
 
 
 def keys_in(column: TextColumn, reading: ColumnOptions) -> NDArray[np.int64]:
-    """Return int64 [rows] that are equal where the trimmed texts are; `NO_KEY` for an empty or incomplete one.
+    """Return a number for each row's key, which identifies a person, as int64 [rows]. Equal trimmed texts share one.
 
-    Keys that have lost letters, or their end, may be equal for two persons. One of them would push out the other's row,
-    and so move a sum by two rows.
+    An empty key gives `NO_KEY`. So does one that has unreadable letters or was cut off, since two persons may share it.
+    A study limits the rows of each key, so adding one person could then displace the other's row. That would change a
+    sum by two rows, where the noise hides only one.
     """
     incomplete = [text for text in column.values if NO_TEXT in text or len(text) >= LONGEST_CELL]
     number_of_key: dict[str, int] = dict.fromkeys((*MISSING, *reading.missing, *incomplete), NO_KEY)

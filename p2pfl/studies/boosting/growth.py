@@ -1,10 +1,20 @@
-"""Grows trees from sums that stay in shares. `kinds/trees.py` calls `Growth.step` until it has enough trees.
+"""Grows gradient-boosted trees on all members' rows. `training.py` calls `Growth.step` until it has enough trees.
 
-A *round* of boosting is one tree, or with more than two classes one for each. Choosing splits costs about 60 network
-delays however many nodes take part, so rounds overlap. Each *step* begins a round, deepens all growing rounds by one
-level with the current gradients, and ends the oldest. A leaf that is not split gets a new value, and tries again.
+For both sides of each split that a leaf tries, a member sums the gradients and the hessians of its own rows. G and H
+are these sums over all members. They stay in secret shares: `best_splits` reveals only each leaf's best split, with
+rough values of -G/H and H for its sides. A side must have at least `floor` rows, so that it shows no single row
+(`floor.py`).
 
-In each step a member uses only a secret half of its rows. So a leaf is no exact equation for its rows' targets.
+A *round* of boosting is one tree, or with more than two classes one for each. A row's *margin* is the sum of the trees'
+outputs for it, again one for each class. Choosing splits costs about 60 network delays however many nodes take part, so
+rounds overlap. Each *step* begins a round, deepens all growing rounds by one level with the current gradients, and ends
+the oldest. A leaf that is not split gets a new value, and tries again.
+
+In each step a member *draws* a secret half of its rows, and uses only these. So a leaf's value is no exact equation for
+its rows' targets.
+
+All sums are fixed-point integers. A member's own gradients and hessians, its *slopes*, count in 1 / `UNIT`. Its inputs
+to `best_splits` count in the coarser `HESSIAN_UNIT` and `NUMBER_UNIT`, because each bit of a shared number costs time.
 """
 
 import math
@@ -24,12 +34,13 @@ from p2pfl.studies.boosting.objective import Objective, Predictions
 from p2pfl.studies.boosting.splits import FREE, UNIT, Bounds
 
 MOST_AT_ONCE = 1 << 16
-"""The tried splits in one circuit. This bounds the memory of a step."""
+"""The most splits that one call of `best_splits` compares. This bounds the memory of a step."""
 DRAWN_SHARE = 0.5
+"""The fraction of its rows that a member uses in a step."""
 HESSIAN_UNIT = 2.0**-4
-"""What 1 stands for in the pooled H; and in the G of classes."""
+"""The resolution of H, and of G in a classification."""
 NUMBER_UNIT = 2.0**-8
-"""What 1 stands for in the pooled G of a number, whose residuals can become small beside its deviation."""
+"""The resolution of G in a regression. It is finer, as residuals can become small beside the target's deviation."""
 KEY_BYTES = 32
 
 Round = list[list[Node]]
@@ -41,11 +52,11 @@ class GrowthRules:
     """The terms of growth.
 
     Attributes:
-        rounds: the most that are begun.
+        rounds: the largest number of rounds.
         depth: the most splits on a path.
         rate: the learning rate.
         l2: the penalty on the values of leaves, in units of `Objective.weight_scale`.
-        floor: see `floor.py`.
+        floor: the least number of rows in a leaf; `floor.py` says how they are counted.
     """
 
     rounds: int
@@ -59,11 +70,11 @@ class _Leaf(NamedTuple):
     """A leaf of a growing tree.
 
     Attributes:
-        margin: the place of the margin, which is that of the class, to which its tree adds.
+        margin: the index of the margin to which its tree adds; with more than two classes, that of the class.
         tree: all nodes of that tree.
         node: its entry there. While the tree grows, the value is without the learning rate.
-        rows: the places of this member's rows in it.
-        bounds: of its value, so that monotone columns hold.
+        rows: the indices of this member's rows in the leaf.
+        bounds: the lowest and highest value that it may take, so that monotone columns stay monotone.
     """
 
     margin: int
@@ -95,9 +106,9 @@ class Growth:
 
     Args:
         member: gives the secret from which rows are drawn.
-        roles: the member's.
+        roles: the member's part in the computation on shares.
         rules: see `GrowthRules`.
-        objective: what all know of the target.
+        objective: the public facts on the target, such as its classes and the pooled number of rows.
         training: the member's rows that have a weight. Each ended round is added to their margins.
         binned: the same rows in bins.
         candidates: the splits of these bins.
@@ -124,21 +135,17 @@ class Growth:
         self._circuits = 0
 
         self._gradient_unit = HESSIAN_UNIT if objective.classes else NUMBER_UNIT
-        # Scaled weights have a mean below 2, and so H is below this.
-        largest_sum = math.ceil(2 * objective.rows[0] + rules.l2)
-        self._width = int(largest_sum / self._gradient_unit).bit_length() + 1
-        # Half of the range of G is divided by weight, and half equally. So no sum of the members' parts wraps around.
-        own_weight = training.weights.sum() / UNIT * objective.weight_scale
-        own_share = math.floor(1024 * own_weight / objective.total_weights[0]) / 1024
-        self._largest_gradient = int(2 ** (self._width - 2) * (own_share + 1 / roles.members)) - 1
+        self._width = _bits_of_sums(objective, rules.l2, self._gradient_unit)
+        self._largest_gradient = _largest_own_gradient(objective, training, roles.members, self._width)
 
     def rows_at_first_root(self) -> int:
         """Return this member's rows that count for the floor in the first root; of several classes, the fewest.
 
         Call it before the first step.
         """
-        hessians = self._drawn_slopes()[..., 1]  # [margins, rows]
-        return int(counted_rows(np.array(hessians.shape[1]), hessians.sum(1)).min())
+        _, hessians = np.moveaxis(self._drawn_slopes(), -1, 0)  # [margins, rows]
+        _, rows = hessians.shape
+        return int(counted_rows(np.array(rows), hessians.sum(axis=1)).min())
 
     def step(self) -> Circuit[Round | None]:
         """Deepen all growing trees by one level, and return the round that ends with it; None if none does."""
@@ -167,14 +174,15 @@ class Growth:
         return _GrowingRound(trees, [_Leaf(margin, tree, tree[0], all_rows, FREE) for margin, tree in enumerate(trees)])
 
     def _drawn_slopes(self) -> Array:
-        """Return `Predictions.slopes`, with zeros for the rows that this step does not draw."""
+        """Return int64 [margins, rows, gradient and hessian], with zeros for the rows that this step does not draw."""
         slopes = self._training.slopes()
         is_drawn = drawn_rows(self._member, self._steps, slopes.shape[1])
         slopes *= is_drawn[:, None]
         return slopes
 
     def _choices(self, leaves: list[_Leaf], slopes: Array) -> Circuit[list[_Choice]]:
-        """Return what becomes of each leaf."""
+        """Find the best split of each leaf together with the other members."""
+        # Each leaf tries a random subset of the candidates; `tried` has their indices, [tried, leaves].
         tried = self._candidates.tried(self._public_shifts(len(leaves)))
         own = self._own_sums(leaves, slopes, tried)
         directions = self._candidates.directions[tried]
@@ -183,7 +191,8 @@ class Growth:
         choices = []
         for at, leaf in enumerate(leaves):
             choice = _Choice(int(tried[winners.places[at], at]), [], [])
-            for side in (0, 1):
+            for side in (0, 1):  # left and right
+                # Only rough logarithms are revealed. `step_of` turns one into Newton's step -G/H, and `size_of` into H.
                 step = step_of(int(winners.step_octaves[side, at]), is_negative=winners.is_negative[side, at])
                 choice.values.append(leaf.node.value + step * self._gradient_unit / HESSIAN_UNIT)
                 drawn_hessians = size_of(int(winners.size_half_octaves[side, at])) * HESSIAN_UNIT - self._rules.l2
@@ -192,21 +201,22 @@ class Growth:
         return choices
 
     def _public_shifts(self, nodes: int) -> Array:
-        """Return numbers [columns, nodes] that look random, are new for each circuit, and are the same for all."""
+        """Return pseudo-random numbers [columns, nodes] that select the splits to try. All members get the same."""
         self._circuits += 1
         columns = len(self._binned.cuts)
         stream = self._member.expand(self._circuits.to_bytes(KEY_BYTES), 4 * columns * nodes)
         return np.frombuffer(stream, "<u4").reshape(columns, nodes)
 
     def _own_sums(self, leaves: list[_Leaf], slopes: Array, tried: Array) -> OwnSums:
-        """Return this member's inputs to the circuit."""
+        """Return this member's part of G, H and the number of rows, for both sides of each tried split."""
+        # [gradients, hessians and rows; left and right; leaves; tried]
         sums = np.empty((3, 2, len(leaves), len(tried)), np.int64)
         for at, leaf in enumerate(leaves):  # One histogram at a time stays in the processor's cache.
             histogram = self._binned.histogram(leaf.rows, slopes[leaf.margin])
             left, right = self._candidates.sides(histogram, tried[:, at])
             sums[:, 0, at], sums[:, 1, at] = left.T, right.T
         gradients, hessians, rows = sums.swapaxes(2, 3)  # each [left and right, tried, leaves]
-        penalty = self._rules.l2 if self._roles.place == 0 else 0.0
+        penalty = self._rules.l2 if self._roles.place == 0 else 0.0  # Only one member adds it, so that H has it once.
         curvatures = hessians / UNIT + penalty
         # Gradients are taken at the leaf's own value. That changes the worth of all its splits by the same amount, and
         # leaves small numbers, of which a rough logarithm is enough.
@@ -234,12 +244,15 @@ class Growth:
         cuts = self._binned.cuts[split.column]
         leaf.node.split_at(split.column, split.bin, cuts, len(leaf.tree), missing_left=split.missing_left)
         bins = self._binned.by_column[split.column].take(leaf.rows)
-        if isinstance(cuts, int):
-            is_left, missing_bin = bins != split.bin, cuts
-        else:
-            is_left, missing_bin = bins <= split.bin, len(cuts) + 1
+        if isinstance(cuts, int):  # A category, with so many levels. One level goes right, and the others go left.
+            is_left = bins != split.bin
+            missing_bin = cuts
+        else:  # A number, with these thresholds between its bins.
+            is_left = bins <= split.bin
+            missing_bin = len(cuts) + 1
         is_left[bins == missing_bin] = split.missing_left
 
+        # If the column must rise (1) or fall (-1), one child stays below the parent's value, and the other above it.
         lowest, highest = leaf.bounds
         lower, upper = (lowest, leaf.node.value), (leaf.node.value, highest)
         bounds_by_direction = {1: (lower, upper), -1: (upper, lower), 0: (leaf.bounds, leaf.bounds)}
@@ -260,6 +273,25 @@ class Growth:
         return growing.trees
 
 
+def _bits_of_sums(objective: Objective, l2: float, gradient_unit: float) -> int:
+    """Return the width of the shared integers G and H, with the sign bit."""
+    training_rows, _ = objective.rows
+    largest_sum = math.ceil(2 * training_rows + l2)  # Scaled weights have a mean below 2, and so H is below this.
+    return int(largest_sum / gradient_unit).bit_length() + 1
+
+
+def _largest_own_gradient(objective: Objective, training: Predictions, members: int, width: int) -> int:
+    """Return the limit to which this member clips its part of G, so that the sum of all parts fits into `width` bits.
+
+    Half of the positive range is divided among the members by the weight of their rows, and the other half equally.
+    """
+    training_weight, _ = objective.total_weights
+    own_weight = training.weights.sum() / UNIT * objective.weight_scale
+    own_share = math.floor(1024 * own_weight / training_weight) / 1024  # rounded down, so all add up to at most 1
+    half_range = 2 ** (width - 2)
+    return int(half_range * (own_share + 1 / members)) - 1
+
+
 def drawn_rows(member: StudyMember, step: int, rows: int) -> Array:
     """Return which of its rows a member uses in a step, counted from 0, as bool [rows].
 
@@ -270,9 +302,9 @@ def drawn_rows(member: StudyMember, step: int, rows: int) -> Array:
 
 
 def _describe_splits(tree: list[Node]) -> None:
-    """Work out the size and the gain of each split from its children. They were never opened."""
+    """Fill in each inner node's sum of hessians and its gain. These were never revealed, but follow from the leaves."""
     for node in reversed(tree):  # Children come after their parent, and so are done first.
-        if node.left >= 0:
+        if node.left >= 0:  # A leaf has no child's index here.
             left, right = tree[node.left], tree[node.left + 1]
             node.hessian = left.hessian + right.hessian
             difference = left.value - right.value

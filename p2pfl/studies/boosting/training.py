@@ -1,4 +1,12 @@
-"""The course of the study `trees` on shares: the bins, the rounds until patience ends, and the last loss."""
+"""Trains gradient-boosted trees on all members' rows, for the study `trees`. Each member runs `train`.
+
+It bins the columns, grows trees round by round until early stopping ends that, and measures the final loss. A *round*
+is one tree, or one for each class. A row's *margin* is the sum of the trees' outputs for it.
+
+The members' sums stay in secret shares, and only decisions and rounded figures are revealed. So the functions are
+*circuits*: generators in which each `yield from` is a computation with the other members. The *floor* is the least
+number of rows that a leaf must have, so that it shows no single row (`floor.py`).
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,7 +32,7 @@ class Examples(NamedTuple):
         columns: float64 [rows] each, NaN where missing. A category holds the positions of its levels.
         levels: each column's number of levels; 0 for a number.
         y: numbers, or positions of classes.
-        weights: of the rows.
+        weights: the rows' sample weights.
         is_held: which rows are held out.
     """
 
@@ -40,8 +48,8 @@ class TrainingTerms:
     """The terms of a training.
 
     Attributes:
-        rules: of the trees.
-        bins: the most bins of a number.
+        rules: the trees' number, depth, learning rate and limits.
+        bins: the largest number of bins of a numeric column.
         monotone: for each column 1 if predictions may only rise with it, -1 if only fall, else 0.
         patience: the training ends after so many rounds without a lower held-out loss; 0 for never.
     """
@@ -56,11 +64,11 @@ class Trained(NamedTuple):
     """The result of a training. All members get the same, but for `own_losses`.
 
     Attributes:
-        trees: in the units of the target.
+        trees: each as a list of nodes, with values in the units of the target.
         loss: the rounded log loss or RMSE of all held-out rows; without any, of the training rows.
-        own_losses: that of this member's held-out rows after 0, 1, ... rounds, or None if it has none. Empty if no
-            member has any.
-        has_room: whether the first root passes ten times the floor. If not, the floor blocks many splits.
+        own_losses: the loss on this member's held-out rows after 0, 1, ... rounds. The entries are None if it has no
+            such rows, and the list is empty if no member has any.
+        has_room: whether the first tree's root has ten times the rows of the floor. If not, many splits are blocked.
     """
 
     trees: list[list[Node]]
@@ -98,7 +106,8 @@ def train(
     """Grow trees on all members' rows."""
     training_rows, held_rows = objective.rows
     training_weight, held_weight = objective.total_weights
-    is_used = ~examples.is_held & (examples.weights > 0)  # A row without weight is no cover for others.
+    # A row without weight adds nothing to a leaf, so it must not count toward the floor.
+    is_used = ~examples.is_held & (examples.weights > 0)
 
     member.tell("finds the bins", 0, 0)
     columns = examples.columns if is_used.all() else [values[is_used] for values in examples.columns]
@@ -113,7 +122,7 @@ def train(
     held = _HeldOut(objective, examples)
     rounds = yield from _kept_rounds(member, roles, terms, growth, held)
     trees = objective.in_target_units([tree for trees in rounds for tree in trees])
-    # The exact sum of the losses would give all labels of two dozen rows.
+    # Only a rounded total is revealed. The exact one has so many digits that it could give away two dozen rows' labels.
     if held_rows:
         total = yield from rough_total(roles, "last loss", held.losses[len(rounds)])
         return Trained(trees, objective.mean_loss(total, held_weight), held.mean_losses(), root_has_room)
@@ -130,13 +139,14 @@ def _kept_rounds(
     while len(rounds) < terms.rules.rounds:
         member.tell("grows trees", len(rounds), terms.rules.rounds)
         ended = yield from growth.step()
-        if ended is None:
+        if ended is None:  # A step adds one level to the trees, so the first steps complete none.
             continue
         rounds.append(ended)
         held.add(ended)
         if terms.patience:
+            # The members learn only whether the sum of their changes is negative.
             change = np.array([held.losses[-1] - held.losses[best]])
-            (is_lowest,) = yield from is_below(roles, "lowest loss so far", change, 0, 64)
+            (is_lowest,) = yield from is_below(roles, "lowest loss so far", change, limit=0, width=64)
             if is_lowest:
                 best = len(rounds)
             if len(rounds) - best >= terms.patience:

@@ -1,7 +1,10 @@
-"""Centers and whitens a model's columns over all members' rows, so that their units cost a fit no digits.
+"""Centers and whitens a regression's columns over all members' rows, so that the fit is well conditioned.
 
 Whitened columns are combinations of the given ones that are uncorrelated, and have the variance 1. Their coefficients
-are called *parameters*. The rules of disclosure (`rules.py`) run here too, each before the sum that it protects.
+are called *parameters*. *Pooled* means over all members' rows: each `yield from` computes masked sums with the others.
+
+A sum must not show a few rows. So before each sum, a `rules.verify_*` function checks that enough rows contribute to
+it, and raises `NoAnswer` if not.
 """
 
 import itertools
@@ -97,10 +100,11 @@ def whitened(
         member: this member.
         names: of the columns.
         x: [columns, rows]. It is overwritten.
-        outcome: is only checked; None if the fit's sums need no rule on it.
-        weights: of the rows, in all means and covariances.
+        outcome: is not whitened, but the rules check it like a column; None if it needs no check.
+        weights: the rows' weights in all means and covariances; None for equal weights.
         within: whether each member centers by its own means, because it has an intercept or a baseline of its own.
-        is_idle: with `within`, whether this member's rows drop out of the fit. They are then no cover for others.
+        is_idle: only with `within`: whether this member's rows add nothing to the fit, because its own intercept is
+            infinite. Its rows then get the weight 0, and the rules on centered columns do not count them.
 
     Raises:
         NoAnswer: a rule of disclosure refuses the columns or the outcome.
@@ -116,6 +120,7 @@ def whitened(
     means, centers = all_means[: len(x)], all_centers[: len(x)]
     outcome_mean = float(all_means[-1]) if outcome else math.nan
 
+    # With each row scaled by the root of its weight, a plain product of columns is their weighted covariance.
     root_weights = np.sqrt(weights.values) if weights else np.ones(x.shape[1])
     if is_idle:
         root_weights[:] = 0
@@ -129,7 +134,7 @@ def whitened(
     z, basis, is_used = yield from _white_columns(x, gram, is_constant(gram, means), rows)
     yield from rules.verify_leverage(member, list(itertools.compress(names, is_used)), z, rows)
     if weights and not is_idle:
-        z /= root_weights
+        z /= root_weights  # The caller gets unweighted rows.
     return Whitened(z, rows, means, basis, is_used, centers, outcome_mean)
 
 
@@ -141,10 +146,11 @@ def _own_means(
     Raises:
         NoAnswer: few rows would decide the sums of a column that is centered by them.
     """
+    # An idle member must still take part in the rules' sums. It does so with no rows: the slices below are empty.
     own_rows = 0 if is_idle else len(columns[0])
     row_weights = weights.values[:own_rows] if weights else np.ones(own_rows)
     yield from rules.verify_enough_rows(member, own_rows, len(columns))
-    is_heavy = row_weights >= rules.LEAST_WEIGHT
+    is_heavy = row_weights >= rules.LEAST_WEIGHT  # Lighter rows add too little to a sum to hide others.
     yield from rules.verify_many_differ_within(member, names, [column[:own_rows][is_heavy] for column in columns])
     if not own_rows:
         return np.zeros(len(columns))
@@ -156,13 +162,14 @@ def _own_means(
 def _white_columns(x: Array, gram: Array, is_left_out: Array, rows: int) -> Sums[tuple[Array, Array, Array]]:
     """Return z, the basis and the used columns of `Whitened`, given centered columns and their pooled covariance."""
     while True:  # Each pass leaves out one more column, or returns.
-        basis, is_used = whitening_basis(np.where(is_left_out[:, None] | is_left_out, 0.0, gram))
+        is_entry_left_out = is_left_out[:, None] | is_left_out  # [columns, columns]
+        basis, is_used = whitening_basis(np.where(is_entry_left_out, 0.0, gram))
         z = basis.T @ x
-        # Rounding can leave a trace of a column that follows from others. The first such column goes, and the rest
-        # are whitened again.
+        # A column that follows from others should have been dropped, but rounding can hide that. Its whitened form then
+        # has nearly no variance. The first such column is left out, and the rest are whitened again.
         variances = yield from total_of("variances", np.einsum("ij,ij->i", z, z) / rows)
-        is_trace = variances < LEAST_WHITE_VARIANCE
-        if not is_trace.any():
+        is_redundant = variances < LEAST_WHITE_VARIANCE
+        if not is_redundant.any():
             return z, basis, is_used
         column_of_parameter = np.flatnonzero(is_used)
-        is_left_out[column_of_parameter[is_trace.argmax()]] = True
+        is_left_out[column_of_parameter[is_redundant.argmax()]] = True
