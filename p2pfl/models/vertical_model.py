@@ -1,4 +1,12 @@
-"""The model of a vertical job. A member has only its own part of it, and asks the partners for theirs."""
+"""Lets a member predict with, measure and export the model of a vertical job, as it does with any other model.
+
+In a vertical job, members have different columns about the same people. What each has depends on its role:
+
+- The *label holder*, who has the target, has a model on its own columns (`alone`) and its side of the joint model
+  (`together`). To score with the joint one, it asks the partners.
+- A *partner* has a `Part` of the joint model, and no labels.
+- After a *transfer* there is no joint model. A partner has learned a model of its own, whose `together` is None.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -32,7 +40,7 @@ class VerticalModel:
 
     @cached_property
     def scorer(self) -> Scorer:
-        """What scores rows. It stays, so that all requests of a service share its lines to the partners."""
+        """The object that scores rows. It is cached, so that all requests of a service share its connections."""
         return VerticalResult(self.job).scorer
 
     def predict(self, file: Path, options: PredictOptions) -> Predictions:
@@ -64,9 +72,13 @@ class VerticalModel:
         return measured_on(self.job.member, model, RowsToMeasure(held_out, "held-out rows"), self.scorer.scale)
 
     def importance(self, file: Path | None, watch: Callable[[int, int], None]) -> Importances:
-        """Measure this member's columns: by the metric where it has labels, and else by their share in its part."""
+        """Return how important each of this member's columns is.
+
+        With labels, that is the column's effect on the metric. Without, it is the column's share in this member's part.
+        """
         part = VerticalResult(self.job).part
-        if isinstance(part, Part) or (part.together is None and file is None):  # The second is from a transfer.
+        # A partner has no labels. Nor has a transfer's model, unless `file` brings them.
+        if isinstance(part, Part) or (part.together is None and file is None):
             return shares_of_part(self.job.member, part, file or self._own_table, options_of(self.job.dataset.data))
         if file is not None:
             return importances_on(self.job.member, part, self._rows_of(file), watch)

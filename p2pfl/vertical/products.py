@@ -1,4 +1,8 @@
-"""The encrypted product as messages: a partner learns its matrix times the label holder's vector, and nothing else.
+"""The messages by which a partner learns its matrix times the label holder's vector, and nothing else.
+
+In a vertical regression, the *label holder* has the target and a *partner* has further columns about the same people.
+The partner's gradient is such a product: its columns, [outputs, people], times the label holder's residuals. The
+functions are generators that yield messages and slow computations, and do no I/O. There are two encryption schemes.
 
 Each scheme has an *asker*, which is the label holder's side, and an *answerer*, which is a partner's. The asker
 encrypts the vector, and the answerer multiplies it by its matrix. The answerer adds a random mask before the asker
@@ -20,24 +24,28 @@ from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.side import Side, receive_array, send_array
 
 UNIT = 32
-"""A partner's matrix is this times whitened inputs, rounded. So it is exact to 1/64 of a deviation, and no row of it is
-longer than about `UNIT` times the root of the people."""
+"""A partner multiplies its whitened inputs, which have the variance 1, by this and rounds them to integers. So a row of
+its matrix has a Euclidean length of about `UNIT` * sqrt(people) at most."""
 MAX_PRODUCT = 2**30
 """Vectors are scaled so that their products stay below this. They must fit an int32, with room for noise."""
 ALL_LIMBS = 3
-"""Of a hint, if the result goes to the partner: the label holder then needs the low limbs, too, to drown the noise."""
+"""The number of limbs in a complete hint. The label holder needs all of them if the product goes to the partner: it
+must then add noise in the low bits, which hides its secret key."""
 PAILLIER_PIECE = 16
 """Numbers that one task encrypts, which takes about half a second with the default key."""
 
 
 def scale_for(people: int, length: float) -> float:
-    """Return the factor for a vector of this Euclidean length. By Cauchy and Schwarz, it keeps `MAX_PRODUCT`."""
+    """Return the factor by which a vector of this Euclidean length is scaled before it is rounded and encrypted.
+
+    By Cauchy and Schwarz, its product with any row of a partner's matrix then stays within `MAX_PRODUCT`.
+    """
     length = max(length, 1e-100)  # A perfect fit has residuals of length 0.
     return float(MAX_PRODUCT / (UNIT * np.sqrt(people) * length))
 
 
 def send_hint(side: Side, matrix: Any, limbs: int) -> Script[ring_lwe.MatrixHolder]:
-    """Send the label holder the hint for `matrix`, with which it can decrypt. Return what answers its queries."""
+    """Send the label holder the hint for `matrix`, piece by piece. Return the cipher that multiplies by `matrix`."""
     cipher = yield from computed(ring_lwe.MatrixHolder, side.suite, side.salt, matrix, side.entropy)
     pieces = yield Work(cipher.hint(limbs), "encrypting the columns")
     for piece in pieces:
@@ -46,7 +54,7 @@ def send_hint(side: Side, matrix: Any, limbs: int) -> Script[ring_lwe.MatrixHold
 
 
 def receive_hint(partner: str, outputs: int, limbs: int) -> Script[Array]:
-    """Wait for the hint of a partner whose matrix has so many rows."""
+    """Receive the hint of a partner whose matrix has `outputs` rows, as uint32 [limbs, outputs, coefficients]."""
     hint = np.empty((limbs, outputs, ring_lwe.N), np.uint32)
     for start in range(0, outputs, ring_lwe.PIECE):
         piece = hint[:, start : start + ring_lwe.PIECE]
@@ -75,9 +83,10 @@ class RingAsker:
         secret, query = yield from computed(self._cipher.encrypt, vector, text=text)
         for partner in partners:
             yield send_array(partner, query, "<u4")
+        secrets = secret[None]  # The cipher decrypts batches of vectors, and this is a batch of one.
         for partner in partners:
             answer = yield from receive_array(partner, "<u4", self._outputs[partner], 1)
-            masked = yield from computed(self._cipher.decrypt_for_partner, self._hints[partner], secret[None], answer)
+            masked = yield from computed(self._cipher.decrypt_for_partner, self._hints[partner], secrets, answer)
             yield send_array(partner, masked, "<i4")
 
 
@@ -96,12 +105,14 @@ class RingAnswerer:
         """Return the matrix times the label holder's next vector, float64 [outputs]."""
         holder = self._side.terms.holder
         outputs, people = self._matrix.shape
+        # The query is one encrypted vector: the words of its key, and then one word for each person.
         query = yield from receive_array(holder, "<u4", 1, ring_lwe.KEY_WORDS + people)
         mask = drawn(self._side.suite, self._side.entropy, (outputs, 1), np.uint32)
         answer = yield from computed(self._cipher.answer, query, text=text)
         yield send_array(holder, answer + mask, "<u4")
         masked = yield from receive_array(holder, "<u4", outputs, 1)
-        return np.asarray((masked - mask).view(np.int32)[:, 0], float)
+        product = (masked - mask).view(np.int32)  # [outputs, 1], in two's complement
+        return np.asarray(product[:, 0], float)
 
 
 class PaillierAsker:

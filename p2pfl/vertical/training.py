@@ -1,13 +1,18 @@
-"""A member's script for a model, once the common ids are known.
+"""Trains a model in a vertical job, where members have different columns about the same people.
 
-`learn` chooses by the member's role: the label holder *leads* a joint model, a partner *follows*, or both take part in
-a transfer. The protocols are in `regression.py`, `joint_trees/` and `transfer.py`. This file turns their
-results into what a member stores and is told.
+One member, the *label holder*, has the target; the others are its *partners*. They have already found the ids that they
+have in common. `learn` then chooses by this member's role: the label holder *leads* the training of a joint model, and
+a partner *follows*. In a *transfer* there is no joint model: the label holder teaches each partner one of its own.
+
+The protocols are in `regression.py`, `joint_trees/` and `transfer.py`. This file turns their results into the model
+that a member stores, and into its report. The functions are *scripts*: generators that yield messages and do no I/O.
+`computed(f, ...)` lets the caller run the slow `f(...)`. `Side` has the job's terms and this member's role, `People`
+its table, and a `Sample` some rows of that table.
 """
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import numpy as np
 from pydantic import Field
@@ -35,11 +40,18 @@ from p2pfl.vertical.terms import Text
 from p2pfl.vertical.validation import KnownRows
 
 MAX_NAME = 60
-"""Characters of a column's name in a reason. So `MAX_COLUMNS` names fit into a message, in any script."""
+"""The characters to which a partner cuts its columns' names, so that `MAX_COLUMNS` names fit into one message."""
+
+PLAIN_FORMAT: Final = 1
+SHARED_LEAVES_FORMAT: Final = 2
+"""The version of a stored model whose trees have their leaves in secret shares."""
 
 
 class NamedColumns(Settings):
-    """A partner's message with the names of its columns, for reasons; with none, if it has not agreed to that."""
+    """A partner's message with the names of its columns; empty if it has not agreed to give them.
+
+    The label holder shows them in *reasons*: the columns that raise a person's score most.
+    """
 
     names: Annotated[tuple[Text, ...], Field(max_length=MAX_COLUMNS)]
 
@@ -50,7 +62,7 @@ class Learned:
 
     Attributes:
         model: its model, or its part of the joint one; None if it gets neither.
-        entries: attributes of its `Report`.
+        entries: values for the attributes of its `Report`. `sums` counts the sums over labels that a partner got.
         notes: lines for that report.
         held_out: the rows on which the label holder has measured a joint model; else None.
     """
@@ -62,7 +74,7 @@ class Learned:
 
 
 class _Trained(NamedTuple):
-    """The label holder's two models, and the rows of the common ids that the joint one has used."""
+    """The label holder's model on its own columns alone, the joint model, and the rows that the joint one has used."""
 
     alone: Linear | Trees
     joint: regression.Joint
@@ -85,6 +97,7 @@ def learn(side: Side, people: People, places: Array) -> Script[Learned]:
         learned = yield from _follow_trees(side, people, common.sample)
     else:
         learned = yield from _follow(side, people, common.sample)
+    # One person may have several ids. The report counts persons only if they are fewer than the ids.
     persons = common.people if common.people < len(places) else None
     return replace(learned, entries={**learned.entries, "people": persons}, notes=[*common.notes, *learned.notes])
 
@@ -96,13 +109,15 @@ def _lead(side: Side, people: People, common: Common) -> Script[Learned]:
     alone, joint, measured_sample = yield from lead(side, people, everybody, common)
     named_columns = yield from _receive_named_columns(side)
 
+    # A partner gives the label holder one score for each person, or one answer for each question that trees ask it.
+    values_per_person = {partner: len(given) for partner, given in joint.given.items()}
     model = Model(
-        format=2 if isinstance(joint.model, SharedTrees) else 1,
+        format=SHARED_LEAVES_FORMAT if isinstance(joint.model, SharedTrees) else PLAIN_FORMAT,
         target=str(side.terms.target),
         classes=people.classes,
         alone=alone,
         together=joint.model,
-        widths={partner: len(given) for partner, given in joint.given.items()},
+        widths=values_per_person,
         named_columns=named_columns,
         placeholders=tuple(sorted(each.decode() for each in people.placeholders)),
         **_attributes_of_every_part(side, people),
@@ -112,13 +127,16 @@ def _lead(side: Side, people: People, common: Common) -> Script[Learned]:
 
 
 def _lead_trees(side: Side, people: People, everybody: Sample, common: Common) -> Script[_Trained]:
+    """Grow trees on the label holder's columns, and continue them with the partners."""
     names = list(people.columns)
     own_trees = yield from computed(trees.OwnTrees, side.terms, everybody, names)
     alone = yield from own_trees.grow(side.terms.trees)
-    sample = yield from computed(thinned, common.sample, side.terms.seed)
+    sample = yield from computed(thinned, common.sample, side.terms.seed)  # a subset, if there are too many rows
     is_thinned = sample is not common.sample
     alone_people = everybody.people_in(everybody.training)
     joint = yield from joint_trees.lead(side, sample, names, alone, alone_people, is_thinned=is_thinned)
+    # For a fair comparison, the label holder now grows as many further trees without the partners. That gives the final
+    # model alone, and for each partner the held-out predictions that could be had without it.
     alone, without = yield from rivals_of(side.terms, joint, own_trees, sample)
 
     notes = [*joint.notes, *_notes_on_questions(sample, common.partner_columns)]
@@ -147,12 +165,13 @@ def _free_columns(people: People) -> set[int]:
 
 
 def _monotone_alone(alone: Linear, everybody: Sample, free_columns: set[int]) -> Linear:
+    """Return the label holder's own model with monotone bins, and with its intercept fitted again."""
     x = everybody.x[:, everybody.training]
     return with_fitted_constant(monotone(alone, x, free_columns), x, targets_of(everybody))
 
 
 def _receive_named_columns(side: Side) -> Script[dict[str, tuple[str, ...]]]:
-    """Return `Model.named_columns`. Partners say something only if the job asks them to."""
+    """Return the columns' names of each partner that gives them. They are sent only if the job asks for reasons."""
     named = {}
     if side.terms.partner_reasons:
         for partner in side.partners:
@@ -174,7 +193,11 @@ def _notes_on_questions(sample: Sample, partner_columns: int) -> tuple[str, ...]
 
 
 def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]:
-    """Train joint trees as a partner."""
+    """Train joint trees as a partner.
+
+    The partner keeps its `turn`: its questions and its secret shares of the leaves. If all partners consent, the label
+    holder gets the leaves instead. `turn` is then None, and the partner keeps only its questions.
+    """
     consents = "trees" in people.choices.consent
     turn, questions, usable_columns = yield from joint_trees.follow(side, sample, consents=consents)
     names = list(people.columns)
@@ -188,7 +211,7 @@ def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]
         notes.append(f"{side.terms.holder} has the leaves, and gets each scored person's answers at these cuts")
         part = Part(questions=questions, **attributes)
     else:
-        part = Part(format=2, turn=turn, **attributes)
+        part = Part(format=SHARED_LEAVES_FORMAT, turn=turn, **attributes)
     if consents:
         notes.append(f"{side.name} gave --consent trees")
     if not fits_into_table(len(people.ids), part.words, part.entries):

@@ -1,7 +1,12 @@
-"""The ordinary model that the label holder gets if all partners have given `--consent trees`.
+"""Turns jointly grown trees into an ordinary XGBoost model, if all partners have given `--consent trees`.
 
-The leaves are opened to it. Each distinct question of a partner becomes a nameless yes/no column, so the model is one
-for XGBoost. A partner says which of these columns each of its levels asks about, and gives the held-out ids' answers.
+The *label holder*, who has the target, grows trees with one partner after the other; each such part is a *turn*. A tree
+asks one yes/no *question* at each level, such as "age >= 40", and only the owner of that column knows it. The values
+of the leaves are secret shares.
+
+With consent, the leaves are *opened*, or revealed, to the label holder. A partner's questions stay secret: each
+distinct one becomes a nameless yes/no column of the model. The partner runs `show_turn` while the label holder runs
+`see_turn`, and `open_model` then builds the model.
 """
 
 import math
@@ -26,7 +31,7 @@ class OpenTurn(NamedTuple):
     """What the label holder knows of a turn whose leaves are open.
 
     Attributes:
-        questions: as in its `Turn`, with None for the partner's.
+        questions: [trees][levels], with None where the question is the partner's.
         answer_numbers: for each None in that order, the number of the partner's yes/no column.
         leaves: int32 [trees, 2 ** levels], with `LEAF_FRACTION` bits behind the point.
         given: the held-out rows' answers, bool [yes/no columns, rows].
@@ -48,7 +53,11 @@ def _asked_in(turn: Turn) -> list[Question]:
 
 
 def show_turn(session: Session, holder: str, turn: Turn, sample: Sample) -> Script[tuple[Question, ...]]:
-    """Open a turn as its partner, and return the distinct questions that scoring will ask."""
+    """Open a turn as its partner, and return the distinct questions that scoring will ask.
+
+    After the leaves, the partner sends the number of the yes/no column for each of its levels, and then the held-out
+    ids' answers in these columns.
+    """
     yield from _open_leaves(session, turn)
     numbers = {question: number for number, question in enumerate(distinct_questions(turn))}
     yield send_array(holder, np.array([numbers[question] for question in _asked_in(turn)]), "<u2")
@@ -74,10 +83,13 @@ def see_turn(session: Session, partner: str, turn: Turn, sample: Sample) -> Scri
     width = len(set(numbers))
     if max(numbers, default=-1) != width - 1:
         raise Malformed("the numbers of its questions have gaps")
+
+    # The partner answers once for each id, but an id may have several rows here. The held-out ids are numbered last.
     held_out_ids = sample.ids - sample.training_ids
     packed = yield from receive_array(partner, np.uint8, width, math.ceil(held_out_ids / 8))
     by_id = np.unpackbits(packed, axis=1, count=held_out_ids).astype(bool)
-    given = by_id[:, sample.id_of_row[sample.held_out] - sample.training_ids]
+    held_out_id_of_row = sample.id_of_row[sample.held_out] - sample.training_ids
+    given = by_id[:, held_out_id_of_row]
     return OpenTurn(turn.questions, numbers, np.asarray(leaves), given)
 
 
@@ -88,18 +100,24 @@ def _open_leaves(session: Session, turn: Turn) -> Script[Array | None]:
 
 
 def open_model(start: Trees, columns: int, turns: dict[str, OpenTurn], unit: float) -> Trees:
-    """Return the trees of `start` and of all turns, on the label holder's `columns` and the partners' yes/no columns.
+    """Return one model with the trees of `start` and of all turns.
 
-    `unit` is what a leaf of 1 adds to a margin.
+    Args:
+        start: the trees that the label holder had before the turns.
+        columns: the number of its columns. In the model, each partner's yes/no columns follow them.
+        turns: each partner's turn.
+        unit: what a leaf with the value 1 adds to a prediction, before the link function.
     """
     forest = Forest.from_xgboost(start.xgboost)
     # Without columns, `start` has a constant one that no tree asks about.
     names, categories = list(forest.names[:columns]), list(forest.categories[:columns])
     trees = list(forest.trees)
     for partner, turn in turns.items():
-        partner_columns = iter(len(names) + np.array(turn.answer_numbers, int))
+        first_column = len(names)
+        # The partner's questions, in the order of the gaps (None) that they fill in `turn.questions`.
+        partner_questions = (_is_yes(first_column + number) for number in turn.answer_numbers)
         for questions, leaves in zip(turn.questions, turn.leaves, strict=True):
-            splits = [question or _is_yes(int(next(partner_columns))) for question in questions]
+            splits = [question or next(partner_questions) for question in questions]
             trees.append(_nodes(splits, leaves * (unit / 2**LEAF_FRACTION)))
         names += [f"{partner} #{number + 1}" for number in range(len(turn.given))]
         categories += [False] * len(turn.given)
@@ -114,7 +132,10 @@ def _is_yes(column: int) -> Question:
 
 
 def _nodes(questions: list[Question], leaves: Array) -> list[Node]:
-    """Return a tree that asks one of the `questions` at each level.
+    """Return the nodes, level by level, of a tree that asks one of the `questions` at each level.
+
+    Bit k of an index into `leaves` is the answer at level k. So with two levels, "no" at the root leads to the leaves 0
+    and 2, and "yes" to 1 and 3.
 
     Gains and the nodes' sizes were never opened. So gains are 0, and the children of a node count as equally large.
     """
@@ -125,6 +146,6 @@ def _nodes(questions: list[Question], leaves: Array) -> list[Node]:
         for place, below in enumerate(reachable):
             node = Node(value=float(below.mean()), hessian=float(len(below)), left=first_child + 2 * place)
             nodes.append(replace(node, column=question.column, cut=question.at, missing_left=not question.if_missing))
-        # The answer at this level is the lowest bit that is still open; no comes before yes.
+        # Each node passes its even leaves to its child for "no", and its odd leaves to that for "yes".
         reachable = [half for below in reachable for half in (below[0::2], below[1::2])]
     return nodes + [Node(value=float(leaf), hessian=1.0) for (leaf,) in reachable]

@@ -1,13 +1,18 @@
-"""The information values of a partner's columns on shares. Only their rounded totals are opened, to the label holder.
+"""Computes the information value of each of a partner's columns: how well it separates the label holder's two classes.
+
+The partner has the columns, cut into bins, and the *label holder* has the classes. Neither sees the other's data. They
+compute on secret shares, and only the rounded values are *opened*, or revealed, to the label holder. A *word* is a
+shared fixed-point integer, and a *flag* a shared bit. Both members run these generators; each `yield from` exchanges
+messages.
 
 A bin holds a *portion* p of the class 0, and a portion q of the class 1. A column's information value is the sum over
 its bins of (p - q) ln(p / q) (Siddiqi 2006, "Credit Risk Scorecards", chapter 6). The steps are:
 
-1. The label holder knows each person's portion of each class. The partner's bins times these two vectors are the shared
-   p and q of all bins (`sums.py`).
+1. The label holder knows each person's portion of each class. The partner has a 0/1 matrix of who is in which bin. The
+   encrypted product of the two (`hinted_matrix`) gives shares of p and q for all bins.
 2. A portion below that of half a person is raised to it, so that a bin which lacks a class has a finite logarithm.
 3. A circuit on bits gives the logarithms, and `by_bits` multiplies them with p - q.
-4. `stair` rounds each column's sum to one of the `STEPS`, and the number of that step is opened.
+4. `stair`, a step function on shares, rounds each column's sum to one of the `STEPS`. That step's number is opened.
 
 `vertical/value.py` prepares the inputs, and holds the limits that keep a value from showing one person.
 """
@@ -33,7 +38,7 @@ _EDGES = (STEPS[1:] + STEPS[:-1]) / 2
 _STEP_BITS = 8
 
 _WHOLE_CLASS = 1 << 29
-"""The word for a portion of 1. So the difference of two portions is within a quarter of the ring, as `widen` needs it.
+"""The integer that stands for a portion of 1. `widen`, which goes from 32 to 64 bits, needs differences below 2^30.
 The error of a sum over a million people is about 300 of these units, and so less than one person's portion."""
 _PORTION_BITS = 30
 _MANTISSA_BITS = 8
@@ -41,9 +46,10 @@ _MANTISSA_BITS = 8
 _LOG_FRACTION = 10
 """The bits behind the point of a logarithm to the base 2."""
 _VALUE_UNIT = _WHOLE_CLASS * (1 << _LOG_FRACTION) / math.log(2)
-"""The word for an information value of 1: below 2^40. So a value, and its distance from an edge, is below 2^45."""
+"""The integer that stands for an information value of 1. It is below 2^40, so all values are below 2^45."""
 _DROPPED_BITS, _GAP_BITS = 16, 32
-"""`stair` compares these bits of that distance. The dropped ones are a ten-millionth of a value of 1."""
+"""To compare a value with an edge, `stair` ignores the lowest 16 bits of their difference, and reads the next 32. That
+saves time, and changes a value by a ten-millionth at most."""
 
 
 def rounded(value: float) -> float:
@@ -60,8 +66,8 @@ def information_values(
         party: this member.
         bins: the partner's own integers [columns, people]; None at the label holder.
         sizes: the number of bins of each column, which both know.
-        portions: the label holder's own reals [people, class]. Those of each class add up to 1.
-        least_portions: the label holder's own reals [class]: the portion of half a person.
+        portions: float [people, class]; those of each class add up to 1. The partner's values are ignored.
+        least_portions: float [class], the portion of half a person. The partner's values are ignored.
     """
     shape = (int(sizes.sum()), len(portions))
     matrix = yield from hinted_matrix(party, PARTNER, None if bins is None else one_hot(bins, sizes), shape)
@@ -71,20 +77,29 @@ def information_values(
     logarithms = yield from _logarithms(party, of_bins.ravel())  # [bin * class, bit]
     differences = yield from widen(party, of_bins[:, 0] - of_bins[:, 1], np.uint64)
     # (p - q) ln(p / q) = (p - q) ln p + (q - p) ln q
-    terms = yield from by_bits(party, logarithms, np.stack([differences, -differences], axis=1).ravel())
+    factors = np.stack([differences, -differences], axis=1).ravel()  # [bin * class]
+    terms = yield from by_bits(party, logarithms, factors)
     of_each_bin = terms.reshape(-1, 2).sum(axis=1, dtype=np.uint64)
-    totals = np.add.reduceat(of_each_bin, np.cumsum(sizes) - sizes)
+    first_bin_of_column = np.cumsum(sizes) - sizes
+    totals = np.add.reduceat(of_each_bin, first_bin_of_column)  # [columns]
 
-    ones = party.public(np.ones(len(totals)), np.uint64)
-    edges = np.rint(_EDGES * _VALUE_UNIT).astype(np.int64)
-    bits = yield from stair(party, totals, ones, edges, np.arange(len(STEPS)), _STEP_BITS, _DROPPED_BITS, _GAP_BITS)
+    bits = yield from stair(
+        party,
+        numerators=totals,
+        denominators=party.public(np.ones(len(totals)), np.uint64),
+        edges=np.rint(_EDGES * _VALUE_UNIT).astype(np.int64),
+        values=np.arange(len(STEPS)),
+        width=_STEP_BITS,
+        drop=_DROPPED_BITS,
+        gap_width=_GAP_BITS,
+    )
     steps = yield from open_numbers("information values", bits)
     # Only a partner that breaks the protocol can make it a number beyond the last step.
     return None if steps is None else STEPS.take(steps, mode="clip")
 
 
 def _words(party: Party, portions: Array) -> Array:
-    """Return the label holder's own portions as shared uint32."""
+    """Return the label holder's portions as shared uint32. Nothing is published: the partner's share is just 0."""
     return party.public(np.rint(portions * _WHOLE_CLASS), np.uint32)
 
 
@@ -92,7 +107,7 @@ def _at_least(party: Party, x: Array, least: Array) -> Circuit[Array]:
     """Return the larger of shared words x [bin, class] and `least` [class]."""
     excess = x - least
     is_below = yield from is_negative(party, excess, _PORTION_BITS + 1)
-    shortfall = yield from select(party, is_below, excess)
+    shortfall = yield from select(party, is_below, excess)  # `excess` where it is negative, and else 0
     return np.asarray(x - shortfall)
 
 
@@ -101,9 +116,10 @@ def _logarithms(party: Party, x: Array) -> Circuit[Array]:
 
     The whole part is the place of the highest 1. A public table gives the fraction from the bits that follow it.
     """
-    planes = yield from circuits.bits_of(party.roles, x, _PORTION_BITS)
+    planes = yield from circuits.bits_of(party.roles, x, _PORTION_BITS)  # [bit, n packed into bytes], lowest bit first
     mantissa_and_place = yield from binary.logarithm(party.roles, planes, _MANTISSA_BITS)
     mantissa, place = np.split(mantissa_and_place, [_MANTISSA_BITS])
+    # A mantissa stands for a small interval between 1 and 2. The table has the logarithm of its middle.
     middles = 1 + (np.arange(1 << _MANTISSA_BITS) + 0.5) / (1 << _MANTISSA_BITS)
     table = np.rint(np.log2(middles) * (1 << _LOG_FRACTION)).astype(np.int64)
     fraction = yield from binary.lookup(party.roles, table, _LOG_FRACTION, mantissa)
