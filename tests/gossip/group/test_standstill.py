@@ -5,7 +5,7 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.gossip.group.standstill import Standstill
-from p2pfl.gossip.round.enrolling.judge import Judge
+from p2pfl.gossip.round.enrolling import omissions
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.simulation import links
@@ -96,9 +96,11 @@ class HoldsBack(Session):
 def test_a_liar_that_holds_a_member_back_stands_aside_all_the_same(monkeypatch):
     monkeypatch.setattr(links, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
     # The standstill begins with a session of three, so in round 0 the others take the fourth member for absent.
-    misses_nobody = Judge._misses_nobody
+    misses_nobody = omissions.misses_nobody
     monkeypatch.setattr(
-        Judge, "_misses_nobody", lambda self, *given: self.context.terms.round == 0 or misses_nobody(self, *given)
+        omissions,
+        "misses_nobody",
+        lambda attendance, *given: attendance.context.terms.round == 0 or misses_nobody(attendance, *given),
     )
     monkeypatch.setitem(LIES, "hold", Way("", session=HoldsBack))
     faults = Schedule((Lie(0.0, 1, "hold", ()),))
