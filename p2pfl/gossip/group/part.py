@@ -1,17 +1,21 @@
-"""Which part of the model a round averages, and what becomes of the rest.
+"""Saves traffic by averaging only a part of the model's vector in each round. `GroupPlan.part` gives a round's part.
 
-With `averaging.random_parts` = k, the vector is cut into *runs* of k neighboring values, and each round sums one value
-of each run. k rounds are a *cycle*, in which each value has its *turn* once. What training adds to the other values
-stays in the peer's update until their turn: nothing is lost, and nothing is in two sums.
+With `averaging.random_parts` = k, the vector is cut into *runs* of k neighboring values, and each round averages one
+value of each run. k rounds are a *cycle*, in which each value has its *turn* once. An example with k = 3:
 
-This is rand-k with error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but without replacement, unlike
-`p2pfl.lab.theory.compress.RandK`. So no value waits more than 2k - 1 rounds, which the norm bound relies on. And
-neighbors in a part are near each other in the vector, so they keep their ranges in words of 8 bits
-(`p2pfl.crypto.masking.scales`).
+    index in the vector    0 1 2 | 3 4 5 | 6 7 8 | 9 10
+    turn in this cycle     1 2 0 | 0 1 2 | 2 0 1 | all
 
-Everybody knows the part from the beacon and the round's number. So the sum, its masks and its checks are those of a
-shorter vector. The drawing belongs to the protocol: another one needs another key in the charter. That is why charters
-with `averaging.parts` keep their *fixed cycle*, in which round r sums every k-th value from number r modulo k on.
+The part of turn 0 has the indices 2, 3, 7, 9 and 10. The last two are the *tail*, which is in every part. What training
+adds to the other values stays in the peer's update until their turn: nothing is lost, and nothing is in two sums.
+
+Each cycle draws new turns from the *beacon*, a random value that all members know. So they agree on the part without a
+message, and sum it like a shorter vector. Charters with the older key `averaging.parts` draw nothing: there the first
+value of each run has turn 0, the second turn 1, and so on. Any other way of drawing needs a new key in the charter.
+
+This is rand-k with error feedback (Stich, Cordonnier, Jaggi 2018, arXiv 1809.07599), but without replacement. So no
+value waits more than 2k - 1 rounds, which the bound on an update's norm relies on. And neighbors in a part are near
+each other in the vector, so they can share a scale when they are rounded to 8 bits (`p2pfl.crypto.masking.scales`).
 """
 
 import hashlib
@@ -27,8 +31,8 @@ from p2pfl.core.canonical import canonical
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.group.model_state import Carried, SumResult, after_round, read_only
 
-_RUNS = 1 << 16
-"""How many runs are drawn from one hash, and indexed at a time. It belongs to the protocol."""
+_RUNS_PER_BATCH = 1 << 16
+"""How many runs are drawn from one hash, and indexed at a time. All members must use the same number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +43,8 @@ class ModelPart:
         size: the length of the whole vector.
         turn: which part of its cycle this is, from 0.
         parts: how many parts a cycle has; 1 for the whole vector.
-        fixed: how many values at the end are in every part.
-        seed: what the parts of this cycle are drawn from; None for the fixed cycle.
+        fixed: the length of the tail, which holds the trainer's own data and no parameters.
+        seed: what the turns of this cycle are drawn from; None with `averaging.parts`, where nothing is drawn.
     """
 
     size: int
@@ -51,9 +55,10 @@ class ModelPart:
 
     @classmethod
     def in_round(cls, round: int, size: int, parts: int, fixed: int, beacon: bytes | None) -> "ModelPart":
-        """Return the part of a round: drawn from the beacon, or without one that of the fixed cycle."""
+        """Return the part of a round. `beacon` is None with `averaging.parts`."""
         cycle, turn = divmod(round, parts)
-        return cls(size, turn, parts, fixed, None if beacon is None else canonical(["p2pfl/parts/1", beacon, cycle]))
+        seed = None if beacon is None else canonical(["p2pfl/parts/1", beacon, cycle])
+        return cls(size, turn, parts, fixed, seed)
 
     @property
     def is_whole(self) -> bool:
@@ -62,29 +67,29 @@ class ModelPart:
 
     @property
     def count(self) -> int:
-        """How many values the part has. Nothing is drawn for this, so a remote peer may name any round."""
+        """How many values the part has. This draws nothing, so it is cheap for any round that a remote peer names."""
         return self.count_below(self.size)
 
     def count_below(self, index: int) -> int:
         """Return how many of the part's values come before this index of the vector."""
-        end = self.size - self.fixed  # where the runs end
-        fixed_below = max(0, index - end)
+        tail_start = self.size - self.fixed
+        in_tail = max(0, index - tail_start)
         if self.seed is None:
-            return len(range(self.turn, min(index, end), self.parts)) + fixed_below
-        if index >= end:
-            runs = len(range(0, end, self.parts))
-            return runs + fixed_below
-        # Each whole run before the index has one value of the part. That of the index's own run may come before it.
-        run, within = divmod(index, self.parts)
-        offset = _offsets_in_runs(self.seed, end, self.parts, self.turn)[run]
-        return run + int(offset < within)
+            return len(range(self.turn, min(index, tail_start), self.parts)) + in_tail
+        if index >= tail_start:
+            runs = len(range(0, tail_start, self.parts))
+            return runs + in_tail
+        # Each earlier run gives the part one value. So does the index's run, but that value may come after the index.
+        run, offset_of_index = divmod(index, self.parts)
+        chosen_offset = _offsets_in_runs(self.seed, tail_start, self.parts, self.turn)[run]
+        return run + int(chosen_offset < offset_of_index)
 
     def of(self, vector: Vector) -> Vector:
         """Return the part of a vector, float32 [count]: a copy; the vector itself if the part is whole."""
         if self.is_whole:
             return vector
         part = np.empty(self.count, vector.dtype)
-        for in_part, in_vector in self._places():
+        for in_part, in_vector in self._index_batches():
             part[in_part] = vector[in_vector]
         return part
 
@@ -93,24 +98,28 @@ class ModelPart:
         if self.is_whole:
             return part
         result = vector.copy()
-        for in_part, in_vector in self._places():
+        for in_part, in_vector in self._index_batches():
             result[in_vector] = part[in_part]
         return result
 
-    def _places(self) -> Iterator[tuple[slice, slice | NDArray[np.int64]]]:
-        """Yield where values are in the part and in the vector; in pieces, because an index is larger than a value."""
-        end = self.size - self.fixed
-        count = self.count - self.fixed
+    def _index_batches(self) -> Iterator[tuple[slice, slice | NDArray[np.int64]]]:
+        """Yield pairs of a slice of the part, and the indices of the same values in the vector. The tail comes last.
+
+        Drawn indices come in batches to save memory: an index takes twice the bytes of a value.
+        """
+        tail_start = self.size - self.fixed
+        before_tail = self.count - self.fixed  # how many of the part's values come from runs
         if self.seed is None:
-            yield slice(count), slice(self.turn, end, self.parts)
+            yield slice(before_tail), slice(self.turn, tail_start, self.parts)
         else:
-            offsets = _offsets_in_runs(self.seed, end, self.parts, self.turn)
-            for first in range(0, count, _RUNS):
-                last = min(first + _RUNS, count)
-                places = np.arange(first * self.parts, last * self.parts, self.parts, dtype=np.int64)
-                places += offsets[first:last]
-                yield slice(first, last), places
-        yield slice(count, None), slice(end, None)
+            offsets = _offsets_in_runs(self.seed, tail_start, self.parts, self.turn)
+            for first_run in range(0, before_tail, _RUNS_PER_BATCH):
+                end_run = min(first_run + _RUNS_PER_BATCH, before_tail)
+                # Value i of the part is at the start of run i, plus that run's offset.
+                indices = np.arange(first_run * self.parts, end_run * self.parts, self.parts, dtype=np.int64)
+                indices += offsets[first_run:end_run]
+                yield slice(first_run, end_run), indices
+        yield slice(before_tail, None), slice(tail_start, None)
 
 
 @lru_cache(maxsize=2)
@@ -121,22 +130,28 @@ def _offsets_in_runs(seed: bytes, values: int, parts: int, turn: int) -> NDArray
     numpy's generators may give others in another version.
     """
     runs = math.ceil(values / parts)
-    drawn = np.empty(runs, np.uint8)
-    for first in range(0, len(drawn), _RUNS):
-        piece = drawn[first : first + _RUNS]
-        words = np.frombuffer(hashlib.shake_128(canonical([seed, first])).digest(2 * len(piece)), "<u2")
-        piece[:] = (words.astype(np.uint32) + turn) % parts
-    if values % parts:  # The values of a shorter last run have more turns.
-        drawn[-1] %= values % parts
-    drawn.flags.writeable = False
-    return drawn
+    offsets = np.empty(runs, np.uint8)
+    for first_run in range(0, runs, _RUNS_PER_BATCH):
+        batch = offsets[first_run : first_run + _RUNS_PER_BATCH]
+        random_bytes = hashlib.shake_128(canonical([seed, first_run])).digest(2 * len(batch))
+        starts = np.frombuffer(random_bytes, "<u2").astype(np.uint32)
+        batch[:] = (starts + turn) % parts
+    short_run = values % parts
+    if short_run:  # The last run is shorter, so its offset wraps around. Some of its values then have several turns.
+        offsets[-1] %= short_run
+    offsets.flags.writeable = False
+    return offsets
 
 
 def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vector | None) -> Carried:
-    """Return what a peer carries on after a round that averaged a part; see `after_round`.
+    """Return a peer's state after a round that averaged a part.
+
+    The state has a *base*, the last average, and an *update*: what training has added since, or None for nothing.
+    Inside the part, `after_round` changes both as if the part were the whole model. Outside, the base stays, and the
+    update waits for its turn.
 
     Args:
-        before: what it held before, with whole vectors.
+        before: the state before the round, with whole vectors.
         ended: how the sum ended, with vectors of the part.
         part: the part.
         trained: what local training gave, float32 [size]; None if it was not done in time, or the part is whole.
@@ -145,12 +160,13 @@ def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vect
         return after_round(before, ended)
     update = before.update if trained is None else trained - before.base
     update_in_part = None if before.update is None else part.of(before.update)
-    summed = after_round(replace(before, base=part.of(before.base), update=update_in_part), ended)
-    # Outside the part, the update waits for its turn. Inside, only what the sum has left of it stays.
-    if update is not None or summed.update is not None:
+    part_before = replace(before, base=part.of(before.base), update=update_in_part)
+    part_after = after_round(part_before, ended)
+
+    if update is not None or part_after.update is not None:
         outside = np.zeros_like(before.base) if update is None else update
-        inside = np.zeros(part.count, np.float32) if summed.update is None else summed.update
+        inside = np.zeros(part.count, np.float32) if part_after.update is None else part_after.update
         update = part.put(outside, inside)
-    is_new = ended.average is not None or ended.patched is not None
-    base = read_only(part.put(before.base, summed.base)) if is_new else before.base
-    return replace(summed, base=base, update=update)
+    has_new_base = ended.average is not None or ended.patched is not None  # `patched`: only some chunks came
+    base = read_only(part.put(before.base, part_after.base)) if has_new_base else before.base
+    return replace(part_after, base=base, update=update)

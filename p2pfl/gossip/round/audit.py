@@ -1,19 +1,23 @@
-"""How random checksums show whether a masked result is the sum of what the survivors uploaded.
+"""Checks with random checksums that a masked sum is right, without showing anybody's summand.
 
-Two members may sum a chunk and sign its result: its aggregator and its deputy, the chunk's *holders*. *Survivors* are
-the members whose vectors are in the sum. In a *star*, one center sums everything, and the others are its leaves.
+Members cut their masked vectors into *chunks*. Each chunk is uploaded to two members, its *holders*: the aggregator and
+its deputy. One of them adds the uploads up, and signs that *result*. This *signer* could lie, so the *survivors*, the
+members whose vectors are in the sum, check it:
 
-Once all results are signed, the survivors draw random words together (`Challenge`). Each survivor multiplies its own
-words with them, and signs that inner product (`Products`). The inner product of the result must be the sum of theirs. A
-short pad for each pair of survivors, which cancels in the sum, hides the single checksums.
+1. Each signs a random nonce (`Challenge`). The nonces give the key of a random vector (`challenge_key`).
+2. Each computes its *checksum*, the inner product of its own chunk with that vector (`multiply`), and publishes it
+   (`Products`). It adds a short *pad* for each other survivor, which hides the checksum, and cancels in the sum.
+3. Inner products are linear, so the checksums must add up to the checksum of the result (`verdict_of`).
 
-The signer of a result could hide a false sum in its own checksum. So the chunk's other holder tells the signer's
-checksum: it holds the signer's upload. That upload still has the masks that the signer shares with the other survivors.
-These put the same masks on their own words instead of a pad, so nobody has to make more than one stream of masks again.
-In a star, a leaf takes the other holder's part (`Certificate.witness`). If the other holder did not survive, or there
-is none, the signer's own word has to do, and the verdict is `UNBOUND`.
+A lying signer could fit its own checksum to its false result. So the chunk's other holder acts as a *witness*: it has
+the signer's upload, and publishes the signer's checksum in its place. The signer is then *bound* to its upload. Without
+a surviving witness, the signer's own checksum has to do. (If one center sums all chunks, `Certificate.witness` names
+another member as the witness.)
 
-Only pure functions are here; `p2pfl.gossip.round.checks.check` exchanges the statements.
+The witness cannot remove the masks that the signer shares with the other survivors. To cancel these, each survivor
+leaves the mask that it shares with the signer on its own chunk, in place of a pad. So it expands only that one mask.
+
+Only pure functions are here; `p2pfl.gossip.round.checks.check` exchanges the signed statements.
 """
 
 from collections.abc import Mapping, Sequence
@@ -49,22 +53,22 @@ RECOUNTS: tuple[type[Recount], ...] = (Recount, SecondRecount)
 
 
 class Verdict(StrEnum):
-    """How the check of a chunk's result ended, from the best verdict to the worst.
-
-    PASSED: the result is the sum. COMPARED: checksums did not show that, but members have compared it with the uploads.
-    UNBOUND: it is the sum if its signer's own checksum is true. AGREED: checksums contradicted it, but another member
-    made the same result, or compared it with the uploads, so it counts. SETTLED: enough others have checked and adopted
-    the result, so it counts, although this peer's own check failed. INCOMPLETE: checksums of a survivor other than the
-    signer are missing, and the result counts as if there were no check. LOST: no result of the chunk counts.
-    """
+    """How the check of a chunk's result ended, from the best verdict to the worst. All but `LOST` accept the result."""
 
     PASSED = "passed"
+    """The checksums show that the result is the sum."""
     COMPARED = "compared"
+    """The checksums did not show that, but members have compared the result with the uploads."""
     UNBOUND = "unbound"
+    """The checksums fit, but the signer had no witness. The result is the sum if the signer's checksum is true."""
     AGREED = "agreed"
+    """The checksums contradict the result, but another member made the same one, or compared it with the uploads."""
     SETTLED = "settled"
+    """This peer's own check failed, but enough others have checked and adopted the result."""
     INCOMPLETE = "incomplete"
+    """A checksum of a survivor other than the signer is missing. The result is used as if there were no check."""
     LOST = "lost"
+    """No result of the chunk is accepted."""
 
 
 class Finding(NamedTuple):
@@ -81,11 +85,11 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Refuted:
-    """A result that does not count, because it was found to be wrong, or nobody could check it.
+    """A result that is rejected, because it was found to be wrong, or nobody could check it.
 
     Attributes:
         signer: who signed it.
-        digest: its commitment.
+        digest: the hash by which statements name the result.
         rival: who signed another result of the same chunk; None if nobody did.
         is_unchecked: whether only the signer's own checksum is missing, so that nobody knows if the result is wrong.
     """
@@ -123,21 +127,21 @@ def challenge_key(
     holders: Sequence[int],
     statements: Statements,
 ) -> tuple[bytes, int] | None:
-    """Return the key of the random words for a chunk, and the member that counts as the result's signer.
+    """Return the key of the random vector for a chunk, and the member that counts as the result's signer.
 
-    If aggregator and deputy signed the same result, some members hold the signature of the one and some that of the
-    other. All must agree on whose checksum the other holder tells. So the challenges decide: the signer is the
-    aggregator if any of them was signed by a member that holds its signature.
+    Aggregator and deputy may both have signed the same result, and a member may have got either signature. But all must
+    agree on who is the signer and who the witness. So each challenge says which signature its author has. The deputy
+    counts as the signer only if all of them say so.
 
     Args:
         suite: the charter's cryptographic algorithms; None for a sum in the clear.
-        session: the session's id.
+        session: the id of this sum.
         run: which run of the check it is, from 0.
         result: what was signed as the chunk's sum.
-        survivors: the certified ones.
-        holders: the chunk's aggregator and its deputy. Their nonces do not count, so neither can fit a lie to the
-            words.
-        statements: the round's, with the challenges of this run.
+        survivors: the members whose vectors are in the sum.
+        holders: the chunk's aggregator and its deputy. Their nonces are left out, so neither can steer the random
+            vector to fit a lie.
+        statements: the signed statements that this peer has of the round.
 
     Returns:
         None until all survivors but the holders have signed a challenge that names this result.
@@ -163,31 +167,31 @@ def challenge_key(
 
 def has_digest_of(digests: Sequence[bytes], result: Result) -> bool:
     """Return whether a challenge's digests have this result in its chunk's place."""
-    return digests[result.chunk : result.chunk + 1] == (result.digest,)
+    return digests[result.chunk : result.chunk + 1] == (result.digest,)  # a slice, since a liar may send too few
 
 
 @dataclass(frozen=True, slots=True)
-class Own:
-    """What this peer itself put into a chunk.
+class OwnUpload:
+    """What this peer needs to compute the checksum of its own chunk.
 
     Attributes:
-        hidden: the own vector under its masks.
-        streams: the mask that it shares with the result's signer, if the other holder tells the signer's checksum.
-        pairs: the masks that it shares with all other survivors, from which the pads are made.
+        vector: this peer's vector, which can give a chunk with any choice of its masks.
+        kept_masks: the masks that stay on the chunk: the one shared with the signer if that is bound, and else none.
+        pad_masks: the masks shared with all remaining survivors. Each gives one pad.
     """
 
-    hidden: MaskedVector
-    streams: tuple[Mask, ...] = field(repr=False)
-    pairs: tuple[Mask, ...] = field(repr=False)
+    vector: MaskedVector
+    kept_masks: tuple[Mask, ...] = field(repr=False)
+    pad_masks: tuple[Mask, ...] = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Vouched:
-    """The upload of a result's signer, whose checksum this peer tells.
+class SignersUpload:
+    """What this peer needs, as the witness, to compute the signer's checksum.
 
     Attributes:
-        upload: uint8 [size of the chunk].
-        masks: to take off it; the masks that the signer shares with other survivors stay on.
+        upload: the signer's chunk, uint8 [size of the chunk].
+        masks: the masks to take off the upload. Those that the signer shares with other survivors stay on.
     """
 
     upload: Bytes
@@ -195,69 +199,57 @@ class Vouched:
 
 
 def multiply(
-    suite: Suite, layout: Layout, chunk: int, key: bytes, result: Bytes, own: Own | None, vouched: Vouched | None
+    suite: Suite,
+    layout: Layout,
+    chunk: int,
+    key: bytes,
+    result: Bytes,
+    own: OwnUpload | None,
+    witnessed: SignersUpload | None,
 ) -> Checksums:
-    """Return a chunk's checksums: its inner products with the random words. The own one has the pads added.
+    """Return the checksums that this peer computes for a chunk: of the result, of its own upload, and of the signer's.
 
     Args:
         suite: the charter's cryptographic algorithms.
         layout: how vectors are cut into chunks.
         chunk: the chunk's number.
-        key: of the random words.
-        result: of the chunk, uint8 [size of the chunk].
-        own: this peer's part; None if it tells no checksum of its own.
-        vouched: the signer's part; None if this peer does not tell its checksum.
+        key: the key of the random vector, from `challenge_key`.
+        result: the signed sum of the chunk, uint8 [size of the chunk].
+        own: None if this peer publishes no checksum of its own.
+        witnessed: None unless this peer is the witness.
 
     Raises:
         LocalError: a length is wrong.
     """
+    # A source gives a chunk block by block, so that one pass over the random vector serves all checksums.
     sources: dict[str, Source] = {"result": words_of(result)}
     if own is not None:
-        sources["own"] = partial(own.hidden.block_into, chunk, masks=own.streams)
-    if vouched is not None:
-        sources["signer"] = unmasked(suite, layout, chunk, vouched.upload, vouched.masks)
-    by_name = dict(zip(sources, checksums(suite, layout, chunk, key, tuple(sources.values())), strict=True))
+        sources["own"] = partial(own.vector.block_into, chunk, masks=own.kept_masks)
+    if witnessed is not None:
+        sources["signer"] = unmasked(suite, layout, chunk, witnessed.upload, witnessed.masks)
+    computed = checksums(suite, layout, chunk, key, tuple(sources.values()))
+    by_name = dict(zip(sources, computed, strict=True))
     if own is not None:
-        by_name["own"] = add_up(layout.bits, [by_name["own"], pads(suite, key, own.pairs)])
+        by_name["own"] = add_up(layout.bits, [by_name["own"], pads(suite, key, own.pad_masks)])
     return Checksums(**by_name)
 
 
-def is_bound(survivors: Sequence[int], signer: int, other: int | None) -> bool:
-    """Return whether the checksum of a result's signer is told by somebody else.
+def is_bound(survivors: Sequence[int], signer: int, witness: int | None) -> bool:
+    """Return whether a witness publishes the signer's checksum. That needs both of them to be survivors.
 
     Args:
-        survivors: the certified ones.
+        survivors: the members whose vectors are in the sum.
         signer: who signed the result. It has no checksum if its own update was left out of the sum.
-        other: the chunk's other holder; None if there is none.
+        witness: the chunk's other holder; None if there is none.
     """
-    return signer in survivors and other in survivors
-
-
-def is_own_part_missing(
-    chunk: int, signer: int, other: int | None, survivors: Sequence[int], products: Mapping[int, Products]
-) -> bool:
-    """Return whether a check cannot be completed because of the result's signer, and of nobody else.
-
-    It may have kept its own upload from the other holder, or its own checksum to itself, to hide a false sum. Arguments
-    are those of `verdict_of`.
-    """
-
-    def has_checksum(by_chunk: Sequence[bytes]) -> bool:
-        return len(by_chunk) > chunk and len(by_chunk[chunk]) == CHECKSUM_BYTES
-
-    if other is not None and is_bound(survivors, signer, other):
-        return (
-            other in products and has_checksum(products[other].products) and not has_checksum(products[other].witnessed)
-        )
-    without_checksum = [who for who in survivors if who not in products or not has_checksum(products[who].products)]
-    return without_checksum == [signer]
+    return signer in survivors and witness in survivors
 
 
 def verdict_of(
     bits: int | None,
     chunk: int,
     signer: int,
-    other: int | None,
+    witness: int | None,
     survivors: Sequence[int],
     products: Mapping[int, Products],
     result: bytes | None,
@@ -265,26 +257,26 @@ def verdict_of(
     """Compare the sum of the survivors' checksums with the checksum of the result.
 
     Args:
-        bits: the size of the words; None for a sum in the clear.
+        bits: the width of the integers in a masked sum; None for a sum in the clear.
         chunk: the chunk's number.
         signer: who signed the result.
-        other: the chunk's other holder; None if there is none.
-        survivors: the certified ones.
-        products: by member, the checksums of this run.
+        witness: the chunk's other holder; None if there is none.
+        survivors: the members whose vectors are in the sum.
+        products: by member, what it has published in this run. That has its own checksums (`products`) and those that
+            it computed as a witness (`witnessed`), each as a list by chunk.
         result: the checksum of the result; None until it is computed.
 
     Returns:
-        None while checksums are missing. The verdict is `INCOMPLETE` if a survivor has said that it cannot tell one.
+        None while statements are missing. The verdict is `INCOMPLETE` if one has come, but lacks this chunk's checksum.
     """
-    bound = is_bound(survivors, signer, other)
+    bound = is_bound(survivors, signer, witness)
     summands = []
     for who in survivors:
-        if who == signer and bound:
-            by_chunk = products[other].witnessed if other is not None and other in products else None
-        else:
-            by_chunk = products[who].products if who in products else None
-        if by_chunk is None:
+        is_witnessed = bound and who == signer
+        author = witness if is_witnessed else who
+        if author is None or author not in products:
             continue
+        by_chunk = products[author].witnessed if is_witnessed else products[author].products
         summand = by_chunk[chunk] if chunk < len(by_chunk) else b""
         if len(summand) != CHECKSUM_BYTES:
             return Finding(Verdict.INCOMPLETE, is_consistent=True)
@@ -294,3 +286,24 @@ def verdict_of(
     rests_on_signers_word = signer in survivors and not bound
     are_equal = add_up_to(summands, result) if bits is None else add_up(bits, summands) == result
     return Finding(Verdict.UNBOUND if rests_on_signers_word else Verdict.PASSED, are_equal)
+
+
+def is_own_part_missing(
+    chunk: int, signer: int, witness: int | None, survivors: Sequence[int], products: Mapping[int, Products]
+) -> bool:
+    """Return whether a check cannot be completed because of the result's signer, and of nobody else.
+
+    To hide a false sum, a signer may withhold its upload from the witness, or its checksum if it has no witness. The
+    arguments are those of `verdict_of`.
+    """
+
+    def has_checksum(by_chunk: Sequence[bytes]) -> bool:
+        return len(by_chunk) > chunk and len(by_chunk[chunk]) == CHECKSUM_BYTES
+
+    def has_published(who: int) -> bool:
+        return who in products and has_checksum(products[who].products)
+
+    if witness is not None and is_bound(survivors, signer, witness):
+        return has_published(witness) and not has_checksum(products[witness].witnessed)
+    without_checksum = [who for who in survivors if not has_published(who)]
+    return without_checksum == [signer]

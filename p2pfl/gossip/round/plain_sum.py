@@ -1,12 +1,17 @@
-"""How chunks in the clear are combined, and how members check the result.
+"""Combines unmasked chunks of the members' vectors, and checks that the member who combined them did not lie.
 
-The check is that of `p2pfl.gossip.round.audit`, in floating point and without pads, as nothing is secret. A checksum
-is u' Z v, where Z has a chunk's weighted values in rows, and u and v are uniformly random in [-1, 1]. Checksums are
-linear, so those of the uploads add up to that of their average, but for its rounding to float32.
+Each member *uploads* a chunk of its vector: `HEADER` floats (its weight, its loss, its number of steps, and whether it
+gives those two), and then the values. One member, the *signer*, combines the uploads, and signs that *result*.
+
+A member that has all uploads can compute the result again (`is_result`). The others use random checksums (`multiply`
+and `add_up_to`), as `audit.py` does for masked sums. For a checksum, a chunk's values are written row by row into a
+matrix Z, below a row for the header. The checksum is weight · u' Z v, where the vectors u and v are uniformly random in
+[-1, 1]. That is linear, so the uploads' checksums add up to that of their average, but for its rounding to float32.
 """
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -26,12 +31,27 @@ _TINY = 1e-30
 """Differences below this do not count: processors can be set to take the smallest numbers for zero."""
 _CHECKSUM = np.dtype("<f8")
 _CHECKSUMS = CHECKSUM_BYTES // _CHECKSUM.itemsize
+"""How many checksums a chunk gets, each with its own u and v."""
 _COLUMNS, _ROWS = 512, 32
 """The width of Z, and how many rows are multiplied at a time: so few that BLAS starts no threads."""
 
 
+class _RandomVectors(NamedTuple):
+    """The vectors u and v. The last axis of each array has one entry for each checksum.
+
+    Attributes:
+        v: [_COLUMNS, _CHECKSUMS].
+        u: for the rows of values, [rows, _CHECKSUMS].
+        u_of_header: for the header's row, [_CHECKSUMS].
+    """
+
+    v: NDArray[np.float64]
+    u: NDArray[np.float64]
+    u_of_header: NDArray[np.float64]
+
+
 def combined(uploads: Sequence[Vector], *, takes_median: bool) -> Vector:
-    """Return the result of a chunk: the uploads' weighted average, or the median of each value behind its header."""
+    """Return the uploads' weighted average. With `takes_median`, only the header is averaged; values are medians."""
     result = averaged(uploads)
     if takes_median:
         write_median(result[HEADER:], [each[HEADER:] for each in uploads])
@@ -39,7 +59,7 @@ def combined(uploads: Sequence[Vector], *, takes_median: bool) -> Vector:
 
 
 def is_result(form: Format, chunk: int, result: Payload, uploads: Sequence[Vector], *, takes_median: bool) -> bool:
-    """Return whether a result is what `combined` makes of the uploads of a chunk."""
+    """Return whether a result is what `combined` makes of the uploads of the chunk with this number."""
     right = combined(uploads, takes_median=takes_median)
     if np.array_equal(result, right):
         return True
@@ -47,6 +67,7 @@ def is_result(form: Format, chunk: int, result: Payload, uploads: Sequence[Vecto
 
 
 def _is_readable(form: Format, chunk: int, result: Payload, survivors: int) -> bool:
+    """Return whether the sum's format accepts a result as the average of so many uploads."""
     try:
         form.decode_into(np.empty(form.parameters, np.float32), chunk, result, survivors)
     except RemoteError:
@@ -55,16 +76,28 @@ def _is_readable(form: Format, chunk: int, result: Payload, survivors: int) -> b
 
 
 def multiply(
-    form: Format, chunk: int, survivors: int, key: bytes, result: Payload, own: Payload | None, vouched: Payload | None
+    form: Format,
+    chunk: int,
+    survivors: int,
+    key: bytes,
+    result: Payload,
+    own_upload: Payload | None,
+    signers_upload: Payload | None,
 ) -> Checksums:
-    """Return the checksums of the own upload, the signer's and the result; see `p2pfl.gossip.round.audit.multiply`.
+    """Return the checksums that this peer computes for a chunk, as bytes.
 
-    The result's checksums are followed by their tolerance. They are NaN if nobody could adopt the result.
+    Those of the result are followed by their tolerance. They are NaN if the result is unreadable, so the check fails.
+
+    Args:
+        form: how the sum's chunks are encoded.
+        chunk: the chunk's number.
+        survivors: how many uploads are in the result.
+        key: the seed of u and v, which the members drew after the result was signed.
+        result: what the signer claims to be the average.
+        own_upload: this peer's upload; None if it has none.
+        signers_upload: None unless this peer computes the signer's checksum, which the signer itself could forge.
     """
-    rows = math.ceil((len(result) - HEADER) / _COLUMNS)
-    random_values = _CHECKSUMS * (_COLUMNS + rows + 1)  # v and u; the header is one more row
-    drawn = blake3(key, derive_key_context="p2pfl 1 plain products").digest(4 * random_values)
-    random = np.frombuffer(drawn, "<i4").reshape(-1, _CHECKSUMS) / 2.0**31
+    random = _random_vectors(key, rows=math.ceil((len(result) - HEADER) / _COLUMNS))
 
     def of_upload(upload: Payload | None) -> bytes:
         if upload is None:
@@ -77,21 +110,27 @@ def multiply(
         of_result = np.append(checksums, tolerance)
     else:
         of_result = np.full(_CHECKSUMS + 1, np.nan)
-    return Checksums(of_upload(own), of_upload(vouched), of_result.astype(_CHECKSUM).tobytes())
+    return Checksums(of_upload(own_upload), of_upload(signers_upload), of_result.astype(_CHECKSUM).tobytes())
 
 
-def _checksums(chunk: Payload, random: NDArray[np.float64]) -> tuple[NDArray[np.float64], float]:
-    """Return the checksums u' Z v of a chunk in the clear, float64 [_CHECKSUMS], and their tolerance.
+def _random_vectors(key: bytes, rows: int) -> _RandomVectors:
+    """Return u and v for a matrix with so many rows of values."""
+    count = _CHECKSUMS * (_COLUMNS + rows + 1)  # The header is one more row.
+    random_bytes = blake3(key, derive_key_context="p2pfl 1 plain products").digest(4 * count)
+    uniform = np.frombuffer(random_bytes, "<i4").reshape(-1, _CHECKSUMS) / 2.0**31
+    return _RandomVectors(v=uniform[:_COLUMNS], u=uniform[_COLUMNS:-1], u_of_header=uniform[-1])
 
-    `random` has a column for each checksum: first v, then u, whose last value is for the header.
-    """
-    v = random[:_COLUMNS]
-    u = random[_COLUMNS:-1]
-    u_of_header = random[-1]
+
+def _checksums(chunk: Payload, random: _RandomVectors) -> tuple[NDArray[np.float64], float]:
+    """Return the checksums of a chunk, float64 [_CHECKSUMS], and their tolerance."""
+    v, u, u_of_header = random
+    # The header's row of Z. Its entries are scaled to at most 1. The first stands for the weight, the final factor.
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
     total = u_of_header * (header @ v[:HEADER])
     squared_norm = float(header @ header)
+
+    # The other rows of Z, `_ROWS` at a time. Zeros fill up the last block.
     block = np.empty(_ROWS * _COLUMNS)
     for row in range(0, len(u), _ROWS):
         start = HEADER + row * _COLUMNS
@@ -106,7 +145,7 @@ def _checksums(chunk: Payload, random: NDArray[np.float64]) -> tuple[NDArray[np.
 
 
 def add_up_to(summands: Sequence[bytes], result: bytes) -> bool:
-    """Return whether the survivors' checksums add up to those of a result, as `multiply` returned them."""
+    """Return whether the uploads' checksums add up to those of a result, as `multiply` returned them."""
     if not result:
         return False
     values = np.frombuffer(result, _CHECKSUM)

@@ -30,7 +30,7 @@ from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.machine import GroupMachine
-from p2pfl.gossip.round.audit import Own, Verdict, Vouched, multiply, verdict_of
+from p2pfl.gossip.round.audit import OwnUpload, SignersUpload, Verdict, multiply, verdict_of
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk, sum_chunk
 from p2pfl.gossip.round.session import Outcome
@@ -456,10 +456,10 @@ def test_what_four_members_tell_adds_up_and_shows_none_of_theirs(bits: int, boun
     if wrong:
         result[20] ^= 1
     for place in range(4):
-        own: Own | None = Own(hidden[place], (), pairs(place, range(4)))
+        own: OwnUpload | None = OwnUpload(hidden[place], (), pairs(place, range(4)))
         if bound:
-            own = None if place == 1 else Own(hidden[place], pairs(place, [1]), pairs(place, [0, 2, 3]))
-        vouched = Vouched(uploads[1], (left[1], *gone[1])) if bound and place == 2 else None
+            own = None if place == 1 else OwnUpload(hidden[place], pairs(place, [1]), pairs(place, [0, 2, 3]))
+        vouched = SignersUpload(uploads[1], (left[1], *gone[1])) if bound and place == 2 else None
         mine, others, whole = multiply(cipher, layout, chunk, key, result, own, vouched)
         told[place] = Products(Round(0), bytes(32), (mine,), (others,))
         (bare,) = checksums(cipher, layout, chunk, key, [partial(hidden[place].block_into, chunk, masks=())])

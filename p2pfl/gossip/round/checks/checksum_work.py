@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
-from p2pfl.gossip.round.audit import Own, Vouched, is_bound, multiply
+from p2pfl.gossip.round.audit import OwnUpload, SignersUpload, is_bound, multiply
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -60,18 +60,18 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
     return partial(plain_sum.multiply, form, chunk, len(holdings.survivors), key, result, own_upload, signers_upload)
 
 
-def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets) -> Own | None:
+def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets) -> OwnUpload | None:
     """Return this peer's part in a chunk; None if it signed the result and the other holder tells its checksum."""
     survivors = holdings.survivors
     if not is_bound(survivors, signer, holdings.other_holder(chunk, signer)):  # Each survivor tells its own.
-        return Own(masked, streams=(), pairs=secrets.shared(survivors))
+        return OwnUpload(masked, kept_masks=(), pad_masks=secrets.shared(survivors))
     if holdings.context.terms.me == signer:
         return None
     others = [who for who in survivors if who != signer]
-    return Own(masked, streams=secrets.shared([signer]), pairs=secrets.shared(others))
+    return OwnUpload(masked, kept_masks=secrets.shared([signer]), pad_masks=secrets.shared(others))
 
 
-def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> Vouched | None:
+def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
     """Return the upload of a result's signer, if this peer is the other holder and can tell its checksum."""
     certificate = holdings.certificate
     if certificate is None or signer not in certificate.survivors:
@@ -82,4 +82,4 @@ def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets)
     masks = secrets.leftover(reveals, returned, of=signer)
     if masks is None:
         return None
-    return Vouched(np.asarray(holdings.uploads[chunk, signer].payload, np.uint8), masks)
+    return SignersUpload(np.asarray(holdings.uploads[chunk, signer].payload, np.uint8), masks)
