@@ -1,7 +1,11 @@
-"""Puts copies of a draft together, which members have joined and signed separately, in any order.
+"""Merges copies of a draft charter, which members have joined and signed separately, in any order.
 
-A draft is a charter that not all members have signed yet. It has an *entry* for each member, with its name and keys.
-A member *joins* by adding the commitment to a secret salt to its entry, and reveals that salt when it signs.
+A charter is the contract of a federation, and a *draft* is one that not all members have signed yet. It has an *entry*
+for each member, with its name and keys.
+
+Members are later put into random groups. The randomness comes from one secret *salt* of each member, by commit and
+reveal: a member *joins* by adding its salt's hash to its entry, and reveals the salt when it signs. Nobody may join
+after a salt is revealed. It could otherwise try salts of its own until it likes the groups.
 """
 
 import hashlib
@@ -33,13 +37,13 @@ class Merged:
     void: tuple[str, ...]
 
 
-def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
+def merge_charters(copies: dict[str, BaseCharter], sender: str = "") -> Merged:
     """Put copies of a draft together: the members, signatures and salts of all of them.
 
     Args:
         copies: the copies by what errors call them, such as their paths. At least one.
-        owner: the peer id of the member who sent the last copy. Of the members who have joined the first copy, it may
-            change only its own entry. Empty if the copies have equal rights.
+        sender: the peer id of the member that sent the last copy over the network. That copy cannot change the entry
+            of another member who has joined. Empty if all copies are equally trusted, as are files that a user names.
 
     Raises:
         InvalidConfig: the copies have other settings; two members have one name; or a member joined after another had
@@ -50,7 +54,7 @@ def merge_charters(copies: dict[str, BaseCharter], owner: str = "") -> Merged:
     changed: set[str] = set()
     for name, copy in later:
         _verify_same_terms(first_name, first, name, copy)
-        changed |= _take_entries(members, copy, owner)
+        changed |= _take_entries(members, copy, sender)
     _verify_names(copies, members)
 
     unsigned = _unsigned_draft(copies, members)
@@ -66,8 +70,10 @@ def _verify_same_terms(first_name: str, first: BaseCharter, name: str, copy: Bas
     """Check that two copies differ only in their members, and in what follows from their number."""
     may_differ = ["members."]
     if min(first.size, copy.size) < LARGE <= max(first.size, copy.size):
-        may_differ.append("averaging.combine_groups")  # `Charter.grown` sets it when a draft reaches `LARGE` members.
-    keys = [each.key for each in compare(first, copy).terms if not each.key.startswith(tuple(may_differ))]
+        # A draft gets this setting automatically when it reaches `LARGE` members, and only one of the copies has.
+        may_differ.append("averaging.combine_groups")
+    differences = compare(first, copy).terms
+    keys = [each.key for each in differences if not each.key.startswith(tuple(may_differ))]
     if keys:
         raise InvalidConfig(
             f"{first_name} and {name} have different settings: {keys[0]}; agree on one of them, which "
@@ -75,13 +81,13 @@ def _verify_same_terms(first_name: str, first: BaseCharter, name: str, copy: Bas
         )
 
 
-def _take_entries(members: dict[str, Member], copy: BaseCharter, owner: str) -> set[str]:
-    """Put a copy's entries into `members`, by peer id. Return who had joined, and now has another entry."""
+def _take_entries(members: dict[str, Member], copy: BaseCharter, sender: str) -> set[str]:
+    """Put a copy's entries into `members`, by peer id. Return the names of joined members whose entry has changed."""
     changed = set()
     for entry in copy.members:
         earlier = members.get(entry.peer_id)
         if earlier is not None and earlier != entry:
-            if not _may_replace(entry, earlier, owner):
+            if not _may_replace(entry, earlier, sender):
                 continue
             if earlier.salt_commitment:
                 changed.add(entry.name)
@@ -89,12 +95,12 @@ def _take_entries(members: dict[str, Member], copy: BaseCharter, owner: str) -> 
     return changed
 
 
-def _may_replace(entry: Member, earlier: Member, owner: str) -> bool:
-    """Return whether an entry from the copy that `owner` sent replaces the earlier entry with its peer id."""
+def _may_replace(entry: Member, earlier: Member, sender: str) -> bool:
+    """Return whether an entry of a later copy replaces the earlier entry of the same member."""
     if entry.salt_commitment is None:  # The entry is from before its member joined.
         return False
     has_joined = bool(earlier.salt_commitment)
-    is_sent_by_another = owner not in ("", entry.peer_id)
+    is_sent_by_another = bool(sender) and sender != entry.peer_id
     return not (has_joined and is_sent_by_another)
 
 
@@ -115,7 +121,8 @@ def _unsigned_draft(copies: dict[str, BaseCharter], members: dict[str, Member]) 
     largest = max(copies.values(), key=lambda copy: copy.size)
     entries = [member.model_dump() for member in sorted(members.values(), key=lambda member: member.name)]
     values = largest.model_dump() | {"signatures": {}, "salts": {}, "members": entries}
-    return validate(type(first), values, "merged").grown(largest.size)
+    draft = validate(type(first), values, "merged")
+    return draft.grown(largest.size)  # adds `averaging.combine_groups` if the merge has reached `LARGE` members
 
 
 def _verify_salts(name: str, copy: BaseCharter, merged: BaseCharter) -> None:
@@ -132,18 +139,22 @@ def _verify_salts(name: str, copy: BaseCharter, merged: BaseCharter) -> None:
 def _committed_later(copy: BaseCharter, merged: BaseCharter) -> Iterator[str]:
     """Yield the members of `merged` whom this copy lacks, or has with another commitment."""
     commitments = {member.peer_id: member.salt_commitment for member in copy.members}
-    return (member.name for member in merged.members if commitments.get(member.peer_id, "") != member.salt_commitment)
+    for member in merged.members:
+        if member.peer_id not in commitments or commitments[member.peer_id] != member.salt_commitment:
+            yield member.name
 
 
 def _valid_signatures(copies: dict[str, BaseCharter], merged: BaseCharter) -> dict[str, str]:
     """Return the signatures in all copies that are valid for `merged`, sorted by their members' names."""
     candidates: dict[str, list[str]] = {}
     for copy in copies.values():
-        if copy.hash() != merged.hash():
+        if copy.hash() != merged.hash():  # Signatures are on the hash, which covers the settings and the entries.
             continue
-        for signer in set(copy.signatures) - set(member_faults(copy)):
+        invalid_signers = set(member_faults(copy))
+        for signer in set(copy.signatures) - invalid_signers:
             candidates.setdefault(signer, []).append(copy.signatures[signer])
-    # SM2 signatures differ each time. With the smallest, everybody ends up with the same copy.
+    # The scheme SM2 is randomized, so one member can have several valid signatures. Everybody keeps the smallest, and
+    # so ends up with the same copy.
     return {signer: min(candidates[signer]) for signer in sorted(candidates)}
 
 

@@ -1,6 +1,8 @@
-"""Choosing the fastest cipher library on this machine, by measuring for a few milliseconds.
+"""Chooses the fastest cipher library on this machine, by measuring for a few milliseconds. `Suite` calls this.
 
-All libraries give the same bytes, so the choice affects only the speed. The caller provides the clock.
+A `Provider` wraps one library. It is chosen separately for two uses: authenticated encryption of messages (AEAD), and
+the keystreams that are added to a vector to mask it. All libraries give the same bytes, so the choice affects only the
+speed. The caller provides the clock.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +13,7 @@ from p2pfl.crypto.providers import NONCE_BYTES, TAG_BYTES, Aead, Buffer, Cipher,
 Clock = Callable[[], float]
 """A function like `time.perf_counter`, which returns seconds."""
 Trial = Callable[[], object]
+"""One call of a library on test data, which is timed."""
 
 PIECE_BYTES = 1 << 16
 """The bytes that one trial processes. At 4 KiB the overhead of a call would decide."""
@@ -19,13 +22,13 @@ AES_PIECE_BYTES = 1 << 19
 MIN_TRIALS = 2
 MAX_TRIALS = 6
 BUDGET_SECONDS = 0.004
-"""After this time, only the first two rounds of trials may still begin. Measured: choosing takes
-3.5 ms for SM4, with 0.6 ms for each round. A machine that is ten times slower needs 12 ms, or 24 ms for both
-modes."""
-COMPILED_SHARE = 0.8
-"""The share of its time that counts for a library whose AES keystream the compiled loops add while it is in the cache.
-Measured on a Xeon where both libraries expand it almost equally fast: masking took 49 ms instead of 59. SM4 is so slow
-that only the cipher counts."""
+"""Measuring stops after this time, once each library has had `MIN_TRIALS`. Measured: one choice takes 3.5 ms for SM4,
+with 0.6 ms for one trial of all libraries. A machine that is ten times slower needs 12 ms."""
+COMPILED_TIME_FACTOR = 0.8
+"""The measured time of an AES keystream is multiplied by this if our compiled masking loop can call the library.
+
+That loop adds the keystream while it is still in the processor's cache, a gain that a trial does not see. Measured on a
+Xeon with two equally fast libraries: masking took 49 ms instead of 59. SM4 is so slow that the gain does not matter."""
 
 
 class BySize:
@@ -62,12 +65,6 @@ def fastest_aead(providers: Sequence[Provider], cipher: Cipher, clock: Clock) ->
     return _fastest(providers, trial, clock)
 
 
-def compiled_algorithm(provider: Provider, cipher: Cipher) -> int | None:
-    """Return the number by which `p2pfl.crypto.loops.Loops.mask` takes a cipher from a library; None if it cannot."""
-    algorithms: Mapping[Cipher, int] = getattr(provider, "algorithms", {})
-    return algorithms.get(cipher)
-
-
 def fastest_keystream(providers: Sequence[Provider], cipher: Cipher, clock: Clock) -> Provider:
     """Return the provider whose keystreams mask a vector fastest; the first one if several are equal."""
     out = memoryview(bytearray(_trial_bytes(cipher)))
@@ -75,10 +72,21 @@ def fastest_keystream(providers: Sequence[Provider], cipher: Cipher, clock: Cloc
     def trial(provider: Provider) -> Trial:
         return partial(provider.keystream(cipher, bytes(cipher.key_bytes)).expand_into, 0, out)
 
-    def share(provider: Provider) -> float:
-        return COMPILED_SHARE if cipher is Cipher.AES_256 and compiled_algorithm(provider, cipher) else 1.0
+    def time_factor(provider: Provider) -> float:
+        if cipher is Cipher.AES_256 and compiled_algorithm(provider, cipher):
+            return COMPILED_TIME_FACTOR
+        return 1.0
 
-    return _fastest(providers, trial, clock, share)
+    return _fastest(providers, trial, clock, time_factor)
+
+
+def compiled_algorithm(provider: Provider, cipher: Cipher) -> int | None:
+    """Return the library's id of a cipher, which the compiled masking loop (`p2pfl.crypto.loops.Loops.mask`) needs.
+
+    Return None if that loop cannot call this library for the cipher.
+    """
+    algorithms: Mapping[Cipher, int] = getattr(provider, "algorithms", {})
+    return algorithms.get(cipher)
 
 
 def _trial_bytes(cipher: Cipher) -> int:
@@ -89,7 +97,7 @@ def _fastest(
     providers: Sequence[Provider],
     trial: Callable[[Provider], Trial],
     clock: Clock,
-    share: Callable[[Provider], float] = lambda _: 1.0,
+    time_factor: Callable[[Provider], float] = lambda _: 1.0,
 ) -> Provider:
     """Return the provider with the shortest trial. They take turns, so that other load affects all of them."""
     if len(providers) == 1:
@@ -103,5 +111,5 @@ def _fastest(
         for index, run in enumerate(trials):
             start = clock()
             run()
-            shortest[index] = min(shortest[index], (clock() - start) * share(providers[index]))
+            shortest[index] = min(shortest[index], (clock() - start) * time_factor(providers[index]))
     return providers[shortest.index(min(shortest))]

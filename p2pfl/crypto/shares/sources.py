@@ -1,14 +1,22 @@
-"""Correlated randomness for a pair of holders, which the gates of `products.py` use up (Beaver, Crypto 1991).
+"""Makes the random numbers with which two members multiply secret-shared values (Beaver, Crypto 1991).
 
-A source gives random factors a and b, each to one holder only, and gives both a share c of their product:
+The two *holders*, 0 and 1, each have one share of every secret. Each multiplication in `products.py` uses up a random
+product: one holder knows a random factor a, the other a random factor b, and their shares c0 and c1 add up to a·b. The
+holder with a is called the *chooser*, because a is a bit that chooses 0 or b. The holder with b is the *offerer*.
 
-| method | factors | shares |
-|---|---|---|
-| `ands` | each holder has bits a and planes b | c0 ^ c1 = a0 b1 ^ a1 b0 |
-| `scales` | the chooser has flags a, the offerer words b | c0 + c1 = a b |
-| `strings` | the chooser has flags a, the offerer strings b | c0 ^ c1 = a b |
+A `Source` gives one holder its side of three kinds of such products:
 
-It comes from a third member (`Dealt` and `Dealer`), or from oblivious transfers between the two (`Transferred`).
+    scales    b is a row of integers      c0 + c1 = a·b
+    strings   b is a row of bytes         c0 ^ c1 = a·b
+    ands      each holder has a and b     c0 ^ c1 = (a0 & b1) ^ (a1 & b0)
+
+There are two sources. With `Dealt`, a third member helps, the `Dealer`. `Transferred` uses oblivious transfers instead.
+
+In `scales` and `strings`, a bit takes a whole uint8, and is called a *flag*. In `ands`, eight bits are packed into each
+byte. Each such bit is a *lane*, and an array of them a *plane*. There a is one plane, which multiplies all planes of b.
+
+Nothing here does I/O. Messages are noted in a `Post`, which the caller then exchanges with the other members. Methods
+that return `Exchanges` are generators that yield their own posts.
 """
 
 import math
@@ -23,29 +31,36 @@ from p2pfl.crypto.shares.streams import Pair, Stream
 
 Shape = tuple[int, ...]
 SECOND_HOLDER = 1
-"""The place of the holder whose c the dealer sends."""
+"""The number of the holder that gets its c in a message from the dealer."""
 
 
 class Source(Protocol):
-    """One holder's side. Both holders make the same calls in the same order. A c may be filled only by the `post`."""
+    """One holder's supply of random products. Both holders make the same calls in the same order.
+
+    The returned c may be an empty buffer that waits for a message. Read it only after `post` has been exchanged.
+    """
 
     def start(self) -> Exchanges[None]:
         """Prepare the source, once."""
 
     def refill(self, chosen: int, offered: int) -> Exchanges[None]:
-        """Get ready for a round in which this holder has so many bits a, and the other holder so many."""
+        """Prepare for the next calls, in which this holder needs `chosen` bits a, and the other holder `offered`."""
 
     def ands(self, post: Post, shape: Shape) -> tuple[Array, Array, Array]:
-        """Return lanes a [...], and b and c of the `shape` [planes, ...]."""
+        """Return this holder's a, b and c as packed bits. b and c have the `shape` [planes, ...]; a is one plane."""
 
     def scales(self, post: Post, shape: Shape, dtype: np.dtype[Any], *, chooses: bool) -> tuple[Array, Array]:
-        """Return flags a [n] for the chooser, or else words b of the `shape` [n, k]; and words c [n, k]."""
+        """Return this holder's factor and its c, which has the `shape` [n, k] and the `dtype`.
+
+        The factor is the flags a [n] if this holder `chooses`, and else the integers b [n, k].
+        """
 
     def strings(self, post: Post, shape: Shape, *, chooses: bool) -> tuple[Array, Array]:
-        """Return flags a [n] for the chooser, or else bytes b of the `shape` [n, size]; and bytes c [n, size]."""
+        """Like `scales`, but b and c are bytes of the `shape` [n, size], and the shares are combined by xor."""
 
 
 def _dealt_stream(pair: Pair, dealer: int) -> Stream:
+    """Return the keystream that a holder and the dealer share: both draw the same random numbers from it."""
     return pair.stream("dealt", sender=dealer)
 
 
@@ -54,7 +69,11 @@ def _flags(stream: Stream, count: int) -> Array:
 
 
 class Dealt:
-    """A holder's `Source` beside a dealer. All comes from a keystream of the two, except the second holder's c."""
+    """A holder's `Source` if there is a dealer.
+
+    The holder draws its factors from a keystream that it shares with the dealer. The first holder draws its c, too. The
+    second holder's c must fit all of these, so the dealer computes and sends it.
+    """
 
     def __init__(self, with_dealer: Pair) -> None:
         self._dealer = with_dealer.peer
@@ -163,12 +182,13 @@ class Transferred:
         return self._transfers.refill(chosen, offered)
 
     def ands(self, post: Post, shape: Shape) -> tuple[Array, Array, Array]:
-        """See `Source`. Each lane takes one transfer in each direction, whose pads have a bit for each plane."""
-        width = shape[0]
+        """See `Source`. Each lane takes one `strings` product in each direction, with one bit for each plane."""
+        width = shape[0]  # the number of planes
         lanes = 8 * math.prod(shape[1:])
         a, c_as_chooser = self.strings(post, (lanes, bytes_for(width)), chooses=True)
         b, c_as_offerer = self.strings(post, (lanes, bytes_for(width)), chooses=False)
         c = c_as_chooser ^ c_as_offerer
+        # b and c have a row of bits for each lane. `planes` transposes them to a row for each plane.
         return pack(a).reshape(shape[1:]), planes(b, width).reshape(shape), planes(c, width).reshape(shape)
 
     def scales(self, post: Post, shape: Shape, dtype: np.dtype[Any], *, chooses: bool) -> tuple[Array, Array]:  # noqa: ARG002

@@ -1,8 +1,15 @@
-"""One member's transfers with one other, and the messages that they need.
+"""Runs random oblivious transfers between this member and one other. `p2pfl.crypto.shares.sources` uses them up.
 
-There are two *directions*: in one this member is the offerer, in the other the chooser. They share no secret and no
-key, but their messages travel together. Both members make the same calls in the same order, with the roles swapped:
-`start` once, and then any number of times `refill`, followed by `chosen` and `offered`.
+In one transfer, the *offerer* gets two random pads. The *chooser* gets a random bit, its *flag*, and only the pad that
+the flag selects. Transfers run in two *directions*: in one this member is the offerer, in the other the chooser. The
+directions share no secret and no key, but their messages travel together.
+
+Transfers on an elliptic curve are slow. So `start` makes only 127 of these *base transfers*, and extends them to the
+first *seeds*. `refill` then makes *batches*: each expands seeds into many more transfers, and keeps some of these as
+the seeds of the next batch. The rest goes into a stock, from which `chosen` and `offered` take.
+
+Both members make the same calls in the same order. Nothing here does I/O: a method that returns `Exchanges` is a
+generator. It yields a `Post` with what it sends and expects, and goes on once the caller has exchanged these messages.
 """
 
 import math
@@ -24,10 +31,11 @@ _SALT_BYTES = 32
 
 
 class Transfers:
-    """Random oblivious transfers with the other member of `pair`, in both directions, for one attempt.
+    """Random oblivious transfers with the other member of `pair`, in both directions.
 
     Args:
-        pair: gives the keys that both members know. It must be new, and serve no other `Transfers`.
+        pair: has the numbers of this member (`place`) and of the other (`peer`), and gives the keys that both know. It
+            must be new, and serve no other `Transfers`.
         entropy: gives this member's secrets. It is called only here, so equal entropy replays all messages.
     """
 
@@ -47,27 +55,32 @@ class Transfers:
         """
         pair = self._pair
         suite = pair.suite
+        # The offerer's secret Δ has 128 bits, stored as two halves. The lowest bit is always 1. Each of the other 127
+        # selects one of the two keys of a base transfer.
         delta = with_lowest_bits_set(self._offerer_secrets.draw((2,), HALF))
         delta_bits = unpack(delta.view(np.uint8), BLOCK_BITS)[1:]
 
-        # As the chooser, send R.
+        # 1. As the chooser, open the base transfers with one random point of the curve (`base.py`).
         base = BaseChooser(suite, self._salt(offerer=pair.peer), self._chooser_secrets)
         their_point = yield from self._swap(np.frombuffer(base.point, np.uint8))
 
-        # As the offerer, answer their R with the points Sᵢ.
+        # 2. As the offerer, answer with a point for each bit of Δ. That gives the offerer the keys that Δ selects.
         salt = self._salt(offerer=pair.place)
         answer = answer_to(their_point.tobytes(), delta_bits, suite, salt, self._offerer_secrets)
         points = np.frombuffer(b"".join(answer.points), np.uint8).reshape(BASE_TRANSFERS, POINT_BYTES)
         their_answers = yield from self._swap(points)
 
-        # As the chooser, send the rows uᵢ.
+        # 3. As the chooser, derive both keys of each base transfer, and the seeds from these (`seeds.py`). Send the
+        # seeds' flags, masked with each pair of keys.
         key_pairs = base.key_pairs([point.tobytes() for point in their_answers])
-        t, rows = chooser_seeds(suite, key_pairs, self._chooser_secrets, SIZES.seeds)
-        their_rows = yield from self._swap(rows)
+        seeds_as_chooser, masked_flags = chooser_seeds(suite, key_pairs, self._chooser_secrets, SIZES.seeds)
+        their_masked_flags = yield from self._swap(masked_flags)
 
-        q = offerer_seeds(suite, answer.keys, delta_bits, their_rows, SIZES.seeds)
-        self._offerer = Offerer(suite, SIZES, self._hash_keys(offerer=pair.place), q, delta, self._offerer_secrets)
-        self._chooser = Chooser(suite, SIZES, self._hash_keys(offerer=pair.peer), t)
+        # As the offerer, derive the matching seeds. Each equals the chooser's, xor Δ if its flag is 1.
+        seeds_as_offerer = offerer_seeds(suite, answer.keys, delta_bits, their_masked_flags, SIZES.seeds)
+        keys_as_offerer = self._hash_keys(offerer=pair.place)
+        self._offerer = Offerer(suite, SIZES, keys_as_offerer, seeds_as_offerer, delta, self._offerer_secrets)
+        self._chooser = Chooser(suite, SIZES, self._hash_keys(offerer=pair.peer), seeds_as_chooser)
 
     def refill(self, chosen: int, offered: int) -> Exchanges[None]:
         """Make the fewest batches after which so many transfers can be taken. That needs one exchange, or none.
@@ -113,11 +126,11 @@ class Transfers:
         return received
 
     def _salt(self, offerer: int) -> bytes:
-        """Return the salt of the base transfers of the direction in which the member at this place offers."""
+        """Return the salt of the base transfers, for the direction whose offerer has this number."""
         return self._pair.stream("transfers/base", offerer).draw((_SALT_BYTES,)).tobytes()
 
     def _hash_keys(self, offerer: int) -> HashKeys:
-        """Return the keys of the direction in which the member at this place offers."""
+        """Return the keys of the three hashes that a batch uses, for the direction whose offerer has this number."""
         stream = self._pair.stream("transfers/hashes", offerer)
         trees, pads, growth = stream.draw((3, self._pair.suite.key_bytes))
         return HashKeys(trees.tobytes(), pads.tobytes(), growth.tobytes())
@@ -125,4 +138,5 @@ class Transfers:
 
 def _batches_lacking(stock: Stock, needed: int) -> int:
     lacking = max(0, needed - stock.count)
-    return math.ceil(lacking / (SIZES.outputs - SIZES.seeds))
+    gain_per_batch = SIZES.outputs - SIZES.seeds  # The other outputs become the next batch's seeds.
+    return math.ceil(lacking / gain_per_batch)
