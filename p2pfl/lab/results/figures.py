@@ -1,7 +1,12 @@
-"""Figures of simulated runs for papers: medians over seeds, with quartiles as bands.
+"""Draws figures of simulated runs for papers: medians over seeds, with quartiles as bands.
+
+A *run* (`Results`) is one scenario, simulated with several random seeds. Its `frame` has a row for each seed and round.
+Each figure shows a metric, such as the accuracy, and the *consensus distance*: how far the peers' models are apart.
+
+`run_figure` shows one run, `comparison_figure` several, and `trend_figure` their final values over one setting.
 
 The colors are those of Okabe and Ito ("Color Universal Design", 2008). If there are more curves than colors, line
-styles and markers differ as well. Every figure has the width of a page.
+styles and markers differ as well. Every figure has the width of a page. Sizes are in inches.
 """
 
 from __future__ import annotations
@@ -51,7 +56,8 @@ class Spread:
 
 def spread(run: Results, column: str, x: str = "round") -> Spread:
     """Return a column's median and quartiles over seeds, for rounds in which half of the seeds have a value."""
-    rows = run.frame[[*dict.fromkeys(["round", x, column])]]
+    distinct_columns = list(dict.fromkeys(["round", x, column]))
+    rows = run.frame[distinct_columns]
     seeds = len(run.scenario.seeds)
     places = []
     quantiles = []
@@ -96,41 +102,48 @@ def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: st
     The names beside the last panel are the legend of all three.
     """
     order = _ranked(runs, metric)
-    names = [_name(label) for label in labels]
+    names = [_wrapped_name(label) for label in labels]
     lines = max(name.count("\n") + 1 for name in names)
-    figure = Figure(figsize=(WIDTH, max(HEIGHT, 1.2 + (0.05 + 0.14 * lines) * len(runs))), layout="constrained")
+    name_height = 0.05 + 0.14 * lines
+    figure = Figure(figsize=(WIDTH, max(HEIGHT, 1.2 + name_height * len(runs))), layout="constrained")
     metric_panel, consensus_panel, final_panel = figure.subplots(1, 3, width_ratios=[1, 1, 0.8])
     bands = len(runs) <= MAX_BANDS
-    # Measured in inches from the right edge of the last panel, so that the samples of lines do not touch the data.
-    beside = blended_transform_factory(
-        figure.dpi_scale_trans + ScaledTranslation(1, 0, final_panel.transAxes), final_panel.transData
-    )  # fmt: skip
-    for place, number in enumerate(order):
-        color, style, marker = _color_style_marker(place)
+    for rank, number in enumerate(order):
+        color, style, marker = _color_style_marker(rank)
         run = runs[number]
-        height = len(order) - place
         curve = spread(run, metric)
         _draw_curve(metric_panel, curve, color, style, names[number], band=bands)
         _draw_curve(consensus_panel, spread(run, "consensus"), color, style, "", band=bands, floor=MIN_CONSENSUS)
-        # A sample of the line, between the panel and the run's name.
-        final_panel.plot(
-            [0.08, 0.42], [height] * 2, transform=beside, clip_on=False, color=color, linestyle=style, linewidth=1.3
-        )
-        if len(curve.x):
-            median = curve.median[-1]
-            to_quartiles = np.abs([[median - curve.low[-1]], [curve.high[-1] - median]])
-            final_panel.errorbar(
-                median, height, xerr=to_quartiles, color=color, marker=marker, markersize=5, linewidth=1.4,
-                linestyle=style, capsize=2, clip_on=False,
-            )  # fmt: skip
+        y = len(order) - rank  # The last panel has a row for each run, the best on top.
+        _draw_line_sample(figure, final_panel, y, color, style)
+        _draw_final_value(final_panel, curve, y, color, style, marker)
     _label_axes(metric_panel, "round", metric_words(metric))
     _label_axes(consensus_panel, "round", "consensus distance")
     consensus_panel.set_yscale("log")
     _label_axes(final_panel, f"{metric_words(metric)},\nat the end", "")
     final_panel.xaxis.set_major_locator(MaxNLocator(4))
     _write_names_beside(final_panel, [names[number] for number in order])
-    figure.suptitle(_seeds_of(runs, bands=bands), fontsize=9, x=0.01, ha="left")
+    figure.suptitle(_seeds_caption(runs, bands=bands), fontsize=9, x=0.01, ha="left")
     return figure
+
+
+def _draw_line_sample(figure: Figure, axes: Axes, y: int, color: str, style: str) -> None:
+    """Draw a short piece of a run's line at the right of a panel, as in a legend."""
+    # x is in inches from the panel's right edge, so that the sample does not touch the data. y is a row of the panel.
+    inches_from_edge = figure.dpi_scale_trans + ScaledTranslation(1, 0, axes.transAxes)
+    beside = blended_transform_factory(inches_from_edge, axes.transData)
+    axes.plot([0.08, 0.42], [y, y], transform=beside, clip_on=False, color=color, linestyle=style, linewidth=1.3)
+
+
+def _draw_final_value(axes: Axes, curve: Spread, y: int, color: str, style: str, marker: str) -> None:
+    """Draw the last median of a curve as a point, with its quartiles as a horizontal bar."""
+    if len(curve.x):
+        median = curve.median[-1]
+        to_quartiles = np.abs([[median - curve.low[-1]], [curve.high[-1] - median]])
+        axes.errorbar(
+            median, y, xerr=to_quartiles, color=color, marker=marker, markersize=5, linewidth=1.4,
+            linestyle=style, capsize=2, clip_on=False,
+        )  # fmt: skip
 
 
 def _write_names_beside(axes: Axes, names: Sequence[str]) -> None:
@@ -154,20 +167,21 @@ def trend_figure(
     Args:
         runs: the runs.
         values: each run's value of the setting.
-        groups: each run's other settings in words. Runs with the same words form a curve.
+        groups: for each run, a text that describes its other settings. Runs with the same text form a curve, which the
+            legend calls so. All texts are empty if no other setting varies.
         key: the name of the setting.
         metric: what the left panel shows. The right one shows the consensus distance.
     """
-    kinds = dict.fromkeys(groups)
-    names = {group: _name(group) for group in kinds}
-    lines = sum(name.count("\n") + 1 for name in names.values())
-    figure = Figure(figsize=(WIDTH * (0.8 if not any(groups) else 1), max(HEIGHT, 0.6 + 0.18 * lines)),
-                    layout="constrained")  # fmt: skip
+    names = {group: _wrapped_name(group) for group in groups}  # one for each curve
+    has_legend = any(groups)
+    legend_lines = sum(name.count("\n") + 1 for name in names.values())
+    width = WIDTH if has_legend else WIDTH * 0.8
+    figure = Figure(figsize=(width, max(HEIGHT, 0.6 + 0.18 * legend_lines)), layout="constrained")
     left, right = figure.subplots(1, 2)
-    for place, group in enumerate(kinds):
+    for place, group in enumerate(names):
         color, style, marker = _color_style_marker(place)
         label = names[group] or None
-        in_group = [(value, run) for value, run, words in zip(values, runs, groups, strict=True) if words == group]
+        in_group = [(value, run) for value, run, text in zip(values, runs, groups, strict=True) if text == group]
         for axes, column, floor in ((left, metric, -np.inf), (right, "consensus", MIN_CONSENSUS)):
             ends = _final_spread(in_group, column, floor)
             if len(ends.x):
@@ -179,17 +193,21 @@ def trend_figure(
     # Values that span a factor of 20 or more get a logarithmic axis.
     is_logarithmic = min(values) > 0 and max(values) / min(values) >= 20
     for axes in (left, right):
-        axes.xaxis.set_major_locator(axes.xaxis.get_major_locator() if is_logarithmic else MaxNLocator(6))
         if is_logarithmic:
             axes.set_xscale("log")
-    if any(groups):
+        else:
+            axes.xaxis.set_major_locator(MaxNLocator(6))
+    if has_legend:
         figure.legend(*left.get_legend_handles_labels(), loc="outside right upper", frameon=False, fontsize=8)
-    figure.suptitle(_seeds_of(runs, bands=True), fontsize=9, x=0.01, ha="left")
+    figure.suptitle(_seeds_caption(runs, bands=True), fontsize=9, x=0.01, ha="left")
     return figure
 
 
 def _final_spread(runs: Sequence[tuple[float, Results]], column: str, floor: float) -> Spread:
-    """Return the final values of a column, at least `floor`, over the value of a setting that comes with each run."""
+    """Return a curve with a point for each pair of a setting's value and a run: the run's last value of `column`.
+
+    Values below `floor` are raised to it.
+    """
     points = []
     for value, run in sorted(runs, key=lambda pair: pair[0]):
         curve = spread(run, column)
@@ -204,21 +222,62 @@ def seeds_words(count: int) -> str:
     return f"median and quartiles over {count} seeds" if count > 1 else "one seed"
 
 
-def _name(label: str) -> str:
-    return textwrap.fill(_plain(label), NAME_WIDTH, max_lines=NAME_LINES, placeholder=" ...")
+def _wrapped_name(label: str) -> str:
+    return textwrap.fill(_escaped(label), NAME_WIDTH, max_lines=NAME_LINES, placeholder=" ...")
 
 
-def _plain(text: str) -> str:
+def _escaped(text: str) -> str:
     """Return text of users so that matplotlib does not take what is between dollar signs for a formula."""
     return text.replace("$", r"\$")
 
 
-def _seeds_of(runs: Sequence[Results], *, bands: bool) -> str:
+def _seeds_caption(runs: Sequence[Results], *, bands: bool) -> str:
     counts = {len(run.scenario.seeds) for run in runs}
     if counts == {1}:
         return seeds_words(1)
     shown = "median and quartiles" if bands else "median, and quartiles at the end,"
     return f"{shown} over {counts.pop()} seeds" if len(counts) == 1 else f"{shown} over seeds"
+
+
+def _ranked(runs: Sequence[Results], metric: str) -> list[int]:
+    """Return the indices of the runs, the best final value first; those without one last."""
+    sign = 1.0 if runs[0].less_is_better(metric) else -1.0
+    ends = [spread(run, metric).median for run in runs]
+    return sorted(range(len(runs)), key=lambda number: sign * ends[number][-1] if len(ends[number]) else np.inf)
+
+
+def _color_style_marker(place: int) -> tuple[str, str, str]:
+    return (
+        COLORS[place % len(COLORS)],
+        STYLES[place // len(COLORS) % len(STYLES)],
+        MARKERS[place % len(MARKERS)],
+    )
+
+
+def _draw_curve(
+    axes: Axes, curve: Spread, color: str, style: str, label: str, *, band: bool = True, floor: float = -np.inf
+) -> None:  # fmt: skip
+    """Draw the median as a line, and with `band` the quartiles around it. Medians at or below `floor` are left out."""
+    median = np.where(curve.median > floor, curve.median, np.nan)
+    axes.plot(curve.x, median, color=color, linestyle=style, linewidth=1.3, label=label or None)
+    if band:
+        low, high = np.maximum(curve.low, floor), np.maximum(curve.high, floor)
+        # Where the median is left out, so is the band: it would stretch the axis down to the floor. But if the whole
+        # median is left out, the band stays, because the axis needs some data for its range.
+        is_all_left_out = np.isnan(median).all()
+        shown = np.isfinite(median) | is_all_left_out
+        axes.fill_between(curve.x, low, high, where=shown, color=color, alpha=0.15, linewidth=0)
+
+
+def _label_axes(axes: Axes, x: str, y: str) -> None:
+    axes.set_xlabel(_escaped(x), fontsize=9)
+    if x == "round":
+        axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+    axes.set_ylabel(_escaped(y), fontsize=9)
+    axes.tick_params(which="both", labelsize=8)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(visible=True, color="#E5E5E5", linewidth=0.6)
+    axes.set_axisbelow(True)
 
 
 def png(figure: Figure) -> bytes:
@@ -240,41 +299,3 @@ def _saved(figure: Figure, kind: str) -> bytes:
     with rc_context({"svg.hashsalt": "p2pfl", "pdf.fonttype": 42}):
         figure.savefig(buffer, format=kind, dpi=DPI, metadata=metadata)
     return buffer.getvalue()
-
-
-def _ranked(runs: Sequence[Results], metric: str) -> list[int]:
-    """Return the indices of the runs, the best final value first; those without one last."""
-    sign = 1.0 if runs[0].less_is_better(metric) else -1.0
-    ends = [spread(run, metric).median for run in runs]
-    return sorted(range(len(runs)), key=lambda number: sign * ends[number][-1] if len(ends[number]) else np.inf)
-
-
-def _color_style_marker(place: int) -> tuple[str, str, str]:
-    return (
-        COLORS[place % len(COLORS)],
-        STYLES[place // len(COLORS) % len(STYLES)],
-        MARKERS[place % len(MARKERS)],
-    )
-
-
-def _draw_curve(
-    axes: Axes, curve: Spread, color: str, style: str, label: str, *, band: bool = True, floor: float = -np.inf
-) -> None:  # fmt: skip
-    median = np.where(curve.median > floor, curve.median, np.nan)
-    axes.plot(curve.x, median, color=color, linestyle=style, linewidth=1.3, label=label or None)
-    if band:
-        low, high = np.maximum(curve.low, floor), np.maximum(curve.high, floor)
-        # Bands at the floor would extend the axis down to it. But if there is nothing else, the axis needs them.
-        shown = np.isfinite(median) | np.isnan(median).all()
-        axes.fill_between(curve.x, low, high, where=shown, color=color, alpha=0.15, linewidth=0)
-
-
-def _label_axes(axes: Axes, x: str, y: str) -> None:
-    axes.set_xlabel(_plain(x), fontsize=9)
-    if x == "round":
-        axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
-    axes.set_ylabel(_plain(y), fontsize=9)
-    axes.tick_params(which="both", labelsize=8)
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.grid(visible=True, color="#E5E5E5", linewidth=0.6)
-    axes.set_axisbelow(True)

@@ -1,13 +1,18 @@
-"""Objects of users' own classes in a scenario, which names them as FILE.py:CLASS.
+"""Loads a user's own classes into a simulation, and checks what their methods return.
 
-Users' methods are called only through the adapters here, which check what the methods return. `Algorithm` is the
-exception: the engine checks all algorithms alike. Topologies have their adapter in `own_topology.py`.
+A *scenario* is the settings of a simulation. In place of a built-in name, it can name a class as FILE.py:CLASS, such as
+`attackers.attack = "mine.py:Flip"`. `load_own` makes an object of that class.
 
-Each call is made inside `called`, which turns an exception into one line, and refuses a method that changes its object.
+The simulator calls such an object only through an adapter, whose name begins with `Own`, for "the user's own". The
+adapter has the same interface, hands out read-only arrays, and checks the results. It makes each call inside `called`,
+which turns an exception into one line, and refuses a method that changes its object.
+
+Topologies have their adapter in `own_topology.py`. An `Algorithm` needs none: the engine checks all algorithms alike.
 """
 
 import re
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -35,23 +40,25 @@ def load_own(scenario: Scenario, key: str, kind: type, more: Mapping[str, object
 
     Args:
         scenario: the scenario.
-        key: the dotted key with FILE.py:CLASS, one of `CLASSES`. Another key of the same table has the options.
+        key: the setting that holds FILE.py:CLASS, such as "attackers.attack". `CLASSES` maps it to the setting with the
+            class's options, here "attackers.options".
         kind: what the class must be a subclass of.
-        more: values for fields that the class may have besides its options.
+        more: values that the simulator offers, such as the shapes of the model. A dataclass gets those for which it
+            has a field.
 
     Raises:
         InvalidConfig: there is no such class, or it has other options.
     """
-    table, _, name = key.partition(".")
-    terms = getattr(scenario, table)
-    what = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()  # for errors: RateSchedule -> "rate schedule"
-    file = ClassFile.read(getattr(terms, name), Path(), what)
-    own_class = file.load(kind, f"p2pfl.lab.{kind.__name__}", what)
-    own_class.name = own_class.__name__
-    fields = getattr(own_class, "__dataclass_fields__", {})
-    given = {field: value for field, value in (more or {}).items() if field in fields}
-    options = getattr(terms, CLASSES[key].partition(".")[2])
-    return file.make(own_class, what, **given, **options_for(own_class, options, CLASSES[key], other=given))
+    kind_in_words = re.sub(r"(?<=.)(?=[A-Z])", " ", kind.__name__).lower()  # for errors: "rate schedule"
+    file = ClassFile.read(attrgetter(key)(scenario), Path(), kind_in_words)
+    user_class = file.load(kind, f"p2pfl.lab.{kind.__name__}", kind_in_words)
+    user_class.name = user_class.__name__
+
+    fields = getattr(user_class, "__dataclass_fields__", {})
+    offered = {field: value for field, value in (more or {}).items() if field in fields}
+    options_key = CLASSES[key]
+    options = options_for(user_class, attrgetter(options_key)(scenario), options_key, other=offered)
+    return file.make(user_class, kind_in_words, **offered, **options)
 
 
 def attack_of(scenario: Scenario) -> Attack | None:
@@ -59,14 +66,16 @@ def attack_of(scenario: Scenario) -> Attack | None:
     terms = scenario.attackers
     if not terms.among(scenario.peers):
         return None
-    return OwnAttack(load_own(scenario, "attackers.attack", Attack)) if is_own(terms.attack) else ATTACKS[terms.attack]
+    if is_own(terms.attack):
+        return OwnAttack(load_own(scenario, "attackers.attack", Attack))
+    return ATTACKS[terms.attack]
 
 
 class OwnCompressor(Compressor):
     """A user's compressor."""
 
-    def __init__(self, own: Compressor) -> None:
-        self._wrapped = own
+    def __init__(self, wrapped: Compressor) -> None:
+        self._wrapped = wrapped
 
     def size(self, values: int) -> int:
         """Return the size in bytes; see `Compressor`."""
@@ -86,21 +95,28 @@ class OwnCompressor(Compressor):
 
 
 class OwnRule(Rule):
-    """A user's robust rule."""
+    """A user's robust rule, which combines a peer's vector with those that it received, some of which may be lies."""
 
-    def __init__(self, own: Rule) -> None:
-        self._wrapped = own
+    def __init__(self, wrapped: Rule) -> None:
+        self._wrapped = wrapped
 
     def aggregate(self, own: Floats, received: Floats, weights: Weights) -> Floats:
-        """Return the combined vectors, [m, P]; see `Rule`."""
+        """Return the combined vector of each of m peers, [m, P].
+
+        Args:
+            own: each peer's own vector, [m, P].
+            received: the k vectors that each peer has received, [m, k, P].
+            weights: their weights, [m, k].
+        """
         # The engine also lists the peer's own vector among the received ones, with the weight 0.
         has_weight = weights != 0  # [m, k]
         combined = own.copy()
         counts = has_weight.sum(1)
-        # The user's rule gets only vectors with a weight, so it is called once for each number of these.
+        # The user's rule gets only vectors with a weight. Peers with equally many of these fit into one array, and so
+        # into one call.
         for count in np.unique(counts[counts > 0]):
-            peers = counts == count
-            entries = has_weight & peers[:, None]
+            peers = counts == count  # bool [m]
+            entries = has_weight & peers[:, None]  # bool [m, k]
             own_vectors = own[peers]
             others = received[entries].reshape(-1, count, own.shape[1])
             their_weights = weights[entries].reshape(-1, count)
@@ -121,7 +137,7 @@ class OwnPool(OwnRule, Pool):
     _wrapped: Pool
 
     def pool(self, vectors: Floats, weights: Weights) -> Floats:
-        """Combine vectors; see `Pool`."""
+        """Combine k vectors into one: [..., k, P] gives [..., P]."""
         with called(self._wrapped, "pool"):
             made = self._wrapped.pool(_read_only(vectors), _read_only(weights))
         return _verified(self._wrapped, "pool", made, vectors[..., 0, :], vectors)
@@ -130,11 +146,11 @@ class OwnPool(OwnRule, Pool):
 class OwnAttack(Attack):
     """A user's attack."""
 
-    def __init__(self, own: Attack) -> None:
-        self._wrapped = own
-        self.name = own.name
-        self.strength = own.strength
-        self.alone = own.alone
+    def __init__(self, wrapped: Attack) -> None:
+        self._wrapped = wrapped
+        self.name = wrapped.name
+        self.strength = wrapped.strength
+        self.alone = wrapped.alone
 
     @property
     def lies(self) -> bool:
@@ -148,9 +164,9 @@ class OwnAttack(Attack):
 
     def lie(self, scene: Scene, strength: float, random: np.random.Generator) -> Floats:
         """Return what attackers send; see `Attack`."""
-        known = Scene(*map(_read_only, (scene.honest, scene.own, scene.honest_before, scene.own_before)))
+        read_only_scene = Scene(*map(_read_only, (scene.honest, scene.own, scene.honest_before, scene.own_before)))
         with called(self._wrapped, "lie"):
-            made = self._wrapped.lie(known, strength, random)
+            made = self._wrapped.lie(read_only_scene, strength, random)
         return _verified(self._wrapped, "lie", made, scene.own, scene.honest)
 
     def poison(self, examples: Examples, classes: int, random: np.random.Generator) -> Examples:
@@ -173,26 +189,33 @@ def _read_only(array: NDArray[Any]) -> NDArray[Any]:
     return view
 
 
-def _verified(owner: object, method: str, made: object, like: Floats, *given: Floats) -> Floats:
-    """Return what a method made, if it has the shape of `like`, and no nan unless a number it was given is not finite.
+def _verified(owner: object, method: str, made: object, like: Floats, *other_inputs: Floats) -> Floats:
+    """Check the result of a user's method, and return it.
+
+    Args:
+        owner: the user's object. Its class is named in errors.
+        method: the method's name.
+        made: what the method returned.
+        like: an input whose shape the result must have. The result is converted to its type.
+        other_inputs: the method's further inputs.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: the result has another shape, or has nan although all inputs are finite.
     """
     name = f"{type(owner).__name__}.{method}"
     if not isinstance(made, np.ndarray) or made.shape != like.shape:
         actual = f"shape {list(made.shape)}" if isinstance(made, np.ndarray) else type(made).__name__
         raise InvalidConfig(f"{name} returned {actual}; return an array of shape {list(like.shape)}")
-    if np.isnan(made).any() and all(np.isfinite(each).all() for each in (like, *given)):
+    if np.isnan(made).any() and all(np.isfinite(each).all() for each in (like, *other_inputs)):
         raise InvalidConfig(f"{name} returned nan for finite numbers; look for a division by 0")
     return made.astype(like.dtype, copy=False)
 
 
 def shares_of(partition: Partition, data: Data, peers: int, seed: int) -> Shares:
-    """Return the shares that a user's partition makes.
+    """Return which training examples each peer gets, by a user's partition.
 
     Raises:
-        InvalidConfig: they are not what `Partition` says.
+        InvalidConfig: the partition does not return an array of valid indices for each peer.
     """
     random = np.random.Generator(np.random.PCG64(seed))
     with called(partition, "divide"):
