@@ -1,7 +1,14 @@
-"""The rows on which a model is trained and measured. All members have the same ids in it, in the same order.
+"""Chooses the rows on which a vertical model is trained, and those that are held out to measure it.
 
-Each id has a `Role`. It follows from a hash of the id's person, so members need no message for it. Only with
-`--held-out-from` do the label holder's dates decide; then it tells the partners the roles.
+In a vertical job, members have different columns about the same people, and match their rows by an id. The *label
+holder* has the target, and the others are its *partners*. Each reads its table into a `People`, and makes a `Sample` of
+that. All members' samples have the same ids in the same order.
+
+A person may have several ids, such as one for each month (`persons.py`). No person is both trained on and held out. A
+hash of the person decides its `Role`, so members agree without a message.
+
+With `--held-out-from DATE`, the model is instead trained on *early* rows, and measured on *late* rows, those from that
+date on. Only the label holder has the dates, so it tells the partners the roles.
 """
 
 from dataclasses import dataclass
@@ -17,7 +24,8 @@ from p2pfl.vertical.persons import persons_of
 from p2pfl.vertical.terms import VerticalTerms
 
 MAX_SAMPLE = 1_000_000
-"""Of more ids, a model uses so many: the precision of the encrypted product falls with their number."""
+"""Of more ids, a model uses only so many. Members multiply their columns under encryption, and the
+precision of that falls with the number of ids."""
 
 
 class Role(IntEnum):
@@ -26,7 +34,7 @@ class Role(IntEnum):
     TRAINING = 0
     HELD_OUT = 1
     UNUSED = 2
-    """By date: it has only late rows of a person in training, or only early rows of a held-out person."""
+    """Only with a date: the id has only late rows although its person is in training, or the other way round."""
 
 
 @dataclass(frozen=True)
@@ -37,15 +45,15 @@ class Sample:
     send each other has one number for each id.
 
     Attributes:
-        x: as in `People`.
+        x: this member's columns, float64 [columns, rows]; NaN if missing. A category holds the numbers of its levels.
         levels: each column's number of levels; 0 for a number.
         y: the target, [rows]; empty at a partner.
         is_logistic: whether the target has two classes; False at a partner.
         weights: the sample weights, [rows], with the mean 1 in training. All are 1 without `--weights`.
         id_of_row: each row's id, numbered from 0.
         person_of_id: each id's person, as a number that is the same for all its ids.
-        places: each id's place in `People.ids`.
-        training_ids: how many ids come first.
+        places: each id's index in `People.ids`, the list of all this member's ids.
+        training_ids: how many ids are in training.
     """
 
     x: Array
@@ -70,7 +78,7 @@ class Sample:
 
     @property
     def held_out(self) -> slice:
-        """The other rows."""
+        """The held-out rows."""
         return slice(self.training.stop, None)
 
     def persons_in(self, rows: slice) -> Array:
@@ -84,23 +92,35 @@ class Sample:
 
 
 def roles_of(people: People, terms: VerticalTerms) -> Array:
-    """Return the `Role` of each of `people.ids`. With `held_out_from`, only the label holder can."""
+    """Return the `Role` of each of `people.ids`. With `--held-out-from`, only the label holder can call this."""
     if terms.action != "train":  # Only a joint model is measured.
         return np.full(len(people.ids), Role.TRAINING)
     persons, person_of_id = persons_of(people.ids, terms)
     is_person_held_out = uniform_hashes(persons, terms.seed) < terms.held_out
-    if people.is_late is None:
+    if people.is_late is None:  # There is no date.
         return np.where(is_person_held_out[person_of_id], Role.HELD_OUT, Role.TRAINING)
+    return _roles_by_date(people.is_late, people.id_of_row, person_of_id, is_held_out_by_hash=is_person_held_out)
 
-    # The hash decides only about persons with rows on both sides of the date.
-    person_of_row = person_of_id[people.id_of_row]
-    has_late_rows = np.bincount(person_of_row, people.is_late) > 0
-    has_early_rows = np.bincount(person_of_row, ~people.is_late) > 0
-    is_person_held_out = np.where(has_early_rows & has_late_rows, is_person_held_out, has_late_rows)
-    is_row_used = people.is_late == is_person_held_out[person_of_row]
+
+def _roles_by_date(is_late: Array, id_of_row: Array, person_of_id: Array, is_held_out_by_hash: Array) -> Array:
+    """Return the `Role` of each id, given which rows are late, and which persons the hash would hold out.
+
+    A person with only early rows is in training, and one with only late rows is held out. For a person with both, the
+    hash decides, and its rows on the other side of the date are not used.
+    """
+    person_of_row = person_of_id[id_of_row]
+    has_late_rows = _any_by_group(is_late, person_of_row)
+    has_early_rows = _any_by_group(~is_late, person_of_row)
+    is_person_held_out = np.where(has_early_rows & has_late_rows, is_held_out_by_hash, has_late_rows)
     roles = np.where(is_person_held_out[person_of_id], Role.HELD_OUT, Role.TRAINING)
-    roles[np.bincount(people.id_of_row, is_row_used) == 0] = Role.UNUSED
+    is_row_used = np.where(is_person_held_out[person_of_row], is_late, ~is_late)
+    roles[~_any_by_group(is_row_used, id_of_row)] = Role.UNUSED
     return roles
+
+
+def _any_by_group(flags: Array, group_of_row: Array) -> Array:
+    """Return for each group whether one of its rows has the flag."""
+    return np.bincount(group_of_row, weights=flags) > 0
 
 
 def sample_of(people: People, places: Array, terms: VerticalTerms, roles: Array | None = None) -> Sample:
@@ -123,8 +143,9 @@ def sample_of(people: People, places: Array, terms: VerticalTerms, roles: Array 
 
     places = np.concatenate([training_places, held_out_places])
     rows, id_of_row = people.rows_of(places)
-    if people.is_late is not None:  # An id may have rows on both sides of the date.
-        is_used = people.is_late[rows] == (id_of_row >= len(training_places))
+    if people.is_late is not None:  # Keep the late rows of held-out ids, and the early rows of the others.
+        is_held_out = id_of_row >= len(training_places)
+        is_used = people.is_late[rows] == is_held_out
         rows, id_of_row = rows[is_used], id_of_row[is_used]
     is_training = id_of_row < len(training_places)
     y = np.empty(0) if people.y is None else people.y[rows]
@@ -136,7 +157,7 @@ def sample_of(people: People, places: Array, terms: VerticalTerms, roles: Array 
     weights = np.ones(len(rows)) if people.weights is None else people.weights[rows]
     _, person_of_id = persons_of([people.ids[place] for place in places.tolist()], terms)
     return Sample(
-        x=people.x.take(rows, axis=1),  # An index would scatter each column over the memory.
+        x=people.x.take(rows, axis=1),  # Unlike x[:, rows], this keeps each column contiguous.
         levels=levels_of(people.columns),
         y=y,
         is_logistic=bool(people.classes),

@@ -1,6 +1,11 @@
-"""The columns of `ns` and `bs`, as in R's package splines. Only the knots need sums.
+"""Makes the columns that a spline adds to a regression: `ns(age, 3)` or `bs(age, 5)`, as in R's package splines.
 
-Each column is a polynomial between any two knots, computed with + - * / and sqrt, so all members get the same one.
+The rows of a study are spread over its members. Knots that the formula does not give are quantiles of all members'
+rows, so the members find them together. The functions for that return `Sums`: they are generators, which yield this
+member's numbers and get back the totals over all members.
+
+From the knots on, each member computes alone. A column is stored as one polynomial for each interval between knots.
+These are computed with only + - * / and sqrt, which round alike on all machines, so all members get the same columns.
 """
 
 import itertools
@@ -28,9 +33,10 @@ class Basis(NamedTuple):
     """The columns of a spline.
 
     Attributes:
-        columns: by a name such as "ns(age)[1]".
-        intervals: the indicators of the open intervals between its inner knots. Some sum of the columns is 0 outside
-            a few of these, so none may be small.
+        columns: by a name such as "ns(age)[1]". Each `Part` is a function of one column of the data.
+        intervals: for each open interval that the inner knots mark off, the function that is 1 inside it and else 0.
+            The caller refuses a spline with too few rows in an interval. Some combination of the columns is 0 outside
+            a few intervals, so the sums of the regression would expose those rows.
         call: how to write exactly this spline, here or in R.
     """
 
@@ -50,8 +56,8 @@ def basis_of(member: StudyMember, factor: Factor, terms: SplineTerms, values: Ar
 
 
 def basis_at(factor: Factor, knots: tuple[float, ...], degree: int) -> Basis:
-    """Return the basis with these ascending knots, which have those of the boundary at their ends."""
-    pieces = _b_splines(knots, degree)[1:]  # The intercept stands for the first.
+    """Return the basis with these ascending knots. The first and the last are the boundary knots."""
+    pieces = _b_splines(knots, degree)[1:]  # B-splines add up to 1, so the intercept makes the first redundant.
     if factor.function == "ns":
         pieces = _natural(pieces)
     columns = {}
@@ -61,7 +67,7 @@ def basis_at(factor: Factor, knots: tuple[float, ...], degree: int) -> Basis:
 
 
 def _knots(member: StudyMember, name: str, terms: SplineTerms, values: Array) -> Sums[tuple[float, ...]]:
-    """Return all knots in ascending order, with those of the boundary at the ends."""
+    """Return all knots in ascending order, with the boundary knots at the ends. Find those that `terms` lacks."""
     inner, boundary = terms.knots, terms.boundary
     missing_knots = terms.inner_knots - len(inner)
     if missing_knots or not boundary:
@@ -88,46 +94,60 @@ def _knots(member: StudyMember, name: str, terms: SplineTerms, values: Array) ->
 def _outermost_and_quantiles(
     member: StudyMember, name: str, values: Array, knots: int
 ) -> Sums[tuple[tuple[float, ...], tuple[float, ...]]]:
-    """Return the lowest and highest value that may be shown, and so many quantiles at equal steps (type 7 in R).
+    """Return the two default boundary knots, and `knots` quantiles at equal steps (type 7 in R), of all rows.
 
-    R takes the minimum and the maximum, which are single rows' values.
+    R takes the minimum and the maximum as the boundary, but these would disclose single rows. So no knot here lies
+    further out than the `min_rows`-th value from either end.
     """
-    (rows,) = yield from counts_shown(member, np.array([len(values)]))
-    lowest_rank, highest_rank = member.min_rows - 1, rows - member.min_rows  # that may be shown, from 0
+    (rows,) = yield from counts_shown(member, np.array([len(values)]))  # of all members together
+    # A rank is a position among all sorted values, from 0.
+    lowest_rank = member.min_rows - 1
+    highest_rank = rows - member.min_rows
     if highest_rank <= lowest_rank:
         raise NoAnswer(f"too few rows for the knots of {name}; take more rows, or {LOWER_MIN_ROWS}")
-    of_knots = ((rows - 1) * np.arange(1, knots + 1) / (knots + 1)).clip(lowest_rank, highest_rank)
-    positions = np.r_[lowest_rank, highest_rank, of_knots]  # ranks, which may have a fraction
-    ranks = np.array([np.floor(positions), np.ceil(positions)], np.int64)
-    (searched,) = yield from values_at(member, [values], [ranks])
-    lower, upper = searched.values  # A knot need not be exact, because the answer names it.
-    lowest, highest, *quantiles = (lower + (upper - lower) * (positions - np.floor(positions))).tolist()
+    quantile_ranks = (rows - 1) * np.arange(1, knots + 1) / (knots + 1)
+    ranks = np.r_[lowest_rank, highest_rank, quantile_ranks.clip(lowest_rank, highest_rank)]
+
+    # A rank with a fraction lies between two values, and is interpolated. The search for these values need not be
+    # exact, because the study's answer names the knots that it used.
+    whole_ranks = np.array([np.floor(ranks), np.ceil(ranks)], np.int64)
+    (searched,) = yield from values_at(member, [values], [whole_ranks])
+    lower, upper = searched.values
+    fractions = ranks - np.floor(ranks)
+    lowest, highest, *quantiles = (lower + (upper - lower) * fractions).tolist()
     return (lowest, highest), tuple(quantiles)
 
 
 def _b_splines(knots: Sequence[float], degree: int) -> Array:
-    """Return the `Spline.pieces` of all B-splines, [splines, pieces, 4]. Beyond the boundary, the last pieces go on."""
-    padded = [*[knots[0]] * degree, *knots, *[knots[-1]] * degree]
-    # There is a piece below the first knot, and one from each knot on. The outer two continue their neighbors.
-    last_interval = len(knots) - 2
-    intervals = [0, *range(last_interval + 1), last_interval]
+    """Return all B-splines as polynomial pieces, [splines, pieces, 4].
+
+    There is a piece below the first knot, and one from each knot on. A piece has the factors of 1, t, t² and t³, where
+    t is the distance from the piece's *origin*: the knot at which it begins, or for the first piece ends.
+    """
+    padded = [knots[0]] * degree + list(knots) + [knots[-1]] * degree
+    # Interval i lies between `padded[i]` and the next knot. Those of the padding are empty.
+    inner_intervals = range(degree, degree + len(knots) - 1)
+    # The two pieces beyond the boundary continue the polynomials of the nearest interval.
+    intervals = [inner_intervals[0], *inner_intervals, inner_intervals[-1]]
     origins = [knots[0], *knots]
-    pieces = [_polynomials(padded, degree, degree + at, origin) for at, origin in zip(intervals, origins, strict=True)]
+    pieces = [_polynomials(padded, degree, each, origin) for each, origin in zip(intervals, origins, strict=True)]
     return np.stack(pieces, axis=1)
 
 
 def _polynomials(knots: Sequence[float], degree: int, interval: int, origin: float) -> Array:
-    """Return all B-splines from `knots[interval]` to the next knot, as [splines, powers of x - origin].
+    """Return all B-splines from `knots[interval]` to the next knot, as [splines, powers of t = x - origin].
 
     This is the recursion of Cox and de Boor (de Boor 1978, chapter IX), with polynomials in the place of numbers.
     """
     splines = np.zeros((len(knots) - 1, 4))
-    splines[interval, 0] = 1
+    splines[interval, 0] = 1  # Of degree 0, one spline is 1 in this interval, and all others are 0.
     for order in range(1, degree + 1):
         rising = np.zeros_like(splines)  # each spline times the line from 0 at its first knot to 1 at its last
         for at in range(interval - order + 1, interval + 1):
-            times_x = np.r_[0, splines[at, :-1]]
-            rising[at] = (times_x + (origin - knots[at]) * splines[at]) / (knots[at + order] - knots[at])
+            # That line is (x - knots[at]) / width, and x is t + origin.
+            width = knots[at + order] - knots[at]
+            times_t = np.r_[0, splines[at, :-1]]  # Each factor moves to the next power.
+            rising[at] = (times_t + (origin - knots[at]) * splines[at]) / width
         falling = splines - rising
         splines = rising[:-1] + falling[1:]  # Each new spline rises with one of the old, and falls with the next.
     return splines
@@ -140,6 +160,7 @@ def _natural(pieces: Array) -> Array:
     """
     splines, *shape = pieces.shape
     curvature_below, curvature_above = pieces[:, 0, _SQUARE], pieces[:, -1, _SQUARE]
+    # A row for each spline: its two curvatures, and then all its factors, which are reflected along with them.
     matrix = np.c_[curvature_below, curvature_above, pieces.reshape(splines, -1)]
     # Each reflection gathers one curvature in the first spline. That spline is dropped, and the curvature with it.
     for _ in range(2):
@@ -154,6 +175,7 @@ def _natural(pieces: Array) -> Array:
 
 
 def _intervals(column: str, knots: Sequence[float]) -> dict[str, Part]:
+    """Return `Basis.intervals` for these inner knots. `nextafter` leaves the lower end out of each range."""
     labels = ["any"]
     if knots:
         between = (f">{low:.15g} and <{high:.15g}" for low, high in itertools.pairwise(knots))
