@@ -104,7 +104,8 @@ def propose(
         invite: the names of new members.
         without: the names of members to remove.
     """
-    from p2pfl.node.charter.change import begin_change, draft_change, with_settings
+    from p2pfl.node.charter.change import begin_change, draft_change
+    from p2pfl.node.charter.draft_settings import with_settings
     from p2pfl.node.charter.drafts import SHORT_ID, Drafts
     from p2pfl.node.monitoring.status import rounds_left
 

@@ -1,9 +1,13 @@
-"""The page's process, and how the standing peer keeps it up.
+"""Runs a member's web page in a process of its own, and starts that again whenever it ends.
+
+The *standing peer* is the member's long-running process, `p2pfl serve`. It calls `keep_page`, which opens the listening
+socket and passes it to a child process. The child runs `main`:
 
     python -m p2pfl.web.process CONFIG SOCKET
 
-A form can load torch, read a large table or run a task's file, and Hypercorn cannot limit its connections. In a process
-of its own none of that reaches the peer. The peer keeps the socket, so requests wait while the page starts again.
+A form can load torch, read a large table or run a task's file, and the web server Hypercorn cannot limit its
+connections. In a child process, none of that harms the peer. The peer keeps the socket open, so requests wait while the
+page starts again.
 """
 
 import socket
@@ -39,29 +43,32 @@ def verify_installed() -> None:
 
 
 async def keep_page(port: int | None, tell: Callable[[str], None], home: Home, signer: Signer) -> None:
-    """Keep the page up until cancelled. Without a port or a socket it takes the port it had last, or else a free one.
+    """Keep the page up until cancelled.
+
+    Args:
+        port: that of `--page-port`. Without it, the page listens at the Unix socket that `peer.toml` names, or else at
+            the port that it had last, or else at a free one.
+        tell: prints a line for the operator.
+        home: the member's folder and settings.
+        signer: the member's keys, with which the page signs.
 
     Raises:
         InvalidConfig: the port or the socket cannot be used.
     """
-    access = Access(home.path)
+    access = Access(home.path)  # the files with the page's login links, its sessions, and where it listened last
     settings = home.config.page
-    if is_held(access.folder):
+    if is_held(access.folder):  # Another process has the lock that `exclusive` takes below.
         raise InvalidConfig(f"{home.path}: its page is up already")
     with _listener(settings, port, access.place) as listener:
-        bound_port = 0 if settings.socket else listener.getsockname()[1]
+        bound_port = 0 if settings.socket else listener.getsockname()[1]  # A Unix socket has no port.
         place = Place(port=bound_port, socket=settings.socket, url=settings.url, user_header=settings.user_header)
-        if access.begin(place):
+        revoked_logins = access.begin(place)  # While the peer was down, another user may have listened at its port.
+        if revoked_logins:
             tell("the page's links and sessions from before this start have ended; each browser needs a new link")
         with exclusive(access.folder, "its page is up already"):
             where = place.socket or f"{ADDRESS}:{place.port}"
             tell(f"the page listens at {where}; for a link to it, run: p2pfl page {quoted(home.path)}")
-            pause = FIRST_PAUSE
-            while True:
-                code = await _run_process(home, signer, listener)
-                tell(f"the page has ended with code {code}; it is started again")
-                await trio.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE)
+            await _run_again_and_again(home, signer, listener, tell)
 
 
 def _listener(settings: PageConfig, port: int | None, last: Place) -> socket.socket:
@@ -71,14 +78,28 @@ def _listener(settings: PageConfig, port: int | None, last: Place) -> socket.soc
         return listen_at_path(Path(settings.socket))
     if port is not None:
         return listen_at_port(port)
-    if settings.url and last.port:  # at another port, the proxy would pass people on to whoever has taken this one
+    if settings.url and last.port:
+        # A reverse proxy forwards to the last port. If the page moved, the proxy would send people to whoever has taken
+        # that port. So it is an error if the port is not free.
         return listen_at_port(last.port)
     return listen_at_last_port(last.port)
 
 
+async def _run_again_and_again(
+    home: Home, signer: Signer, listener: socket.socket, tell: Callable[[str], None]
+) -> None:
+    """Run the page's process, and start it again whenever it ends, until cancelled."""
+    pause = FIRST_PAUSE
+    while True:
+        code = await _run_process(home, signer, listener)
+        tell(f"the page has ended with code {code}; it is started again")
+        await trio.sleep(pause)
+        pause = min(2 * pause, LONGEST_PAUSE)
+
+
 async def _run_process(home: Home, signer: Signer, listener: socket.socket) -> int:
     """Run the page's process until it ends, and return its exit code. Cancelling kills it."""
-    # With -P, no file of a charter in the working directory can pass for a module.
+    # With -P, Python imports nothing from the working directory, which may hold files that other members sent.
     command = [sys.executable, "-P", "-m", __name__, str(home.path / home.file), str(listener.fileno())]
     process = await trio.lowlevel.open_process(
         command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
@@ -103,7 +124,8 @@ def main(config: Path, descriptor: int) -> None:
     settings = Config.from_mapping(
         bind=[f"fd://{descriptor}"], include_server_header=False, keep_alive_timeout=READ_SECONDS, loglevel="warning"
     )
-    trio.run(serve, application(config, adopt()), settings)
+    signer = adopt()  # reads the keys from standard input, and makes this process end with its parent
+    trio.run(serve, application(config, signer), settings)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.release import released_base
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.node.charter.change import with_settings
+from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.simulation import simnet, standard
 from p2pfl.simulation.faults import Crash, Cut, Freeze, Lie, Partition, Schedule

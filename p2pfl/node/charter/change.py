@@ -1,18 +1,20 @@
-"""A member drafts a change of the charter in force. Peers go on under the next version once all have signed it.
+"""Proposes a change of the charter in force, the federation's contract. Peers switch to it once all have signed it.
 
-`draft_change` makes the draft, `with_settings` applies `--set` to it, and `begin_change` stores it as this member's
-proposal among the other drafts (see `drafts`).
+A change is a *draft* of the charter's next version. `draft_change` makes one in memory, and `begin_change` stores it as
+this member's proposal. `Drafts` holds all drafts on the member's disk, each as a `Change`: the draft's charter, and who
+has proposed and signed it. A draft is *open* while it collects signatures. Each member may propose one open draft.
+
+Several drafts can be open at once, each with its own version number. A member signs only versions above all that it has
+signed before. So a new draft needs a number above all that its members have signed.
 """
 
-import tomllib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from itertools import count
 from typing import Any
 
-from p2pfl.core.charter import AnyCharter, BaseCharter, Charter
+from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
 from p2pfl.core.settings import validate
-from p2pfl.core.terms import can_stop
 from p2pfl.crypto.charter.succession import continues, draft_id, kept_keys
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.change_record import Change
@@ -56,7 +58,8 @@ def draft_change(
     if len(staying) < 2:
         raise InvalidConfig("a federation needs at least two members; invite another one first, or stop the peers")
     losing_entry = {*without, *invite}  # whoever is invited joins anew, also a present member
-    # Nobody keeps its commitment: each version needs new salts. The keys stay, so nobody can take another's name.
+    # Each version needs new salts, the members' secrets from which groups are drawn. So the commitments to the old ones
+    # go. The keys stay, so nobody can take another's name.
     members = [
         member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in losing_entry
     ]
@@ -72,31 +75,35 @@ def draft_change(
     }
     if rounds is not None:
         values["training"] |= {"rounds": rounds}
-        # Fewer rounds keep the noise: less of it would spend a whole new budget on the rounds that are left.
+        # If the privacy noise is the least that the budget allows, more rounds need more noise. Fewer rounds keep the
+        # noise: less of it would spend a whole new budget on the rounds that are left.
         if isinstance(present, Charter) and rounds > present.training.rounds and has_least_noise(present):
             values = with_least_noise(values)
-    return validate(type(present), values, "draft").grown(present.size)
+    draft = validate(type(present), values, "draft")
+    return draft.grown(present.size)  # adds the setting that a large federation needs, if it has just become one
 
 
 def _free_version(home: Home, drafts: Drafts, keeping_keys: Collection[str]) -> int:
-    """Return the first free version above all that these members have signed, and that this member has proposed."""
+    """Return the version number for a new draft, in which the members `keeping_keys` stay with their present keys."""
     existing = drafts.all()
     above_own_drafts = [change.charter.version + 1 for change in existing if drafts.name in change.proposers]
-    above_signed = drafts.highest_signed(keeping_keys) + 1
-    lowest = max(above_signed, unused_version(home, drafts.present.name), *above_own_drafts)
+    above_signed_drafts = drafts.highest_signed(keeping_keys) + 1
+    above_own_signatures = unused_version(home, drafts.present.name)
+    lowest = max(above_signed_drafts, above_own_signatures, *above_own_drafts)
     taken = {change.charter.version for change in existing}
     return next(number for number in count(lowest) if number not in taken)
 
 
 def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_rounds: bool = False) -> Change:
-    """Propose a draft, in the place of this member's earlier one; or take an open draft that says the same.
+    """Propose a draft, and withdraw this member's earlier one. If an open draft says the same, return that instead.
 
     Args:
         home: the member.
         draft: from `draft_change`.
         identity: the member's key.
-        any_rounds: whether nobody chose the draft's rounds: they are those that are left, and fall while peers train.
-            An earlier draft of this member then counts as the same, whatever its rounds.
+        any_rounds: whether an earlier draft of this member counts as the same even if it has other rounds. Pass True if
+            the user chose no rounds. The draft then has the rounds that are left, which fall while peers train, and
+            running the same command again should not make a new draft.
 
     Raises:
         InvalidConfig: the draft has another task, its members cannot average as it says, or a file cannot be written.
@@ -110,9 +117,9 @@ def begin_change(home: Home, draft: BaseCharter, identity: Identity, *, any_roun
     same = _same_open_draft(home, drafts, draft, any_rounds=any_rounds)
     for change in drafts.open():
         if drafts.name in change.proposers and (same is None or same.id != change.id):
-            drafts.say(change, identity, "withdraw")
+            drafts.say(change, identity, "withdraw")  # signs and stores the withdrawal
     chosen = same or drafts.propose(draft, identity)
-    drafts.choose(chosen)
+    drafts.choose(chosen)  # names it as the next charter in `peer.toml`
     return chosen
 
 
@@ -120,10 +127,10 @@ def _same_open_draft(home: Home, drafts: Drafts, draft: BaseCharter, *, any_roun
     """Return the newest open draft that says the same as `draft`, and that this member can sign; None for none."""
     for change in reversed(drafts.open()):
         is_own = drafts.name in change.proposers
-        if not is_own and drafts.name not in change.members:  # only its own draft makes a member leave
-            continue
-        # Members sign only versions above all that they have signed.
-        can_be_signed = change.charter.version > drafts.highest_signed(change.record.kept, change.store.path)
+        if not is_own and drafts.name not in change.members:
+            continue  # Another member's draft removes this member. Whoever wants to leave proposes that itself.
+        staying_members = change.record.kept
+        can_be_signed = change.charter.version > drafts.highest_signed(staying_members, beside=change.store.path)
         if not can_be_signed or is_too_late_to_move(home, change):
             continue
         if _says_the_same(change, draft, drafts.present, any_rounds and is_own):
@@ -132,78 +139,18 @@ def _same_open_draft(home: Home, drafts: Drafts, draft: BaseCharter, *, any_roun
 
 
 def is_too_late_to_move(home: Home, change: Change) -> bool:
-    """Return whether somebody has signed a draft with other addresses of this member. It then keeps them."""
+    """Return whether a draft has outdated addresses of this member, which cannot change because somebody has signed."""
     own = change.charter.member(home.config.name)
     return bool(change.signed) and own is not None and tuple(own.addresses) != tuple(home.config.announce)
 
 
 def _says_the_same(change: Change, draft: BaseCharter, present: BaseCharter, any_rounds: bool) -> bool:
     """Return whether two drafts differ only in their version, and with `any_rounds` in their rounds."""
-    ignored: dict[str, Any] = {"version": change.charter.version}
+    # A draft's id is a hash of its content. So copy over what may differ, and then compare the ids.
+    copied: dict[str, Any] = {"version": change.charter.version}
     if any_rounds and isinstance(draft, Charter) and isinstance(change.charter, Charter):
-        ignored["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
-    return change.id == draft_id(draft.model_copy(update=ignored), kept_keys(draft, present)).hex()
-
-
-def with_settings(
-    draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str], *, may_drop_patience: bool = True
-) -> AnyCharter:
-    """Return a draft with other settings. Noise that followed from its terms follows from the new ones.
-
-    Args:
-        draft: the draft.
-        values: settings at the top of the charter, such as `name`.
-        changes: settings as `training.rounds=20`. One without a value is removed.
-        may_drop_patience: whether `training.patience` goes if the new settings do not allow it.
-
-    Raises:
-        InvalidConfig: there is no such setting, or a value is wrong.
-    """
-    changed = draft.model_dump() | dict(values)
-    for change in changes:
-        _set(changed, change, has_task=isinstance(draft, Charter))
-
-    def is_set(key: str) -> bool:
-        return any(change.startswith(key) for change in changes)
-
-    # Three settings follow from the others, unless they are set themselves.
-    if may_drop_patience and "training" in changed and not is_set("training.patience") and not can_stop(changed):
-        changed["training"]["patience"] = None
-    if isinstance(draft, Charter) and has_least_noise(draft) and not is_set("privacy.examples.noise"):
-        changed = with_least_noise(changed)
-    result = validate(type(draft), changed, "draft")
-    return result if is_set("averaging.combine_groups") else result.grown(draft.size)
-
-
-def _set(values: dict[str, Any], change: str, *, has_task: bool) -> None:
-    """Write a setting such as `training.rounds=20` into the tables of a charter."""
-    key, equals, text = change.partition("=")
-    *tables, last = key.split(".")
-    table: Any = values
-    for name in tables:
-        table = _subtable(table, name) if isinstance(table, dict) else None
-    if not equals or not isinstance(table, dict):
-        example = "training.rounds=20" if has_task else "security.suite=sm4; it has no task"
-        raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
-    table[last] = _value(text) if text else None
-
-
-def _subtable(table: dict[str, Any], name: str) -> Any:
-    """Return `table[name]`, or None. A charter without noise has None for two tables, which are created here."""
-    if name in table and table[name] is None:
-        if name == "privacy":
-            table[name] = {"examples": None}
-        elif name == "examples":
-            table[name] = {}
-    return table.get(name)
-
-
-def _value(text: str) -> Any:
-    """Return a value as TOML has it; a word without quotes is text."""
-    try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
+        copied["training"] = draft.training.model_copy(update={"rounds": change.charter.training.rounds})
+    return change.id == draft_id(draft.model_copy(update=copied), kept_keys(draft, present)).hex()
 
 
 def verify_enough(draft: BaseCharter) -> None:
@@ -221,6 +168,7 @@ def verify_enough(draft: BaseCharter) -> None:
             advice = (
                 "invite a third member, or add --set averaging.masks=off: each of the two then sees the other's updates"
             )
-            raise InvalidConfig(problem_and_advice(fault)[0], advice=advice)
+            problem, _ = problem_and_advice(fault)
+            raise InvalidConfig(problem, advice=advice)
         if fault is not None:
             raise InvalidConfig(fault)

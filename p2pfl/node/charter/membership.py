@@ -1,8 +1,13 @@
-"""Who is in a charter: a member joins a draft, leaves with the next version, and finds its own entry.
+"""Changes who is in a charter, the contract of a federation: a member joins a draft, or leaves with the next version.
 
-Groups are drawn from all members' *salts*, which are secret random numbers. A member's entry *commits* to its salt with
-a hash, and its signature *reveals* the salt. Each member remembers under which commitments it has revealed. Whoever
-knows all salts could otherwise replace its own, have everybody sign the same version again, and so choose the groups.
+Members are put into random groups, which nobody must be able to choose. So the groups are drawn from one secret *salt*
+of each member. A member joins with a *commitment*, the hash of its salt, and *reveals* the salt when it signs.
+
+Once salts are revealed, a member could try new salts of its own until it likes the groups. Two rules prevent that:
+
+* Nobody joins a draft, or changes its commitment, after a salt in it is revealed (`join_charter`).
+* When a member signs, it records a digest of all commitments on its disk. It never signs the same version with other
+  commitments (`reveal_salt`). The members must then go on to a new version, which has new salts.
 """
 
 from collections.abc import Collection
@@ -42,8 +47,11 @@ def join_charter(charter: AnyCharter, member: Member) -> AnyCharter:
     values = charter.model_dump()
     values["members"] = [*(entry.model_dump() for entry in others), member.model_dump()]
     salts = {entry.name: charter.salts[entry.name] for entry in others if has_revealed(charter, entry)}
-    joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft").grown(charter.size)
-    return charter if joined.hash() == charter.hash() else joined
+    joined = validate(type(charter), {**values, "signatures": {}, "salts": salts}, "draft")
+    joined = joined.grown(charter.size)  # adds the setting that a large federation needs, if this member makes it one
+    if joined.hash() == charter.hash():  # The member was there already with the same entry, so the signatures stay.
+        return charter
+    return joined
 
 
 def verify_is_draft(home: Home, path: Path) -> None:
@@ -59,17 +67,8 @@ def verify_is_draft(home: Home, path: Path) -> None:
         )
 
 
-def unused_version(home: Home, federation: str) -> int:
-    """Return the first version of a federation's charter for which this member has not revealed its salt.
-
-    Raises:
-        InvalidConfig: the record cannot be read.
-    """
-    return 1 + max((number for name, number in revealed(home) if name == federation), default=0)
-
-
 def reveal_salt(home: Home, charter: BaseCharter) -> None:
-    """Record under which commitments this member reveals its salt. Call this before a signed charter leaves the member.
+    """Record that this member reveals its salt in a charter. Call this before the signed charter leaves the member.
 
     A folder without a record, such as one of an earlier release, gets one.
 
@@ -77,9 +76,9 @@ def reveal_salt(home: Home, charter: BaseCharter) -> None:
         InvalidConfig: the member has revealed its salt for this version under other commitments; or the record cannot
             be read or written.
     """
-    digests = revealed(home)
+    digests = revealed(home)  # the record, by the name and version of each charter that this member has signed
     version = charter.version
-    digest = drawn_from(charter)
+    digest = drawn_from(charter)  # of all members' names, keys and commitments
     before = digests.get((charter.name, version))
     if before is None:
         digests[charter.name, version] = digest
@@ -91,6 +90,16 @@ def reveal_salt(home: Home, charter: BaseCharter) -> None:
             f"its salt is known since; write version = {unused_version(home, charter.name)} into the draft, and all "
             "join again"
         )
+
+
+def unused_version(home: Home, federation: str) -> int:
+    """Return the next version of a federation's charter above all for which this member has revealed a salt.
+
+    Raises:
+        InvalidConfig: the record cannot be read.
+    """
+    signed_versions = [version for name, version in revealed(home) if name == federation]
+    return 1 + max(signed_versions, default=0)
 
 
 def next_version(charter: Charter, without: Collection[str] = (), rounds: int | None = None) -> Charter:

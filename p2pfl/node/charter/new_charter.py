@@ -33,8 +33,8 @@ from p2pfl.learning.task import (
     with_learning_rate,
 )
 from p2pfl.learning.trainers.make_trainer import verify_terms
-from p2pfl.node.charter.change import with_settings
 from p2pfl.node.charter.cohorts import with_cohorts
+from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.initial_model import with_initial_model
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
 from p2pfl.node.disk.charter_file import CHARTER_FILE

@@ -1,7 +1,10 @@
-"""Keeps a slip in `peer.toml` from ending the jobs of a peer that is up.
+"""Keeps a mistake in `peer.toml`, a member's settings, from ending the jobs that are running.
 
-The standing peer copies each version of the file that it has accepted. Its processes read that copy while the file
-itself is wrong. A peer never starts from the copy: whoever starts it has to see the error.
+The *standing peer* is the member's long-running process, `p2pfl serve`. An operator may edit `peer.toml` while it runs.
+The peer's `SettingsWatcher` checks each new version, and saves a copy of it if it is valid. The processes that the peer
+starts for jobs call `last_good_home`, which falls back to that copy while the file itself is invalid.
+
+The standing peer itself never starts from the copy: whoever starts it has to see the error.
 """
 
 import logging
@@ -16,48 +19,55 @@ from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import write_quickly
 
 COPY_FILE = "last-good.toml"
-"""In the ledger's folder."""
+"""The name of the copy. It is in the folder of the ledger, the member's record of jobs."""
 
 
 class SettingsWatcher:
-    """Follows the changes of `peer.toml` for a standing peer."""
+    """Follows the changes of `peer.toml` for a standing peer.
 
-    def __init__(self, file: LedgerFile) -> None:
-        self._file = file
-        self._content = (file.home.path / file.home.file).read_bytes()
+    Args:
+        ledger: the peer's open ledger. Its `home` has the member's folder and the settings that are in use.
+    """
+
+    def __init__(self, ledger: LedgerFile) -> None:
+        self._ledger = ledger
+        self._path = ledger.home.path / ledger.home.file
+        self._content = self._path.read_bytes()
         """The file as it was last read, right or wrong."""
-        self._told_problem = ""
-        keep_good_settings(file, self._content)
+        self._reported_error = ""
+        keep_good_settings(ledger, self._content)
 
     def take_changes(self, tell: Callable[[str, int], None]) -> bool:
-        """Take changed data sets, policies and the contact; return whether it did. All else needs a restart.
+        """Read `peer.toml` again, and apply it if it has changed and is valid. Return whether it was applied.
 
-        If the file is wrong, `tell` gets that once: a line, and a level of `logging`.
+        Only data sets, approval policies and the contact are applied. All other settings need a restart.
+
+        Args:
+            tell: is called with a message and a level of `logging` if the file is invalid, once for each error.
         """
-        config = self._file.home.path / self._file.home.file
         try:
-            content = config.read_bytes()
+            content = self._path.read_bytes()
             if content == self._content:
                 return False
             self._content = content
-            self._told_problem = ""
-            self._file.use_data_of(checked_home(config))
-            keep_good_settings(self._file, content)
+            self._reported_error = ""
+            self._ledger.use_data_of(checked_home(self._path))
+            keep_good_settings(self._ledger, content)
         except (P2pflError, OSError) as error:
-            if str(error) != self._told_problem:  # a file that is missing is missing at each call
-                self._told_problem = str(error)
+            if str(error) != self._reported_error:  # A missing file raises the same error at each call.
+                self._reported_error = str(error)
                 tell(f"{error}; the earlier data sets and policies stay", logging.ERROR)
             return False
         return True
 
 
-def keep_good_settings(file: LedgerFile, content: bytes) -> None:
+def keep_good_settings(ledger: LedgerFile, content: bytes) -> None:
     """Copy the content of a `peer.toml` that the standing peer has accepted."""
-    write_quickly(file.folder / COPY_FILE, content)
+    write_quickly(ledger.folder / COPY_FILE, content)
 
 
 def checked_home(config: Path) -> Home:
-    """Return the member of a `peer.toml`, with all that jobs need of it checked.
+    """Read a `peer.toml`, check all that jobs need of it, and return the member's folder and settings.
 
     Raises:
         InvalidConfig: the file is missing, or a setting is wrong.
@@ -79,7 +89,7 @@ def is_wrong(config: Path) -> bool:
 
 
 def last_good_home(config: Path) -> Home:
-    """Return the member of a `peer.toml`; while that is wrong, as the standing peer has last accepted it.
+    """Return `checked_home(config)`. If that file is invalid, take the settings from the last valid copy instead.
 
     Raises:
         InvalidConfig: the file is wrong, and there is no copy.
@@ -90,4 +100,5 @@ def last_good_home(config: Path) -> Home:
         copy = config.parent / LEDGER_FOLDER / COPY_FILE
         if not copy.exists():
             raise
+        # Paths in the copy are relative to the member's folder, and not to where the copy lies.
         return replace(open_home(copy), path=config.parent, file=config.name)

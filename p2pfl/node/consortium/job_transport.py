@@ -1,15 +1,21 @@
-"""The transport of a job's process: each lane or stream is a Unix socket to the standing peer's `Switchboard`.
+"""Lets a job's process talk to other members through the connections of its member's standing peer.
 
-The standing peer, `p2pfl serve`, owns the connections to the other members. A lane carries a job's messages to one.
+The *standing peer*, `p2pfl serve`, owns the port and all connections to other members. Each job runs in a process of
+its own, and uses a `JobTransport` in place of a network transport:
+
+    job's process  <-- Unix socket -->  standing peer (`Switchboard`)  <-- network -->  other member
+
+A *lane* carries a job's messages one way, to one member. A *stream* carries bytes both ways. Here both are a
+`SocketLane`: one Unix socket, whose bytes the standing peer forwards. Only the member's user can connect to the peer.
 
 A socket begins with a request and its answer, each a length in four bytes and JSON. Then it carries the lane's bytes.
 
-    {"do": "open", "job", "name", "peer"}      opens a lane to a member
-    {"do": "accept", "job", "name"}            waits for a member's lane; a second answer names that member
-    {"do": "dial", "job", "peer", "addresses"}
+    {"do": "open", "job", "name", "peer"}        opens a lane to a member
+    {"do": "accept", "job", "name"}              waits for a member's lane; a second answer names that member
+    {"do": "dial", "job", "peer", "addresses"}   has the standing peer connect to a member
 
-`job` is the hash of the job's charter. An answer is empty if all is well. Else it has `error`, and `is_lost` says
-whether the standing peer has no connection to that member. Only the member's user can reach the socket.
+`job` is the hash of the job's charter, and `name` says what the lane is for. An answer is empty if all is well. Else it
+has `error`, and `is_lost` says whether the standing peer has no connection to that member.
 """
 
 import json
@@ -41,7 +47,7 @@ from p2pfl.node.network.transport import DuplexStream, LaneHandler, LaneKind, Re
 
 SOCKET_FILE = "peer.sock"
 ASK = "ask"
-"""The name of the streams to `p2pfl.node.jobs.kind.Kind.answerer`."""
+"""The name of the streams that `ask` opens."""
 BUFFER_BYTES = 4 << 20
 """The size that is asked for a socket's buffer. Linux gives at most twice `net.core.wmem_max`."""
 READ_AHEAD = 16 * 1024
@@ -104,7 +110,7 @@ class SocketLane:
         """Send all of `data`."""
         view = memoryview(data).cast("B")
         try:
-            while view:  # counted piece by piece: the links tell from `bytes_out` whether a write makes progress
+            while view:  # Counted piece by piece, because callers watch the count to see whether a write is stuck.
                 sent = await self.socket.send(view)
                 self.traffic.sent += sent
                 view = view[sent:]
@@ -115,11 +121,11 @@ class SocketLane:
             raise
 
     def write_now(self, data: bytes) -> bool:  # noqa: ARG002
-        """Decline: a socket may take a part of the data."""
+        """Return False: sending without waiting must send all or nothing, which a socket cannot promise."""
         return False
 
     def divert(self, taker: Taker) -> None:
-        """Do nothing: all data comes through `read_into`."""
+        """Ignore this optional shortcut for arriving data. All data comes through `read_into`."""
 
     async def read_into(self, view: memoryview) -> bool:
         """Fill `view`; return False if the lane has ended before its first byte."""
@@ -177,14 +183,20 @@ class SocketLane:
 
 
 class JobTransport:
-    """See `p2pfl.node.network.transport.PeerTransport`. The standing peer owns the port and the connections."""
+    """A `p2pfl.node.network.transport.PeerTransport` that leaves all networking to the standing peer.
+
+    Args:
+        home: the member's folder and settings.
+        charter: the job's charter.
+        prefix: stands before the name of each lane, so that one job can have two transports.
+    """
 
     def __init__(self, home: Home, charter: BaseCharter, prefix: str = "") -> None:
         self._prefix = prefix
-        """Stands before the name of each lane, so that one job can have two transports."""
         own = charter.member(home.config.name)
         self.identity = PeerId("" if own is None else own.peer_id)
         self.guests: set[PeerId] = set()
+        """Non-members that may connect. The interface requires this, but a job has none."""
         self._home = home
         self._job = charter.hash().hex()
         self._traffic = Traffic()
@@ -207,8 +219,14 @@ class JobTransport:
     async def run(
         self, listen: Sequence[str], on_lane: LaneHandler, on_refused: RefusalHandler
     ) -> AsyncIterator[Sequence[str]]:
-        """Accept the lanes of the job's members while the context lasts."""
+        """Pass each lane that a member opens to `on_lane`, while the context lasts.
+
+        The standing peer does the listening and the refusing. So the addresses in `listen` are only handed back as the
+        context's value, and `on_refused` is never called.
+        """
         del on_refused
+        # A nursery would wrap an error of the caller's block in an exception group. So that error is held here, and
+        # raised once the nursery has closed.
         failure: BaseException | None = None
         try:
             async with trio.open_nursery() as self._nursery:
@@ -218,7 +236,7 @@ class JobTransport:
                     yield listen
                 except trio.Cancelled:
                     raise
-                except BaseException as error:  # noqa: BLE001 - raised below, and so not in an exception group
+                except BaseException as error:  # noqa: BLE001 - raised below
                     failure = error
                 self._nursery.cancel_scope.cancel()
         finally:
@@ -305,16 +323,18 @@ class JobTransport:
                 lane.socket.close()
 
     async def probe(self, peer: PeerId, address: str, timeout: Seconds) -> None:
-        """Refuse: the standing peer answers doctors."""
+        """Raise: only the standing peer can test a member's address, which it does for `p2pfl doctor`."""
         raise Unreachable(f"a job cannot check {peer} at {address} in {timeout:g} s; run `p2pfl doctor`")
 
     async def keep_reachable(self, addresses: Sequence[str]) -> None:
-        """Return at once: the standing peer keeps the reservations."""
+        """Return at once: the standing peer keeps this member reachable through relays."""
 
 
 @asynccontextmanager
 async def ask(home: Home, charter: BaseCharter, member: str) -> AsyncIterator[DuplexStream]:
-    """Give a stream to what answers for a finished job at another member.
+    """Open a stream for questions about a finished job to another member, and close it when the context ends.
+
+    At that member, the job's `p2pfl.node.jobs.kind.Kind.answerer` serves the stream.
 
     Raises:
         Unreachable: one of the two peers is not up, or that member no longer answers for the job.

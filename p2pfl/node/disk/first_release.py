@@ -1,13 +1,19 @@
-"""What earlier releases can read. They refuse a charter with any other key or value."""
+"""Finds the oldest release of p2pfl that can read a charter, so that members can be told whether they must upgrade.
+
+A release refuses a charter with a key or a value that it does not know. So this file lists all that the first release,
+0.1, knows. A charter is a TOML document, and a *table* is one of its sections.
+"""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.learning.loading.built_in import BUILT_IN
 
+_TOP = ""
+"""Stands for the name of the charter's top level, which is in no section."""
 _KEYS = {
-    "": "name version relays task model training averaging security privacy deadlines continues invited members",
+    _TOP: "name version relays task model training averaging security privacy deadlines continues invited members",
     "task": "source sha256 table",
     "table": "target columns scaling=session|charter hidden",
     "target": "column classes low high outside=clip",
@@ -24,22 +30,31 @@ _KEYS = {
     "examples": "noise clip epsilon delta samples_min",
     "deadlines": "start round heartbeat silence absent",
 }
-"""The keys of each table that release 0.1 knows; "" is the top. `key=a|b` means that it knows only these values."""
+"""The keys of each table that release 0.1 knows. `key=a|b` means that it knows only these values.
+
+A key that is itself listed as a table holds that table. The key `columns` holds one table "column" for each column."""
 _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar10-resnet mnist femnist shakespeare"
 """The built-in tasks of release 0.1."""
 
 
-def oldest_release(charter: BaseCharter) -> tuple[str, str]:
-    """Return the oldest release that can read a charter, and why none before it can; no reason for the first."""
+class Requirement(NamedTuple):
+    """The oldest release that can read a charter, and why no earlier one can. The reason is empty for release 0.1."""
+
+    release: str
+    reason: str
+
+
+def oldest_release(charter: BaseCharter) -> Requirement:
+    """Return which release the members of a charter need at least."""
     if isinstance(charter, Charter):
         if charter.hides_examples:
-            return "0.3.0", "it has privacy.examples.rate"
+            return Requirement("0.3.0", "it has privacy.examples.rate")
         if charter.task.is_tabular_3:
-            return "0.3.0", "it has version 3 of the task tabular"
+            return Requirement("0.3.0", "it has version 3 of the task tabular")
         if charter.model.seed is not None:
-            return "0.3.0", "it has model.seed"
+            return Requirement("0.3.0", "it has model.seed")
     reason = needs_new_release(charter)
-    return ("0.2.0" if reason else "0.1.0"), reason
+    return Requirement("0.2.0" if reason else "0.1.0", reason)
 
 
 def needs_new_release(charter: BaseCharter) -> str:
@@ -48,15 +63,33 @@ def needs_new_release(charter: BaseCharter) -> str:
         return "it has no task"
     source = charter.task.source
     if source in BUILT_IN:
-        first_version = next(iter(BUILT_IN[source]))
+        first_version = next(iter(BUILT_IN[source]))  # The hashes of a task's versions are listed oldest first.
         if source not in _TASKS.split() or charter.task.sha256 != first_version:
             return f"it has a new version of the task {source}"
-    new_setting = next(_new_settings("", charter.terms(), path=""), None)
+    new_setting = next(_new_settings(_TOP, charter.terms(), path=""), None)
     return "" if new_setting is None else f"it has {new_setting}"
 
 
+def _new_settings(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
+    """Yield the dotted names of the settings in a table that release 0.1 would refuse. Each begins with `path`."""
+    known = _known_keys(table)
+    for key, value in values.items():
+        allowed_values = known.get(key, [])
+        has_new_value = bool(allowed_values) and str(value) not in allowed_values
+        if key not in known or has_new_value:
+            yield f"{path}{key}"
+        elif key == "columns":
+            for name, column in value.items():
+                yield from _new_settings("column", column, f"{path}{key}.{name}.")
+        elif key in _KEYS and isinstance(value, dict):
+            yield from _new_settings(key, value, f"{path}{key}.")
+
+
 def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a table of a charter without the empty keys that release 0.1 lacks, so that its digests stay the same."""
+    """Return a table's values without the keys that are None and that release 0.1 lacks, in nested tables too.
+
+    A hash of the result is then the same as in release 0.1, although later releases have added optional keys.
+    """
     known = _known_keys(table)
     kept = {key: value for key, value in values.items() if value is not None or key in known}
     for key, value in kept.items():
@@ -68,24 +101,9 @@ def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _known_keys(table: str) -> dict[str, list[str]]:
-    """Return the keys that release 0.1 knows in a table, each with its allowed values; none where any is allowed."""
+    """Return the keys that release 0.1 knows in a table, each with its allowed values. An empty list allows any."""
     known = {}
     for entry in _KEYS[table].split():
         key, _, allowed = entry.partition("=")
         known[key] = allowed.split("|") if allowed else []
     return known
-
-
-def _new_settings(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
-    """Yield the dotted names of the settings in a table that release 0.1 would refuse. Each begins with `path`."""
-    known = _known_keys(table)
-    for key, value in values.items():
-        allowed = known.get(key)
-        has_new_value = bool(allowed) and str(value) not in known[key]
-        if allowed is None or has_new_value:
-            yield f"{path}{key}"
-        elif key == "columns":
-            for name, column in value.items():
-                yield from _new_settings("column", column, f"{path}{key}.{name}.")
-        elif key in _KEYS and isinstance(value, dict):
-            yield from _new_settings(key, value, f"{path}{key}.")

@@ -1,8 +1,12 @@
-"""Keeps in a member's folder how its tables are read, so that a job guesses nothing from their rows.
+"""Stores how each of a member's tables is to be parsed, so that this is guessed once and not in every job.
 
-The *answers* about a table are all that a reader would otherwise decide from many rows (`p2pfl.tables.answers`). They
-are guessed when they are first needed, and again only if the operator asks for it or changes `reading`, the data set's
-options in `peer.toml`. There is a file for each table and each `reading`.
+To read a file, a reader must answer questions such as "which character separates the cells?". These *answers*
+(`p2pfl.tables.answers`) are guessed from many rows. If each job guessed anew, one row could change how all others are
+read. So the answers are guessed when they are first needed, and then *kept* in a JSON file in the member's `folder`.
+
+`data` is a data set's settings from `peer.toml`. Its key `reading` has the operator's options for parsing. There is a
+file of answers for each table and each value of `reading`. So a table is guessed again only if these options change, or
+if the operator asks for it.
 """
 
 import hashlib
@@ -31,9 +35,10 @@ class _Record(Settings):
 
 
 def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a data set's settings with the kept answers about its tables under `reading`. Guess and keep any it lacks.
+    """Return a data set's settings with the answers about each of its tables added, under `reading.kept`.
 
-    Answers that the settings have already stay, as in the folder of a job. A table that does not exist gets none.
+    Answers that were never kept are guessed and kept now, unless the table does not exist. If the settings have answers
+    about a table already, as the copy in a job's folder does, those are not replaced.
 
     Raises:
         InvalidConfig: a table cannot be read, or its answers cannot be read or written.
@@ -47,7 +52,8 @@ def with_kept_answers(folder: Path, data: Mapping[str, Any]) -> dict[str, Any]:
     if not kept:
         return dict(data)
     values = {table: answers.model_dump(mode="json", exclude_defaults=True) for table, answers in kept.items()}
-    return {**data, KEY: {**data.get(KEY, {}), KEPT: values}}
+    reading = {**data.get(KEY, {}), KEPT: values}
+    return {**data, KEY: reading}
 
 
 def notes_on_answers(folder: Path, data: Mapping[str, Any]) -> tuple[Note, ...]:
@@ -84,14 +90,15 @@ def guess_again(folder: Path, table: Path, options: ReadOptions) -> FileAnswers:
     """
     from p2pfl.tables.guess import guess_answers, stamp_of  # noqa: PLC0415 - a standing peer reads no tables
 
-    stamp = stamp_of(table)  # first, so that a change during the guess is noticed later
+    stamp = stamp_of(table)  # The file's size and time. Taken first, so that a change during the guess shows later.
     record = _Record(version=1, answers=guess_answers(table, options).model_copy(update={"stamp": stamp}))
     file = _file_of(folder, table, options)
     try:
         file.parent.mkdir(exist_ok=True)
     except OSError as error:
         raise InvalidConfig(f"{file.parent}: cannot be made: {error.strerror}") from error
-    write_atomic(file, record.model_dump_json(indent=1, exclude_defaults=True).encode(), KEY_MODE)  # they quote cells
+    content = record.model_dump_json(indent=1, exclude_defaults=True).encode()
+    write_atomic(file, content, KEY_MODE)  # as private as a key, because answers quote cells of the table
     return record.answers
 
 
@@ -101,10 +108,14 @@ def tables_of(data: Mapping[str, Any]) -> list[Path]:
 
 
 def _file_of(folder: Path, table: Path, options: ReadOptions) -> Path:
-    """Return the file of a table's answers. Within the member's folder, a table keeps them if that is moved."""
+    """Return the file of a table's answers. Its name is a hash of the table's path and of the options for parsing.
+
+    For a table inside the member's folder the path is relative, so the answers are still found if the folder is moved.
+    """
     home = folder.resolve()
-    place = table.parent.resolve() / table.name  # the name may be a link to each month's export
-    name = place.relative_to(home) if place.is_relative_to(home) else place
+    # The file itself is not resolved: it may be a link that points to a new export each month.
+    path = table.parent.resolve() / table.name
+    name = path.relative_to(home) if path.is_relative_to(home) else path
     reading = options.model_dump_json(exclude_defaults=True, exclude={KEPT, "derive"})
     digest = hashlib.sha256(os.fsencode(name) + b"\0" + reading.encode()).hexdigest()
     return folder / FOLDER / f"{digest[:16]}.json"

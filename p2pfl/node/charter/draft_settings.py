@@ -1,0 +1,77 @@
+"""Applies options such as `--set training.rounds=20` to a draft of a charter, the contract of a federation."""
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pfl.core.charter import AnyCharter, Charter
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.settings import validate
+from p2pfl.core.terms import can_stop
+from p2pfl.node.charter.noise_terms import has_least_noise, with_least_noise
+
+
+def with_settings(
+    draft: AnyCharter, values: Mapping[str, Any], changes: Sequence[str], *, may_drop_patience: bool = True
+) -> AnyCharter:
+    """Return a draft with other settings.
+
+    Three settings depend on others. They are adjusted, unless `changes` sets them:
+
+    * `training.patience`, for stopping early, is removed if the new settings do not allow stopping early.
+    * `privacy.examples.noise` is computed again, if it was the least noise that the privacy budget allows.
+    * `averaging.combine_groups` is turned on if the draft has just become a large federation (`Charter.grown`).
+
+    Args:
+        draft: the draft.
+        values: settings at the top of the charter, such as `name`.
+        changes: settings as `training.rounds=20`. One without a value is removed.
+        may_drop_patience: whether `training.patience` may be removed in that way.
+
+    Raises:
+        InvalidConfig: there is no such setting, or a value is wrong.
+    """
+    changed = draft.model_dump() | dict(values)
+    for change in changes:
+        _set(changed, change, has_task=isinstance(draft, Charter))
+
+    def is_set(key: str) -> bool:
+        return any(change.startswith(key) for change in changes)
+
+    if may_drop_patience and "training" in changed and not is_set("training.patience") and not can_stop(changed):
+        changed["training"]["patience"] = None
+    if isinstance(draft, Charter) and has_least_noise(draft) and not is_set("privacy.examples.noise"):
+        changed = with_least_noise(changed)
+    result = validate(type(draft), changed, "draft")
+    return result if is_set("averaging.combine_groups") else result.grown(draft.size)
+
+
+def _set(values: dict[str, Any], change: str, *, has_task: bool) -> None:
+    """Write a setting such as `training.rounds=20` into the tables of a charter."""
+    key, equals, text = change.partition("=")
+    *tables, last = key.split(".")
+    table: Any = values
+    for name in tables:
+        table = _subtable(table, name) if isinstance(table, dict) else None
+    if not equals or not isinstance(table, dict):
+        example = "training.rounds=20" if has_task else "security.suite=sm4; it has no task"
+        raise InvalidConfig(f"--set {change}: the charter has no such setting; write KEY=VALUE, e.g. {example}")
+    table[last] = _value(text) if text else None
+
+
+def _subtable(table: dict[str, Any], name: str) -> Any:
+    """Return `table[name]`, or None. A charter without noise has None for two tables, which are created here."""
+    if name in table and table[name] is None:
+        if name == "privacy":
+            table[name] = {"examples": None}
+        elif name == "examples":
+            table[name] = {}
+    return table.get(name)
+
+
+def _value(text: str) -> Any:
+    """Return a value as TOML has it; a word without quotes is text."""
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
