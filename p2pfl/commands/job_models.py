@@ -76,7 +76,7 @@ def rows_to_score(data: Path | None, cells: dict[str, list[str]]) -> Iterator[Pa
 
 def write_passport(job: "JobHandle", output: Path) -> None:
     """Write the passport of what was exported to `output`: beside a file, or into a folder."""
-    from p2pfl.node.consortium.audit import PASSPORT_SUFFIX
+    from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX
 
     if output.is_dir():
         passport = output / f"job{PASSPORT_SUFFIX}"

@@ -2,7 +2,7 @@
 
 A member's *value* is what its contribution to a training is worth. It follows from the member's own model and from the
 *basis*, a file that all members of the job share, and whose hash each signs in its last entry in the ledger, its `End`.
-The job's *passport* is an extract of the ledger with these entries; see `p2pfl.node.consortium.audit`.
+The job's *passport* is an extract of the ledger with these entries; see `p2pfl.node.consortium.audit_file`.
 """
 
 import json
@@ -14,7 +14,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.core.settings import validate
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, NotVerified, audit, read_audit_file
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, NotVerified, read_audit_file
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import terms_in
 from p2pfl.node.disk.store import make_folder, privately, read_bytes, sha256_of

@@ -1,4 +1,9 @@
-"""Reads what the screens show from a member's folder. It never loads a model, and never runs a job's code."""
+"""Collects what the screens of the web page show: data sets, a job's terms, its progress and its result.
+
+Everything is read from the member's folder, through its `Consortium`. A job is a training of a neural network, a
+statistical study, or a *vertical* job, in which members have different columns about the same people. This module never
+loads a trained network, and never runs a job's code.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -9,7 +14,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Lock
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig, P2pflError
@@ -18,7 +23,7 @@ from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.rules import State
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.consortium.audit import PASSPORT_SUFFIX, passport_text
+from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.budgets import dataset_budgets
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder, open_job
@@ -31,6 +36,9 @@ from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.plots import Plot, Series
 
+if TYPE_CHECKING:
+    from p2pfl.vertical.report import Report
+
 MAX_CODE_BYTES = 256 * 1024
 """A longer task's file is only offered as a download."""
 METRICS = {
@@ -42,12 +50,18 @@ METRICS = {
     "loss": "loss",
     "log_loss": "loss",
 }
-"""Their names for people, the most telling one first."""
+"""The label of each metric, in the order in which screens prefer them."""
 
 
 @dataclass
 class Outcome:
-    """A job's result. `figures` are large numbers with their labels; `files` are paths, or what makes the content."""
+    """What a screen shows of a job's result or progress.
+
+    Attributes:
+        figures: the headline numbers, each as (value, label).
+        files: the downloads by name, each as a path, or as a function that returns the content on demand.
+        statement: what each member has contributed to a training, if the job measured that.
+    """
 
     figures: list[tuple[Any, str]] = field(default_factory=list)
     tables: list[Table] = field(default_factory=list)
@@ -64,14 +78,14 @@ def day_of(seconds: int) -> str:
 
 
 def dataset_names(consortium: Consortium) -> list[str]:
-    """Return the names of the member's data sets, the usual one first."""
+    """Return the names of the member's data sets, the default one first."""
     return consortium.file.home.dataset_names()
 
 
 def datasets(consortium: Consortium) -> Iterator[dict[str, Any]]:
-    """Yield each data set with the number of its jobs, its privacy budget, and the total of its policies."""
+    """Yield each data set as `dataset_budgets` describes it, with the number of its jobs under the key `jobs`."""
     file = consortium.file
-    signed = file.derived(_signed_jobs, file.me)
+    signed = file.derived(_signed_jobs, file.me)  # Cached until the ledger changes.
     for budget in dataset_budgets(file):
         yield budget | {"jobs": signed[budget["name"]]}
 
@@ -112,27 +126,45 @@ def _columns(path: Path, options: str, _changed_at: int) -> tuple[str, ...]:
     return read_columns(path, None, ReadOptions.model_validate_json(options)).names
 
 
-def answer_of(view: JobView, name: str) -> tuple[str, str]:
-    """Return how far an invited member is with a job, and the tone in which to show that."""
+class Badge(NamedTuple):
+    """A short status. Its `tone` chooses the color: `good`, `bad`, `warn`, `busy`, or empty for a neutral one."""
+
+    text: str
+    tone: str = ""
+
+
+def answer_of(view: JobView, name: str) -> Badge:
+    """Return how far an invited member is with a job.
+
+    A member receives the proposal, approves it, is chosen to take part, signs, and reports its end. The tests go
+    through these stages backwards, so that the latest one decides.
+    """
     if name == view.proposer and view.state is State.WITHDRAWN:
-        return "withdrawn", "bad"
+        return Badge("withdrawn", "bad")
     if name in view.refused:
+        # After a vertical job, partners go on scoring people. A refusal at that time only ends the scoring.
         is_after_end = view.kind == "vertical" and view.ended.get(name) == "done"
-        return ("has ended scoring", "warn") if is_after_end else ("refused", "bad")
+        return Badge("has ended scoring", "warn") if is_after_end else Badge("refused", "bad")
     if name in view.ended:
-        return view.ended[name], "good" if view.ended[name] == "done" else "bad"
+        outcome = view.ended[name]
+        return Badge(outcome, "good" if outcome == "done" else "bad")
     if name in view.members:
         is_unsigned = view.state is State.SIGNING and name in view.waits_for
-        return ("has not signed", "warn") if is_unsigned else ("takes part", "busy")
+        return Badge("has not signed", "warn") if is_unsigned else Badge("takes part", "busy")
     if name in view.approved:
-        return ("approved too late", "") if view.members else ("approved", "good")
+        has_started_without_it = bool(view.members)
+        return Badge("approved too late") if has_started_without_it else Badge("approved", "good")
     if view.state is not State.WAITING:
-        return "did not answer", ""
-    return "has not answered" if name in view.received else "not received yet", "warn"
+        return Badge("did not answer")
+    return Badge("has not answered" if name in view.received else "not received yet", "warn")
 
 
 def terms_of(job: JobHandle) -> Job[Any]:
-    """Return a job's terms without waiting for them: the screen loads itself again."""
+    """Return a job's terms. This does not wait for them to arrive from the proposer, since the screen reloads itself.
+
+    Raises:
+        InvalidConfig: the terms have not arrived yet, or are wrong.
+    """
     file = job.consortium.file
     return open_job(file, file.find(job.id))
 
@@ -140,13 +172,15 @@ def terms_of(job: JobHandle) -> Job[Any]:
 def proposed_files(job: Job[Any]) -> dict[str, Path]:
     """Return a proposal's files that people can read: its terms, and the file of a task that is not built in."""
     task = job.charter.task if isinstance(job.charter, Charter) else None
-    code = None if task is None or task.source in BUILT_IN else task.source.rpartition(":")[0]
+    code_file = None
+    if task is not None and task.source not in BUILT_IN:
+        code_file, _, _ = task.source.rpartition(":")  # The source is FILE:CLASS.
     # The terms come from the proposer, so the name is looked up, and never opened as a path.
-    return {path.name: path for path in sorted(job.files.iterdir()) if path.name in (TERMS_FILE, code)}
+    return {path.name: path for path in sorted(job.files.iterdir()) if path.name in (TERMS_FILE, code_file)}
 
 
 def code_of(job: Job[Any]) -> dict[str, list[str] | None]:
-    """Return the lines of a task's file by its name, as Python divides them; None if it is too long."""
+    """Return the lines of a task's source file under the file's name; None in their place if the file is too long."""
     return {name: _lines_of(path) for name, path in proposed_files(job).items() if name != TERMS_FILE}
 
 
@@ -157,7 +191,7 @@ def _lines_of(path: Path) -> list[str] | None:
 
 
 class _Curve:
-    """The metrics of a training by round. Each look reads only what is new in its trace."""
+    """The metrics of a training by round. Each call of `read` parses only what is new in its trace."""
 
     def __init__(self, path: Path) -> None:
         self._reader = TraceReader(path)
@@ -165,7 +199,7 @@ class _Curve:
         self._metrics: dict[int, dict[str, float]] = {}
 
     def read(self) -> dict[int, dict[str, float]]:
-        with self._lock, suppress(P2pflError, OSError):  # the next look goes on after a damaged line
+        with self._lock, suppress(P2pflError, OSError):  # the next call goes on after a damaged line
             for entry in self._reader.read_new():
                 if isinstance(entry.event, Evaluated):
                     self._metrics[entry.event.rounds] = entry.event.metrics
@@ -173,6 +207,7 @@ class _Curve:
 
 
 _curve = lru_cache(maxsize=16)(_Curve)
+"""Returns the same `_Curve` for a trace across requests."""
 
 
 def progress_of(consortium: Consortium, job: str) -> Outcome:
@@ -195,7 +230,7 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
 def outcome_of(job: JobHandle, *, with_ids: bool) -> Outcome:
     """Return the result of a job that is done. `with_ids` also offers a vertical job's list of common people."""
     own_job = job.finished()
-    exported = []
+    exported = []  # The files whose hashes go into the passport, the signed record of the job for an auditor.
     if own_job.kind == "training":
         outcome = _of_training(job, own_job)
         model = own_job.folder / RUN_FOLDER / MODEL_FILE
@@ -207,8 +242,10 @@ def outcome_of(job: JobHandle, *, with_ids: bool) -> Outcome:
     else:
         outcome = _of_study(job.result())
     file = job.consortium.file
-    name = f"{exported[0].name if exported else job.id[:8]}{PASSPORT_SUFFIX}"
-    outcome.files[name] = partial(passport_text, file, job.consortium.signer, file.find(job.id), exported)
+    stem = exported[0].name if exported else job.id[:8]
+    outcome.files[stem + PASSPORT_SUFFIX] = partial(
+        passport_text, file, job.consortium.signer, file.find(job.id), exported
+    )
     return outcome
 
 
@@ -241,35 +278,45 @@ def _of_study(answer: Answer) -> Outcome:
 def _of_vertical(job: JobHandle, own_job: OwnJob[Any], *, with_ids: bool) -> Outcome:
     result = job.result()
     report = result.report
-    outcome = Outcome(notes=[*report.notes])
+    outcome = Outcome(tables=_vertical_tables(report), notes=[*report.notes])
     if report.common is None:
         outcome.notes.append(f"Only {own_job.proposer} learns the number.")
     else:
         outcome.figures.append((report.common, "people in common"))
-    if report.alone and report.together:
-        rows = [[METRICS.get(key, key), report.alone[key], report.together[key]] for key in report.alone]
-        outcome.tables.append(Table("metrics", "On your held-out rows", ["measure", "alone", "together"], rows))
-    if report.values:
-        values = [[each.member, each.column, each.value, each.chance, each.bins] for each in report.values]
-        header = ["member", "column", "IV", "by chance", "bins"]
-        outcome.tables.append(Table("values", "Information values", header, values))
-    if report.added:
-        intervals = report.added_interval or {}  # A report of release 0.2.0 has none.
-        gains = [[partner, gain, *(intervals.get(partner) or (None, None))] for partner, gain in report.added.items()]
-        header = ["member", "gain", "95 % interval from", "95 % interval to"]
-        outcome.tables.append(Table("added", "What each partner adds", header, gains))
     if with_ids and result.common_file is not None:
         outcome.files[result.common_file.name] = result.common_file
     terms = own_job.charter.vertical
     if terms.has_trees and own_job.member == terms.holder:
-        if result.model.format == 1:  # In format 2 the leaves are shared, and cannot be exported.
+        if result.model.format == 1:  # In format 2 the leaves are secret shares, and cannot be exported.
             outcome.files["model.json"] = partial(_exported, job, "model.json")
     elif terms.action == "train":
         outcome.files["model.csv"] = partial(_exported, job, "model.csv")
     return outcome
 
 
+def _vertical_tables(report: "Report") -> list[Table]:
+    """Return a table for each part that the report of a vertical job has."""
+    tables = []
+    if report.alone and report.together:
+        rows = [[METRICS.get(key, key), report.alone[key], report.together[key]] for key in report.alone]
+        tables.append(Table("metrics", "On your held-out rows", ["measure", "alone", "together"], rows))
+    if report.values:
+        values = [[each.member, each.column, each.value, each.chance, each.bins] for each in report.values]
+        header = ["member", "column", "IV", "by chance", "bins"]
+        tables.append(Table("values", "Information values", header, values))
+    if report.added:
+        intervals = report.added_interval or {}  # A report of release 0.2.0 has none.
+        gains = []
+        for partner, gain in report.added.items():
+            low, high = intervals.get(partner) or (None, None)
+            gains.append([partner, gain, low, high])
+        header = ["member", "gain", "95 % interval from", "95 % interval to"]
+        tables.append(Table("added", "What each partner adds", header, gains))
+    return tables
+
+
 def _exported(job: JobHandle, name: str) -> bytes:
+    """Return the content of a vertical job's model, exported in the format that the file's name asks for."""
     own_job = job.finished()
     with TemporaryDirectory(dir=own_job.folder) as folder:
         file = Path(folder, name)

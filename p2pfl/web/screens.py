@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.comparison_code import comparison_code
-from p2pfl.node.consortium.audit import ledger_text
+from p2pfl.node.consortium.audit_file import ledger_text
 from p2pfl.node.consortium.views import JobView, first_job_views
 from p2pfl.web import content, forms
 from p2pfl.web.language import translate

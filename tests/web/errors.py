@@ -27,7 +27,7 @@ NOT_ON_THE_PAGE = (
     "web/access.py", "web/listening.py", "web/process.py", "web/guard.py", "**/rehearsal.py", "vertical/shares/*",
     "node/jobs/vertical/rehearse.py", "node/jobs/vertical/deadline.py", "node/jobs/vertical/drift.py",
     "node/jobs/vertical/monitor.py", "node/jobs/vertical/scorer.py", "node/jobs/training/script_*.py",
-    "node/jobs/training/same_values.py", "node/consortium/audit.py", "node/consortium/metrics.py",
+    "node/jobs/training/same_values.py", "node/consortium/audit*.py", "node/consortium/metrics.py",
 )  # fmt: skip
 """Only commands and programs get the messages of these files. The guard's own screen is in both languages."""
 FOR_PROGRAMMERS = re.compile(r"RemoteError|Malformed|TooLarge|BadSignature|OutOfTurn|(Type|Key|Attribute|Runtime)Error")

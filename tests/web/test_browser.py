@@ -12,7 +12,8 @@ from contextlib import ExitStack
 import pytest
 
 from p2pfl.demo.consortium import serving
-from p2pfl.node.consortium.audit import NotVerified, audit
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import NotVerified
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.store import is_held
 from p2pfl.web.access import Access

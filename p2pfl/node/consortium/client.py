@@ -28,7 +28,7 @@ from p2pfl.gossip.consortium.rules import State, proposal_of
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.audit import is_audit_file, ledger_text, passport_text
+from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
 from p2pfl.node.consortium.dataset_choice import dataset_for
 from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile

@@ -7,8 +7,9 @@ from safetensors.numpy import load_file, save_file
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import read_entry
 from p2pfl.crypto.charter.comparison_code import comparison_code
-from p2pfl.node.consortium import audit as audit_module
-from p2pfl.node.consortium.audit import NotVerified, audit, read_audit_file
+from p2pfl.node.consortium import audit_file
+from p2pfl.node.consortium.audit import audit
+from p2pfl.node.consortium.audit_file import NotVerified, read_audit_file
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.disk.start_file import write_over
 from p2pfl.node.disk.tensor_file import tensors_digest
@@ -22,7 +23,7 @@ def done(banks):
 def resealed(banks, path, entries, passport=None):
     """Write what a dishonest member could: any entries under its own valid seal."""
     bank = banks["bank-a"]
-    path.write_bytes(audit_module._sealed(bank.file, bank.signer, [bank.file.charter], passport, entries))
+    path.write_bytes(audit_file._sealed(bank.file, bank.signer, [bank.file.charter], passport, entries))
     return path
 
 

@@ -14,8 +14,7 @@ from p2pfl.core.ledger import TERMS_FILE, Approve
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.crypto.charter.signing import CHARTER_DOMAIN
 from p2pfl.gossip.consortium import rules
-from p2pfl.node.consortium import audit as audit_module
-from p2pfl.node.consortium import files
+from p2pfl.node.consortium import audit_file, files
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder, terms_in
 from p2pfl.node.consortium.neighbors import Neighbors
@@ -121,7 +120,7 @@ def test_the_present_code_does_not_vouch_for_a_made_up_version(banks, p2pfl, tmp
     made_up = other["bank-a"].file
     other.run(other.propose(approvers=NAMES[1:]))
     versions = [made_up.charter, bank.file.charter]
-    path.write_bytes(audit_module._sealed(bank.file, bank.signer, versions, None, made_up.ledger.entries))
+    path.write_bytes(audit_file._sealed(bank.file, bank.signer, versions, None, made_up.ledger.entries))
     false, true = map(comparison_code, versions)
     assert "FINDING: no code that you gave vouches for version 7" in p2pfl("verify", path, "--code", true, code=1)
     assert p2pfl("verify", path, "--code", true, "--code", false).endswith("\nverified\n")
