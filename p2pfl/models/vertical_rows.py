@@ -1,4 +1,9 @@
-"""The rows on which a vertical model is measured: the job's held-out ones, or a file's, with the partners' answers."""
+"""Prepares the rows on which the quality of a vertical model is measured.
+
+A *vertical* model was trained by members that have different columns about the same people. This member has the target,
+and must ask its *partners* for their part of each person's score. The rows are either those that the training held out,
+or those of a new file, which `rows_of_file` reads. `vertical_quality.py` measures them.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -51,36 +56,46 @@ def rows_of_file(scorer: Scorer, terms: VerticalTerms, file: Path) -> RowsToMeas
         InvalidConfig: the file cannot be read, or the joint model can score none of its rows.
     """
     model = scorer.model
+    has_partners = bool(model.widths)  # A model from the action `transfer` has none.
     is_weighted = terms.weights is not None
     columns = {**model.columns, model.target: _target_terms(model)}
     if is_weighted:
         columns[str(terms.weights)] = _ANY_NUMBER
-    written = read_table(file, columns, scorer.options, texts=model.id, every_row=True)
-    ids, table = ids_to_score(file, written, terms, scorer.options)
-    x = numbers_of(table, model.columns)
+    as_read = read_table(file, columns, scorer.options, texts=model.id, every_row=True)
+    ids, table = ids_to_score(file, as_read, terms, scorer.options)
+    x = numbers_of(table, model.columns)  # [columns, rows]
     y = _targets(table, model)
     weights = table[str(terms.weights)].clipped() if is_weighted else np.ones(len(table))
 
-    problems = {
-        **dict.fromkeys(np.flatnonzero(~(weights > 0)).tolist(), "the weight is missing, or not above 0"),
-        **dict.fromkeys(np.flatnonzero(np.isnan(y)).tolist(), "the target is missing or unknown"),
-        **table.problems,
-    }
-    scores = score(model, x, ids, problems, partial(scorer.asker.look_up, tell=lambda _: None))
-    wanted = TOGETHER if model.widths else ALONE  # A model from a transfer has no partners.
+    scores = score(model, x, ids, _problems(table, y, weights), partial(scorer.asker.look_up, tell=lambda _: None))
+    # A person whom a partner does not know is scored by this member's model alone. That says nothing of the joint one.
+    wanted = TOGETHER if has_partners else ALONE
     used = scores.rows_of(wanted)
     left_out = Counter(note for name, note in zip(scores.models, scores.notes, strict=True) if name != wanted)
+    # The table reader's messages say "the charter" where this user knows "the model"; `without_charter` rewords them.
     if not len(used):
         reason = max(left_out, key=left_out.__getitem__, default="it has none")
         raise InvalidConfig(f"{file}: no row can be measured: {without_charter(reason)}")
 
+    from_partners = scores.given
     return RowsToMeasure(
-        KnownRows(x[:, used], scores.given, y[used], weights[used]),
+        KnownRows(x[:, used], from_partners, y[used], weights[used]),
         source=f"rows of {file}",
-        persons=_persons([ids[row] for row in used.tolist()], terms) if model.widths else None,
+        persons=_persons([ids[row] for row in used.tolist()], terms) if has_partners else None,
         left_out={without_charter(reason): count for reason, count in left_out.most_common()},
-        notes=tuple(map(without_charter, written.notes)),
+        notes=tuple(map(without_charter, as_read.notes)),
     )
+
+
+def _problems(table: Table, y: Array, weights: Array) -> dict[int, str]:
+    """Return why rows cannot be measured, by row. Of several reasons for a row, the last one below is given."""
+    problems = {}
+    for row in np.flatnonzero(~(weights > 0)).tolist():
+        problems[row] = "the weight is missing, or not above 0"
+    for row in np.flatnonzero(np.isnan(y)).tolist():
+        problems[row] = "the target is missing or unknown"
+    problems.update(table.problems)
+    return problems
 
 
 def _target_terms(model: Model) -> ColumnTerms:
@@ -90,13 +105,14 @@ def _target_terms(model: Model) -> ColumnTerms:
 
 
 def _targets(table: Table, model: Model) -> Array:
-    """Return `KnownRows.y` for all rows; NaN where the target is missing, or is neither of the classes."""
+    """Return each row's target as a number or a class number; NaN where it is missing, or is none of the classes."""
     (y,) = numbers_of(table, {model.target: table[model.target].terms})
     return np.where(y < len(model.classes), y, np.nan) if model.classes else np.asarray(y)
 
 
 def _persons(ids: list[bytes], terms: VerticalTerms) -> Array:
-    """Return a number for the person of each of these ids, which may repeat."""
-    places = {each: place for place, each in enumerate(sorted(set(ids)))}
-    _, person_of_id = persons_of(list(places), terms)
-    return np.asarray(person_of_id[[places[each] for each in ids]])
+    """Return a number for the person of each id, int [ids]. A person may have several ids, as one for each month."""
+    distinct = sorted(set(ids))
+    _, person_of_distinct = persons_of(distinct, terms)
+    position = {each: index for index, each in enumerate(distinct)}
+    return np.asarray(person_of_distinct[[position[each] for each in ids]])

@@ -1,4 +1,9 @@
-"""Encodes a table as the inputs of a network, and says where each column is among them."""
+"""Encodes a table as the inputs of a neural network, and says which inputs belong to which column.
+
+All members must encode alike, so the layout follows only from the `ColumnTerms` in their signed contract, the charter.
+For example, a number `age` that may be missing and a category `sex` give the inputs [age, age is missing, sex = f, sex
+= m].
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -35,10 +40,15 @@ class InputLayout:
         """Return the layout of a table."""
         columns = terms.columns if isinstance(terms, TableTerms) else terms
         numbers = tuple(name for name in sorted(columns) if columns[name].kind == "number")
-        absent = tuple(place for place, name in enumerate(numbers) if columns[name].missing == "zero")
+        absent = tuple(place for place, name in enumerate(numbers) if _may_be_missing(columns[name]))
         categories = tuple(name for name in sorted(columns) if columns[name].kind == "category")
         width = len(numbers) + len(absent) + sum(inputs_of(columns[name]) for name in categories)
         return cls(numbers, absent, categories, width)
+
+
+def _may_be_missing(column: ColumnTerms) -> bool:
+    """Return whether empty cells are allowed. They are then encoded as zeros, and flagged in an input of their own."""
+    return column.missing == "zero"
 
 
 def inputs_of(column: ColumnTerms) -> int:
@@ -46,7 +56,7 @@ def inputs_of(column: ColumnTerms) -> int:
     inputs = len(column.values or ())
     if column.other:
         inputs += 1
-    if column.missing == "zero":
+    if _may_be_missing(column):
         inputs += 1
     return inputs
 
@@ -56,20 +66,22 @@ def places_of(terms: TableTerms | Mapping[str, ColumnTerms]) -> dict[str, NDArra
     columns = terms.columns if isinstance(terms, TableTerms) else terms
     layout = InputLayout.of(terms)
     places = {name: [place] for place, name in enumerate(layout.numbers)}
-    start = len(layout.numbers)
-    for number, place in enumerate(layout.absent):
-        places[layout.numbers[place]].append(start + number)
-    start += len(layout.absent)
+    next_place = len(layout.numbers)
+    for position in layout.absent:
+        places[layout.numbers[position]].append(next_place)
+        next_place += 1
     for name in layout.categories:
-        places[name] = list(range(start, start + inputs_of(columns[name])))
-        start += len(places[name])
+        width = inputs_of(columns[name])
+        places[name] = list(range(next_place, next_place + width))
+        next_place += width
     return {name: np.array(places[name], np.int64) for name in columns}
 
 
 def to_inputs(table: Table, without: str | None = None) -> NDArray[np.float32]:
     """Encode all columns but `without`, the target, as `InputLayout` describes: float32 [rows, width]."""
     terms = {name: column.terms for name, column in table.columns.items() if name != without}
-    inputs = np.zeros((InputLayout.of(terms).width, len(table)), np.float32).T  # filled column by column
+    # Transposed, so that each column is contiguous in memory while it is filled.
+    inputs = np.zeros((InputLayout.of(terms).width, len(table)), np.float32).T
     for name, places in places_of(terms).items():
         encode(table[name], inputs, places)
     return np.ascontiguousarray(inputs)
@@ -82,7 +94,8 @@ def encode(column: Column, inputs: NDArray[np.float32], places: NDArray[np.int64
         low, high = terms.low or 0.0, terms.high or 0.0
         inputs[:, places[0]] = np.nan_to_num((column.clipped() - low) / (high - low) * 2.0 - 1.0)
     else:
+        # One-hot. A category's `values` are the position of each row's value, and -1 where it is missing.
         rows = np.flatnonzero(column.values >= 0)
         inputs[rows, places[0] + column.values[rows]] = 1.0
-    if terms.missing == "zero":
+    if _may_be_missing(terms):  # The flag is the column's last input.
         inputs[:, places[-1]] = column.missing

@@ -1,4 +1,8 @@
-"""Warns of numbers that look like codes for a missing value. Only their owner knows, so none is read as missing."""
+"""Warns of numbers in a column that look like codes for a missing value, such as 999 among ages.
+
+A number is suspect if it is written like such a code, is among the column's smallest or largest, and lies far from the
+rest. Only the table's owner knows what it means, so this module only warns, and suggests a setting.
+"""
 
 import re
 from collections.abc import Callable
@@ -11,25 +15,36 @@ from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import setting
 
 _CODE = re.compile(r"-?(?:9+[0-9]|8{2,}|7{2,}|9+\.9+)|-[1-9]")
-"""As surveys and credit bureaus write them: 99, 9998, -9999, 999.9, -7."""
+"""Matches codes as surveys and credit bureaus write them: 99, 9998, -9999, 999.9, -7."""
 MAX_CODES = 5
+"""The most codes that may lie side by side, and the most distinct placeholder dates."""
 MIN_GAP = 0.25
 """How far a code is from all other numbers, as a share of their span. A guess."""
 ODD_YEARS = (1900.0, 2200.0)
-"""Dates up to the first and from the second on stand for none: 1899-12-30, 1900-01-01, 9999-12-31."""
+"""Dates outside these years are placeholders for a missing date, such as 1899-12-30, 1900-01-01 and 9999-12-31."""
+_SAMPLE_SIZE = 10_000
+"""Quartiles are estimated from at most this many values."""
 
 
 def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> Note | None:
-    """Return a warning if the least or the greatest of a column's numbers, float64 [n], look like codes."""
-    if are_dates:
-        odd = values[(values <= ODD_YEARS[0]) | (values >= ODD_YEARS[1])]
-        if len(odd) < 2 or len(np.unique(odd)) > MAX_CODES:
-            return None
-        how = setting(name, "missing", '["9999-12-31"]')
-        text = f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
-        return Note("suspect", text, setting="missing")
+    """Return a warning if a column's values, float64 [n], seem to include codes. Dates are years, such as 2024.5."""
+    return _date_warning(name, values) if are_dates else _number_warning(name, values)
+
+
+def _date_warning(name: str, years: NDArray[np.float64]) -> Note | None:
+    earliest, latest = ODD_YEARS
+    odd = years[(years <= earliest) | (years >= latest)]
+    if len(odd) < 2 or len(np.unique(odd)) > MAX_CODES:  # Placeholders are a few values that repeat.
+        return None
+    how = setting(name, "missing", '["9999-12-31"]')
+    text = f"{len(odd)} dates such as one in {int(odd[0])} may stand for none; if so, list them as written: {how}"
+    return Note("suspect", text, setting="missing")
+
+
+def _number_warning(name: str, values: NDArray[np.float64]) -> Note | None:
     low_codes = _codes_at(np.min, values)
-    codes = [*low_codes, *_codes_at(np.max, values[~np.isin(values, low_codes)])]
+    high_codes = _codes_at(np.max, values[~np.isin(values, low_codes)])
+    codes = [*low_codes, *high_codes]
     if not codes:
         return None
     listed = ", ".join(f"{code:.15g}" for code in sorted(codes))
@@ -41,8 +56,9 @@ def code_warning(name: str, values: NDArray[np.float64], *, are_dates: bool) -> 
 def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[np.float64]) -> list[float]:
     """Return the codes at one `end` of the numbers, which is `np.min` or `np.max`.
 
-    The outermost number is peeled off as long as it is written like a code. It is one if a gap follows. Several
-    without a gap between them, such as 97, 98 and 99, wait as candidates until the gap after the last.
+    The loop removes the outermost number as long as it is written like a code. Removed numbers are candidates, and
+    become codes once a wide gap separates them from the rest. Among ages up to 60, for example, 99 and 98 stay
+    candidates, since 97 is next to them. The gap from 97 to 60 then makes all three codes.
     """
     codes: list[float] = []
     candidates: list[float] = []
@@ -63,13 +79,23 @@ def _codes_at(end: Callable[[NDArray[np.float64]], np.float64], values: NDArray[
 
 
 def _stands_apart(value: float, rows: int, others: NDArray[np.float64], *, nearest: float) -> bool:
-    """Return whether a value in so many `rows` is too far from the `nearest` of the other numbers to be one of them."""
-    span = float(np.ptp(others))
-    sample = others[:: 1 + len(others) // 10_000]
-    first_quartile, third_quartile = np.quantile(sample, [0.25, 0.75])
-    if third_quartile > first_quartile:  # Codes at the other end must not widen the span.
-        span = min(span, 4 * (third_quartile - first_quartile))
-    is_only_negative = value < 0 <= nearest and rows >= 10 and span > 20  # as -1 among ages
+    """Return whether `value` is too far from the `others` to be one of them.
+
+    `rows` is how many rows have this value or another candidate, and `nearest` is the closest of the others.
+    """
+    span = _span(others)
     is_far = abs(value - nearest) > max(1, MIN_GAP * span)
-    is_no_accident = rows > 1 or abs(value) > 990  # a single 99 may be a value, a single 999 hardly
+    # -1 among ages is not far from 0. But it is a code if it is frequent, and a wide range has no other negative value.
+    is_only_negative = value < 0 <= nearest and rows >= 10 and span > 20
+    is_no_accident = rows > 1 or abs(value) > 990  # A single 99 may be a real value, a single 999 hardly.
     return is_no_accident and (is_far or is_only_negative)
+
+
+def _span(values: NDArray[np.float64]) -> float:
+    """Return the range of the values, but at most four interquartile ranges, so that outliers do not widen it."""
+    span = float(np.ptp(values))
+    stride = 1 + len(values) // _SAMPLE_SIZE
+    first_quartile, third_quartile = np.quantile(values[::stride], [0.25, 0.75])
+    if third_quartile > first_quartile:
+        span = min(span, 4 * (third_quartile - first_quartile))
+    return span

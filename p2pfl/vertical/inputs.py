@@ -1,8 +1,15 @@
-"""The inputs of a regression or scorecard. Each member makes them from its own columns.
+"""Turns a member's columns into the inputs (features) of a linear model that it trains jointly with others.
 
-A regression has an input for each number and each level. A scorecard has, for a number, inputs that say whether it
-reaches a cut; the *bins* are the ranges between the cuts. In both, a number that is often missing has an input for
-that.
+A column is a number or a category, whose possible values are its *levels*. There are two kinds of model:
+
+- A *regression* has a standardized input for each number and each level.
+- A *scorecard* has an input for each level, too. For a number it has several 0/1 inputs, such as "age >= 30" and
+  "age >= 45". These thresholds are the *cuts*, and the ranges between them are the *bins*.
+
+In both, a number that is often missing has a further input that says so.
+
+`x` always has the shape [columns, rows]. It has a category as the position of its level, and NaN for a missing cell.
+The *size* of a bin or level is the number of its rows, or of its persons; see `inputs_of`.
 """
 
 from collections.abc import Sequence
@@ -17,10 +24,13 @@ from p2pfl.crypto.draws import Array
 MAX_CUTS = 16
 """The most inputs of a column in a scorecard."""
 COLUMN_SCALE = 0.6
-"""A scorecard's inputs are this over the root of their column's cuts. Small inputs mean a strong penalty, so that
-neighboring bins get similar points; 16 cuts of 0.15 did best on public tables of credit and health."""
+"""A scorecard multiplies a number's inputs by COLUMN_SCALE / sqrt(number of these inputs).
+
+Small inputs need large weights, which the fit penalizes, so neighboring bins get similar points. 16 cuts with the scale
+0.15 did best on public tables of credit and health.
+"""
 MIN_MISSING = 50
-"""In a regression, a number gets an input for "is missing" if so many have it, and so many lack it."""
+"""In a regression, a number gets an input for "is missing" if at least this many have it, and as many lack it."""
 MAX_INPUTS = 2000
 """The most inputs of a member. A step of Newton's method takes time in proportion to their square, and more."""
 MAX_CELLS = 250_000_000
@@ -98,13 +108,13 @@ def inputs_of(
     Args:
         x: the training rows.
         levels: each column's number of levels, and 0 for a number.
-        min_size: the smallest size of a bin or level. A partner learns a sum of residuals over each, and one over few
-            people would show their labels.
+        min_size: the smallest size of a bin or level. A member without the labels learns the sum of the residuals in
+            each, and a sum over few people would show their labels.
         max_cuts: the most inputs of a column in a scorecard. None stands for a regression, with standardized inputs.
-        person_of_row: with it, sizes count persons, and not rows. One of a person's twelve rows counts as a twelfth.
+        person_of_row: each row's person as a number, int [rows]. With it, sizes count persons instead of rows: if a
+            person has k rows, each counts as 1 / k.
     """
     row_sizes = np.ones(x.shape[1]) if person_of_row is None else 1 / np.bincount(person_of_row)[person_of_row]
-    is_scorecard = bool(max_cuts)
     inputs = []
     for column, (values, level_count) in enumerate(zip(x, levels, strict=True)):
         if level_count:
@@ -114,31 +124,43 @@ def inputs_of(
         else:
             candidates = [Input(column=column, kind="value"), *_missing_input(column, values, row_sizes, MIN_MISSING)]
 
-        for input in candidates:
-            plain = input.of(x)
-            if input.reads_number:
-                plain = plain[~np.isnan(values)]
-            if not len(plain) or plain.min() == plain.max():
-                continue
-            if is_scorecard:
-                # Two levels differ in two inputs; the lowest and the highest bin differ in all of their column's.
-                scale = COLUMN_SCALE / np.sqrt(2 if level_count else len(candidates))
-            else:
-                # The deviation over all rows, in which the missing ones stand at the mean.
-                scale = 1 / (plain.std() * np.sqrt(len(plain) / len(values)))
-            inputs.append(input.model_copy(update={"center": float(plain.mean()), "scale": float(scale)}))
+        scorecard_scale = None
+        if max_cuts and candidates:
+            # Rows of two levels differ in two inputs. Those of the lowest and the highest bin differ in all of theirs.
+            differing_inputs = 2 if level_count else len(candidates)
+            scorecard_scale = COLUMN_SCALE / np.sqrt(differing_inputs)
+        inputs += _centered(candidates, x, scorecard_scale)
     return tuple(inputs)
+
+
+def _centered(candidates: Sequence[Input], x: Array, scale: float | None) -> list[Input]:
+    """Return the candidates that vary in `x`, centered. They get this `scale`; None standardizes them."""
+    inputs = []
+    for input in candidates:
+        values = input.of(x)
+        if input.reads_number:
+            values = values[~np.isnan(x[input.column])]
+        if not len(values) or values.min() == values.max():
+            continue
+        input_scale = scale
+        if input_scale is None:
+            # The deviation is that over all rows, in which the missing ones stand at the mean.
+            share_present = len(values) / x.shape[1]
+            input_scale = 1 / (values.std() * np.sqrt(share_present))
+        inputs.append(input.model_copy(update={"center": float(values.mean()), "scale": float(input_scale)}))
+    return inputs
 
 
 def _level_inputs(
     column: int, values: Array, row_sizes: Array, level_count: int, min_size: int, max_inputs: int
 ) -> list[Input]:
     """Return an input for each of the most frequent levels of a category. Missing cells count as one more level."""
-    missing = level_count
-    sizes = np.bincount(np.nan_to_num(values, nan=missing).astype(int), row_sizes, level_count + 1)
+    missing = level_count  # The extra level comes after the real ones.
+    level_of_row = np.nan_to_num(values, nan=missing).astype(int)
+    sizes = np.bincount(level_of_row, weights=row_sizes, minlength=level_count + 1)
     most_frequent = np.argsort(-sizes, kind="stable")[:max_inputs]
     chosen = [int(level) for level in most_frequent if _reaches(sizes[level], min_size)]
-    # The sum over all other rows follows by subtraction, so they must be enough for a level, too.
+    # The sum of residuals over the remaining rows follows by subtraction, so these must reach `min_size`, too.
     if chosen and not _reaches(sizes.sum() - sizes[chosen].sum(), min_size):
         chosen.pop()
     return [
@@ -153,15 +175,17 @@ def _cut_inputs(column: int, values: Array, row_sizes: Array, min_size: int, max
     max_cuts = max(max_inputs - len(missing_input), 1)
     is_present = ~np.isnan(values)
     distinct, place_of_row = np.unique(values[is_present], return_inverse=True)
-    sizes = np.bincount(place_of_row, row_sizes[is_present], len(distinct))
+    sizes = np.bincount(place_of_row, weights=row_sizes[is_present], minlength=len(distinct))
     size_below = np.cumsum(sizes) - sizes  # For each distinct value, the size of all smaller ones.
     total = float(sizes.sum())
 
     # An edge is the place in `distinct` of a value at which a bin may begin: there is enough on both sides.
     edges = np.flatnonzero(_reaches(size_below, min_size) & _reaches(total - size_below, min_size))
     bins = min(max_cuts + 1, round(total) // min_size)
-    if len(edges) >= bins:  # Take those that are nearest to the quantiles.
-        edges = edges[[np.abs(size_below[edges] - total * part / bins).argmin() for part in range(1, bins)]]
+    if len(edges) >= bins:  # There are more edges than cuts, so take the nearest one to each quantile.
+        quantiles = [total * part / bins for part in range(1, bins)]
+        nearest = [np.abs(size_below[edges] - quantile).argmin() for quantile in quantiles]
+        edges = edges[nearest]
 
     inputs = []
     size_below_last_cut = 0.0
@@ -180,7 +204,7 @@ def _missing_input(column: int, values: Array, row_sizes: Array, min_size: int) 
 
 
 def _reaches(sizes: Any, min_size: int) -> Any:
-    """Return whether a size, or each of an array, is large enough. Sums of twelfths have rounding errors."""
+    """Return whether a size, or each of an array, is large enough, allowing for rounding in sums of fractions."""
     return sizes >= min_size - 1e-6
 
 

@@ -1,6 +1,10 @@
-"""The label holder's columns that are no inputs: the target, the sample weights, and the dates of `--held-out-from`.
+"""Reads the label holder's columns that are no inputs: the target, the sample weights, and the dates of a time split.
 
-`people.read_people` reads them with the inputs, and calls `labels_of`. Messages quote cells, so they are for the owner.
+In a vertical job, members have different columns about the same people, and the *label holder* is the one with the
+target. With `--held-out-from COLUMN=DATE`, it trains on the rows before that date, and measures on the others.
+
+`people.read_people` reads these columns with the inputs, and calls `labels_of`. Messages quote cells, so only the owner
+of the file may see them.
 """
 
 from dataclasses import dataclass
@@ -26,7 +30,8 @@ from p2pfl.vertical.terms import MIN_CLASS_PEOPLE, VerticalTerms
 LARGEST = 1e30
 """The range of a target or weight: wide enough to clip no real one, and within a float32."""
 STRAY_ROWS, STRAY_SHARE = 10, 0.01
-"""Beside a target's two commonest values, fewer rows than either of these look like slips. A guess."""
+"""A target's values other than its two commonest look like typing errors if they are in fewer than this number, or
+this share, of the rows. A guess."""
 _WEIGHTS = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 _DATES = ColumnTerms(kind="number", low=1000.0, high=10_000.0, missing="zero", notation="date")
 _MONTHS = ColumnTerms(kind="number", low=FIRST_YEAR * 100.0, high=LAST_YEAR * 100.0, missing="zero", notation="plain")
@@ -69,15 +74,18 @@ def further_columns(path: Path, terms: VerticalTerms, options: ReadOptions) -> d
 def _terms_of_dates(path: Path, name: str, options: ReadOptions) -> ColumnTerms:
     """Return `_DATES` for a column of dates or years, and `_MONTHS` for one of months."""
     file = read_columns(path, {name}, options).named_as([name])
-    if name not in file.names or name in file.twice:  # Reading the table will say so.
+    if name not in file.names or name in file.twice:  # Reading the table reports a missing or repeated column.
         return _DATES
     column = file.numbers(name)
-    if column.notation == "date" or column.doubt is not None:
+    is_ambiguous = column.doubt is not None  # A cell such as 1.234 has two readings.
+    if column.notation == "date" or is_ambiguous:
         return _DATES
     numbers = column.values[~column.empty]
-    if np.isin(numbers, range(FIRST_YEAR, LAST_YEAR)).all():
+    years = range(FIRST_YEAR, LAST_YEAR)
+    if np.isin(numbers, years).all():
         return _DATES
-    if (np.isin(numbers // 100, range(FIRST_YEAR, LAST_YEAR)) & np.isin(numbers % 100, range(1, 13))).all():
+    is_month = np.isin(numbers // 100, years) & np.isin(numbers % 100, range(1, 13))  # as YYYYMM
+    if is_month.all():
         return _MONTHS
     as_dates = setting(name, "notation", '"date"')
     raise InvalidConfig(f"{path}: {name!r} holds no dates; give --held-out-from another column, or set {as_dates}")
@@ -89,22 +97,9 @@ def labels_of(path: Path, table: Table, terms: VerticalTerms, options: ReadOptio
     Raises:
         InvalidConfig: one of these columns does not suit its role.
     """
-    target = str(terms.target)
-    y, classes = _target(path, target, table[target], is_number=options.of(target).kind == "number")
-    if terms.action == "value" and not classes:
-        raise InvalidConfig(
-            f"{path}: the target {target!r} is a number, and information values need two classes; add a column that "
-            "says whether it exceeds a limit, and name that with --target"
-        )
-    notes = []
-    if not classes and len(np.unique(y)) <= MAX_CLASSES:
-        notes.append(f"{target}: has few values, and the model predicts it as a number")
-    if terms.positive is not None and _place_of_positive(path, terms, classes) == 0:
-        y = 1 - y
-        classes = classes[::-1]
-    if classes and terms.positive is None and folded(classes[1]) not in YES | {"1"}:
-        notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
+    y, classes, notes = _checked_target(path, table, terms, options)
 
+    # For each reason to leave rows out, the rows that it applies to.
     lacking = {"no target": np.isnan(y)}
     weights = None
     if terms.weights is not None:
@@ -115,11 +110,7 @@ def labels_of(path: Path, table: Table, terms: VerticalTerms, options: ReadOptio
         dates = table[split.column]
         is_late = _is_late(dates, split.day)
         lacking[f"no date in {split.column!r}"] = dates.missing
-        if not 0 < is_late.sum() < (~dates.missing).sum():
-            which = "before" if is_late.any() else "on or after"
-            raise InvalidConfig(
-                f"{path}: no {split.column!r} is {which} {split.day}; give --held-out-from another date"
-            )
+        _verify_time_split(path, split.column, split.day, is_late, dates)
 
     for what, is_lacking in lacking.items():
         if is_lacking.any():
@@ -130,8 +121,41 @@ def labels_of(path: Path, table: Table, terms: VerticalTerms, options: ReadOptio
     return Labels(y, classes, weights, is_late, tuple(notes))
 
 
+def _checked_target(
+    path: Path, table: Table, terms: VerticalTerms, options: ReadOptions
+) -> tuple[Array, tuple[str, ...], list[str]]:
+    """Return `Labels.y` and `Labels.classes` with the class of `--positive` second, and notes for the owner."""
+    target = str(terms.target)
+    y, classes = _target(path, target, table[target], is_number=options.of(target).kind == "number")
+    if terms.action == "value" and not classes:
+        raise InvalidConfig(
+            f"{path}: the target {target!r} is a number, and information values need two classes; add a column that "
+            "says whether it exceeds a limit, and name that with --target"
+        )
+    notes = []
+    if not classes and len(np.unique(y)) <= MAX_CLASSES:
+        notes.append(f"{target}: has few values, and the model predicts it as a number")
+    if terms.positive is not None and _place_of_positive(path, terms, classes) == 0:  # It must be the second.
+        y = 1 - y
+        classes = classes[::-1]
+    if classes and terms.positive is None and folded(classes[1]) not in YES | {"1"}:  # The event is not obvious.
+        notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
+    return y, classes, notes
+
+
+def _verify_time_split(path: Path, name: str, day: date, is_late: Array, dates: Column) -> None:
+    """Refuse a split that leaves no rows on one of its sides."""
+    dated_rows = (~dates.missing).sum()
+    if not 0 < is_late.sum() < dated_rows:
+        which = "before" if is_late.any() else "on or after"
+        raise InvalidConfig(f"{path}: no {name!r} is {which} {day}; give --held-out-from another date")
+
+
 def _verify_class_sizes(path: Path, y: Array, classes: tuple[str, ...]) -> None:
-    """Refuse a table that is too small for information values whoever is common, before any partner approves."""
+    """Refuse a table with a class that is too small for information values.
+
+    Matching ids can only make the classes smaller, so this tells the holder before any partner has to approve.
+    """
     for label, name in enumerate(classes):
         if (rows := int((y == label).sum())) < MIN_CLASS_PEOPLE:
             raise InvalidConfig(
@@ -143,20 +167,26 @@ def _verify_class_sizes(path: Path, y: Array, classes: tuple[str, ...]) -> None:
 def _is_late(dates: Column, day: date) -> Array:
     """Return whether each row's date is `day` or later. A month or a year stands for its first day."""
     if dates.terms == _MONTHS:
-        return np.asarray(dates.values * 100 + 1 >= int(day.strftime("%Y%m%d")))
-    (first_late,) = read_dates([day.isoformat()]).day_first  # As the reader counts: a year with its fraction.
+        first_days = dates.values * 100 + 1  # 202407 becomes 20240701.
+        return np.asarray(first_days >= int(day.strftime("%Y%m%d")))
+    # The reader gives a date as a year with a fraction, such as 2024.5. Let it convert `day` in the same way.
+    (first_late,) = read_dates([day.isoformat()]).day_first
     return np.asarray(dates.values >= first_late)
 
 
 def _target(path: Path, name: str, column: Column, *, is_number: bool) -> tuple[Array, tuple[str, ...]]:
-    """Return each row's target, NaN if it has none, and the classes. `is_number` says that the owner declared it so."""
+    """Return each row's target, NaN if it has none, and the two classes, or none if the target is a number.
+
+    The reader gives the column either as a category, whose distinct texts are its `levels`, or as numbers. Two distinct
+    values are taken for classes, unless they are read as numbers and the owner has declared that (`is_number`).
+    """
     if len(column.levels) == 2:
         return np.where(column.missing, np.nan, column.values), column.levels
     y = _numbers_of_levels(path, name, column) if column.levels else column.clipped()
     if is_number:
         return y, ()
     values, counts = np.unique(y[~np.isnan(y)], return_counts=True)
-    if len(values) == 2:  # Also if one is rare, for which a draft takes the column for a number.
+    if len(values) == 2:  # The reader takes a column of 0 and 1 for numbers if one of the two is rare.
         return np.where(np.isnan(y), np.nan, y == values[1]), _as_texts(values)
     if len(values) > 2:
         _refuse_stray_values(path, name, values, counts)

@@ -1,6 +1,23 @@
-"""What a vertical job reveals, in the words that a person reads before approving it."""
+"""Writes the sentences that tell a person what a vertical job reveals, before that person approves it.
+
+In a *vertical* job, members have different columns about the same people, whom they match by id. The *holder* is the
+member that has the target, and the others are its *partners*. The sentences state what the protocols leak; they are not
+computed from data. `p2pfl.node.jobs.vertical.job` calls `title` and `lines`.
+"""
+
+from typing import NamedTuple
 
 from p2pfl.vertical.terms import MAX_OPEN_CUTS, MIN_CLASS_PEOPLE, VerticalTerms
+
+
+class Lines(NamedTuple):
+    """What a job reads, what it sends, what others learn, which noise it adds, and whose code it runs."""
+
+    reads: str
+    sends: str
+    others_learn: str
+    noise: str
+    code: str
 
 
 def title(terms: VerticalTerms) -> str:
@@ -14,38 +31,61 @@ def title(terms: VerticalTerms) -> str:
     }[terms.action]
 
 
-def lines(terms: VerticalTerms, members: int) -> tuple[str, str, str, str, str]:
-    """Return what the job reads, what it sends, what others learn, its noise, and its code."""
+def lines(terms: VerticalTerms, members: int) -> Lines:
+    """Return the summary of a job with this number of members."""
+    return Lines(
+        reads=_reads(terms),
+        sends=_sends(terms),
+        others_learn=_others_learn(terms, members),
+        noise="None. The protection holds against members that follow the protocol, and not against cheaters.",
+        code="Only p2pfl's own.",
+    )
+
+
+def _reads(terms: VerticalTerms) -> str:
     reads = f"Each member's column of ids; {terms.holder} brings at most {terms.most_ids:,}."
     if terms.id_rules:
         reads += f" Each first rewrites its ids by these rules: {', '.join(terms.id_rules)}."
-    sends = "Ids as blinded curve points, and tables of random-looking words."
+    if not terms.has_target:
+        return reads
+
+    reads += f" The columns that each chooses, and the target {terms.target!r} of {terms.holder}."
+    for partner, columns in (terms.partner_columns or {}).items():
+        reads += f" {partner} brings at most these columns: {', '.join(map(repr, columns))}."
+    if terms.person is not None:
+        reads += f" These columns of the id name a person: {', '.join(map(str, terms.person))}."
+    if terms.weights is not None:
+        reads += f" {terms.holder} weighs its rows by {terms.weights!r}."
+    if terms.held_out_from is not None:
+        reads += f" {terms.holder} holds out its rows from {terms.held_out_from!r} on."
+    return reads
+
+
+def _sends(terms: VerticalTerms) -> str:
     if terms.has_transfer_tags:
-        sends = "Ids hidden by oblivious transfers, and tables of random-looking words."
-    learn = _learned_by_matching(terms, members)
-    if terms.has_target:
-        scheme = "ring-LWE (our construction, not audited)" if terms.scheme == "ring-lwe" else "Paillier's scheme"
-        reads += f" The columns that each chooses, and the target {terms.target!r} of {terms.holder}."
-        for partner, columns in (terms.partner_columns or {}).items():
-            reads += f" {partner} brings at most these columns: {', '.join(map(repr, columns))}."
-        if terms.person is not None:
-            reads += f" These columns of the id name a person: {', '.join(map(str, terms.person))}."
-        if terms.weights is not None:
-            reads += f" {terms.holder} weighs its rows by {terms.weights!r}."
-        if terms.held_out_from is not None:
-            reads += f" {terms.holder} holds out its rows from {terms.held_out_from!r} on."
-        if terms.needs_p2pfl_0_3 or terms.action == "value":
-            sends += " Secret shares and encrypted vectors, by a protocol that nobody outside has audited."
-        else:
-            sends += f" Vectors and their sums, encrypted by {scheme}."
-        if terms.action == "value":
-            learn += _learned_by_valuing(terms)
-        elif terms.action == "transfer":
-            learn += _learned_by_transfer(terms)
-        else:
-            learn += _learned_by_training(terms, members)
-    noise = "None. The protection holds against members that follow the protocol, and not against cheaters."
-    return reads, sends, " ".join(learn), noise, "Only p2pfl's own."
+        matching = "Ids hidden by oblivious transfers, and tables of random-looking words."
+    else:
+        matching = "Ids as blinded curve points, and tables of random-looking words."
+    if not terms.has_target:
+        return matching
+
+    # Release 0.3 sets `needs_p2pfl_0_3` in each proposal of trees, which it grows on secret shares.
+    uses_shares = terms.needs_p2pfl_0_3 or terms.action == "value"
+    if uses_shares:
+        return f"{matching} Secret shares and encrypted vectors, by a protocol that nobody outside has audited."
+    scheme = "ring-LWE (our construction, not audited)" if terms.scheme == "ring-lwe" else "Paillier's scheme"
+    return f"{matching} Vectors and their sums, encrypted by {scheme}."
+
+
+def _others_learn(terms: VerticalTerms, members: int) -> str:
+    learn = _learned_by_matching(terms, members)  # Every job begins by matching ids.
+    if terms.action == "value":
+        learn += _learned_by_valuing(terms)
+    elif terms.action == "transfer":
+        learn += _learned_by_transfer(terms)
+    elif terms.action == "train":
+        learn += _learned_by_training(terms, members)
+    return " ".join(learn)
 
 
 def _learned_by_matching(terms: VerticalTerms, members: int) -> list[str]:
@@ -94,7 +134,7 @@ def _learned_by_transfer(terms: VerticalTerms) -> list[str]:
 
 def _learned_by_training(terms: VerticalTerms, members: int) -> list[str]:
     holder = terms.holder
-    if terms.has_trees_of_0_2:
+    if terms.has_trees_of_0_2:  # Release 0.2 grew trees without secret shares. Its jobs are still in ledgers.
         learn = [
             f"{holder} learns NEARLY THE WHOLE ORDER OF EACH PARTNER'S COLUMN: assume everybody's bin among 64, and so "
             "missing values and yes/no columns; but no names, values or thresholds.",
@@ -118,11 +158,12 @@ def _learned_by_training(terms: VerticalTerms, members: int) -> list[str]:
         )
     if terms.held_out_from is not None:
         learn.append("Models are measured from a date on, so a partner learns who is in training and who is newer.")
-    given = "answers at the used cuts" if terms.has_trees_of_0_2 else "score"
+    shown_by_scoring = "answers at the used cuts" if terms.has_trees_of_0_2 else "score"
     return [
         *learn,
         f"Later {holder} may score {terms.lookups:,} people a day, common or not. It learns whether each partner knows "
-        f"them, and that partner's {given}. A partner learns how many are scored, but neither who nor the result.",
+        f"them, and that partner's {shown_by_scoring}. "
+        "A partner learns how many are scored, but neither who nor the result.",
     ]
 
 
@@ -143,6 +184,7 @@ def _learned_by_trees(holder: str, members: int) -> list[str]:
 
 
 def _label_limits(terms: VerticalTerms) -> str:
+    """Return a sentence on the limits that keep a partner from computing the holder's labels from its sums."""
     if terms.waive_label_limits:
         return f"{terms.holder} has WAIVED the limits on such sums, so partners may compute its labels."
     return "Their number is limited, but they help to guess labels, and the limit may show how rare a label is."

@@ -1,6 +1,10 @@
 """The study "cox": the proportional hazards model of Cox (1972), with each member as a stratum.
 
-A shared baseline would need sums for each time of an event, and most of these are one patient's values.
+Each member runs `Cox.compute` on its own rows, and only sums over all members are revealed. A function that returns
+`Sums` is a generator: each `yield from` waits for such sums. The fit itself is in `time_to_event/cox_fit.py`.
+
+Members do not share a baseline hazard, since that would need sums for each time of an event, and most of these are one
+patient's values.
 """
 
 import math
@@ -56,7 +60,7 @@ class Cox(WeightedStudy):
     zph: Annotated[Transform | None, Field(description="Test proportional hazards, on this scale of time.")] = None
 
     def needs(self) -> Needs:
-        """Return the formula's columns. The event is an outcome."""
+        """Return the columns that the study reads. The formula's left side is (time, event) or (start, time, event)."""
         formula = self.parsed()
         if len(formula.outcome) < 2 or any(factor.function for factor in formula.outcome) or not formula.terms:
             raise InvalidConfig(
@@ -69,7 +73,10 @@ class Cox(WeightedStudy):
         return f"Cox model {self.formula}"
 
     def expressions(self) -> tuple[str, ...]:
-        """Return the expressions of any model, and the start. It too decides which rows are compared."""
+        """Return the parts of the study that could single out a few rows, which an approval policy must list.
+
+        A start column is one of them, because it decides which rows are at risk together.
+        """
         start = self.start_column()
         return (*super().expressions(), f"start({start})") if start else super().expressions()
 
@@ -79,15 +86,24 @@ class Cox(WeightedStudy):
         return start
 
     def has_sums_of_0_2(self, columns: Mapping[str, ColumnTerms]) -> bool:
-        """Return whether release 0.2 reads and fits this model in the same way.
+        """Return whether members that still run release 0.2 can take part, because they would compute the same sums.
 
-        It does not count the members with events, and only `open_sums` leaves that sum out.
+        That release lacks the options below. It also lacks the sum that counts the members with events, which this one
+        skips only under `open_sums`.
         """
         formula = self.parsed()
-        new_terms = (self.merge_rare, self.weights, self.cluster, self.contrasts, self.robust, self.zph, formula.strata)
-        # If an approver adds a second value, that release may sort the two in another way.
+        options_since_0_3 = (
+            self.merge_rare,
+            self.weights,
+            self.cluster,
+            self.contrasts,
+            self.robust,
+            self.zph,
+            formula.strata,
+        )
+        # An approving member may add a second value to such a category, and release 0.2 may sort the two differently.
         has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
-        is_plain = len(formula.outcome) == 2 and not any(new_terms)
+        is_plain = len(formula.outcome) == 2 and not any(options_since_0_3)
         return self.open_sums and is_plain and reads_as_in_0_2(self.formula) and not has_single_value
 
     def check(self, rows: Rows) -> None:
@@ -102,29 +118,23 @@ class Cox(WeightedStudy):
 
     def compute(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
         """Return the hazard ratios with their tests, the figures of the fit, and with `zph` its test."""
-        start, time, event = self._outcome_names()
+        _, _, event = self._outcome_names()
         design = yield from self.design(member, rows)
-        names = list(design.columns)
         weights = yield from self.checked_weights(member, rows)
-        labels = rows[event].labels(self.positive)
-        follow_up = FollowUp(starts_of(rows, start), rows[time].numbers(), EVENT * labels.astype(int))
-        if weights:
-            follow_up = follow_up._replace(weights=weights.values)
+        labels = rows[event].labels(self.positive)  # 1 for an event, 0 for a censored row
+        follow_up = self._follow_up(rows, labels, weights)
         risk_sets = RiskSets(follow_up, self._strata(rows), self.offset_of(rows), self.ties)
         fit = yield from self._fit(member, rows, design, weights, risk_sets)
 
         is_robust = yield from self._is_robust(member, rows)
         mean_weight = weights.mean if weights else 1.0
-        covariance = fit.maximum.covariance / mean_weight
-        clusters = 0
         if is_robust:
             scores = risk_sets.scores(risk_sets.risks(fit.columns.z, fit.maximum.parameters))
             covariance, clusters = yield from sandwich(member, scores, fit.maximum.covariance, self.clusters_of(rows))
-        basis = fit.columns.basis
-        estimates = times(basis, fit.maximum.parameters)
-        coefficients = Coefficients(
-            names, fit.columns.is_used, estimates, covariance_of(basis, covariance), ratio="hazard ratio"
-        )
+        else:
+            covariance = fit.maximum.covariance / mean_weight  # The fit has divided the weights by their mean.
+            clusters = 0
+        coefficients = _coefficients(fit, list(design.columns), covariance)
         answer = coefficients.answer(design.terms, self.contrasts, design.references)
 
         figures = yield from _likelihood_figures(fit, labels, weights)
@@ -132,7 +142,9 @@ class Cox(WeightedStudy):
         figures["AIC"] = 2 * (len(fit.maximum.parameters) - figures["log likelihood"])
         if self.cluster:
             figures["clusters"] = clusters
-        tables = [answer.tables[0], table_of_figures("fit", "Fit", figures), *answer.tables[1:]]
+
+        coefficient_table, *other_tables = answer.tables
+        tables = [coefficient_table, table_of_figures("fit", "Fit", figures), *other_tables]
         notes = [*answer.notes, *design.notes, *self._notes(rows[event], fit, is_robust=is_robust)]
         if self.zph:
             scale = yield from event_scale(member, follow_up, follow_up.time[risk_sets.event_rows], fit, self.zph)
@@ -144,18 +156,25 @@ class Cox(WeightedStudy):
         *start, time, event = (factor.column for factor in self.parsed().outcome)
         return start[0] if start else None, time, event
 
+    def _follow_up(self, rows: Rows, labels: Array, weights: Weights | None) -> FollowUp:
+        """Return from when to when each row is at risk, whether it ends in an event, and its weight."""
+        start, time, _ = self._outcome_names()
+        follow_up = FollowUp(starts_of(rows, start), rows[time].numbers(), EVENT * labels.astype(int))
+        return follow_up._replace(weights=weights.values) if weights else follow_up
+
     def _strata(self, rows: Rows) -> Array:
-        """Return a number from 0 for each row's values in `strata()`."""
+        """Return each row's stratum, numbered from 0. Rows with equal values in all `strata()` columns share one."""
         strata = np.zeros(count(rows), np.int64)
         for name in self.parsed().strata:
             _, codes = np.unique(rows[name].values, return_inverse=True)
-            _, strata = np.unique(strata * len(codes) + codes, return_inverse=True)
+            pairs = strata * len(codes) + codes  # One number for each pair of a stratum so far and a code.
+            _, strata = np.unique(pairs, return_inverse=True)
         return strata
 
     def _fit(
         self, member: StudyMember, rows: Rows, design: Design, weights: Weights | None, risk_sets: RiskSets
     ) -> Sums[CoxFit]:
-        """Return the fit, if the rules of disclosure allow it."""
+        """Return the fit. The `verify_` functions first refuse data whose sums would expose a few rows or a member."""
         formula = self.parsed()
         start, _, event = self._outcome_names()
         names = list(design.columns)
@@ -164,7 +183,7 @@ class Cox(WeightedStudy):
             yield from verify_many_differ_in_blocks(member, names, design.x, risk_sets)
         outcome = Outcome(event, rows[event].labels(self.positive))
         columns, events = yield from columns_and_events(member, names, design.x, outcome, weights, risk_sets)
-        if not self.open_sums:
+        if not self.open_sums:  # With `open_sums`, members accept that they may learn each other's sums.
             is_active = risk_sets.compared_events() > 0
             yield from rules.verify_many_members(
                 member,
@@ -183,7 +202,7 @@ class Cox(WeightedStudy):
             raise self.advised(separation, design) from None
 
     def _is_robust(self, member: StudyMember, rows: Rows) -> Sums[bool]:
-        """Return whether the errors are robust. As in R, whole weights are numbers of rows, and others are not."""
+        """Return whether to give sandwich errors. As in R, a weight that is no integer asks for them, too."""
         if self.robust or self.cluster:
             return True
         if not self.weights:
@@ -208,9 +227,16 @@ class Cox(WeightedStudy):
         return notes
 
 
+def _coefficients(fit: CoxFit, names: list[str], covariance: Array) -> Coefficients:
+    """Convert the fit's parameters and their `covariance`, which are for whitened columns, to the user's columns."""
+    basis = fit.columns.basis
+    estimates = times(basis, fit.maximum.parameters)
+    return Coefficients(names, fit.columns.is_used, estimates, covariance_of(basis, covariance), ratio="hazard ratio")
+
+
 def _likelihood_figures(fit: CoxFit, labels: Array, weights: Weights | None) -> Sums[dict[str, Any]]:
     value = fit.maximum.value
-    if weights:  # The fit has divided the weights by their mean.
+    if weights:  # The fit has divided the weights by their mean. Convert its log likelihood to the original ones.
         weight_of_events = yield from total_of("weight of events", labels @ weights.values)
         value = weights.mean * (value - float(weight_of_events) * math.log(weights.mean))
     return {"rows": fit.columns.rows, "events": fit.events, "log likelihood": value}
