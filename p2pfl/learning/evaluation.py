@@ -3,6 +3,9 @@
 `forward` gives a model's outputs, `predict` its classes, and `score` the task's own loss and metrics. `evaluate` and
 `measure` add what reports show of a classifier. All of them run the model batch by batch, in `_batches`. Inputs,
 outputs and targets may be `Nested`: dicts and tuples of tensors.
+
+A `Task` is the user's code, with the model, the loss and the metrics. `with blame(task, "loss")` turns an exception in
+that code into an error message that names the faulty part.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,7 +36,7 @@ takes 128 MiB."""
 MAX_JOINED = 1 << 28
 """The most bytes of outputs that a task's loss and metrics get at once: 6 million examples with 10 classes. A guess."""
 _NEEDS_GRADIENTS = "_p2pfl_needs_gradients"
-"""The attribute of a model that has failed without gradients."""
+"""The attribute with which `_outputs` marks a model whose forward pass works only with gradients enabled."""
 
 
 def evaluate(task: Task, model: nn.Module, examples: Examples) -> Evaluation:
@@ -56,9 +59,10 @@ def are_classes(outputs: Tensor, targets: Nested) -> bool:
 
 
 def measure(task: Task, model: nn.Module, examples: Examples) -> Evaluation | dict[str, float]:
-    """Measure a model: with `evaluate` and the task's metrics if it is a classifier, else with these alone.
+    """Return the figures that a report shows of a model.
 
-    The loss is reported only for a model that is no classifier, and has no other metric.
+    For a classifier, these are an `Evaluation`, with the task's other metrics in its field `further`. For any other
+    model they are the task's metrics by name, or its loss if it has no metrics.
 
     Raises:
         InvalidConfig: the model or the metrics fail.
@@ -75,8 +79,8 @@ def measure(task: Task, model: nn.Module, examples: Examples) -> Evaluation | di
 
 def _is_classifier(model: nn.Module, examples: Examples) -> bool:
     first = next(_batches(model, examples))
-    gives_only_means = not any(tensor.ndim for tensor in tensors(first.outputs))
-    if gives_only_means or classes_in(examples) is None:
+    gives_only_scalars = all(tensor.ndim == 0 for tensor in tensors(first.outputs))  # such as its own loss
+    if gives_only_scalars or classes_in(examples) is None:
         return False
     return are_classes(forward(model, examples), examples.targets)
 
@@ -103,7 +107,7 @@ def score(
     with blame(task, "model", failure):
         for outputs, targets, count in _joined(_batches(model, examples)):
             with blame(task, "loss", failure), torch.no_grad():  # on the device, as in training
-                loss = float(task.loss(*on_tensors(lambda tensor: tensor.to(device), (outputs, targets))))
+                loss = float(task.loss(*_on_device((outputs, targets), device)))
             with blame(task, "metrics", failure), torch.no_grad():
                 metrics = {} if only_loss else task.metrics(outputs, targets)
                 parts.append({"loss": loss} | {name: float(value) for name, value in metrics.items()})
@@ -158,11 +162,12 @@ class _Batch(NamedTuple):
 def _batches(model: nn.Module, examples: Examples) -> Iterator[_Batch]:
     """Yield the outputs for one batch after another, on the CPU."""
     device = _device_of(model)
-    batch_size = vars(model).get(EVALUATION_BATCH) or CHUNK
+    batch_size = vars(model).get(EVALUATION_BATCH) or CHUNK  # The task's choice is stored on its model.
     previous = None
     for chosen in torch.arange(len(examples)).split(batch_size):
         inputs, targets = examples.take(chosen)
-        # Sent before waiting for the previous outputs, so that they travel while a GPU computes those.
+        # Copying outputs to the CPU waits for the GPU. So each batch is yielded one turn late, after the copying of the
+        # next inputs to the GPU has begun.
         sent = on_tensors(lambda tensor: send(tensor, device), inputs)
         if previous is not None:
             yield on_tensors(Tensor.cpu, previous)
@@ -179,7 +184,8 @@ def _outputs(model: nn.Module, inputs: Nested) -> Nested:
         except RuntimeError as error:
             if "require grad" not in str(error) or torch.is_grad_enabled():
                 raise
-            vars(model)[_NEEDS_GRADIENTS] = True  # it differentiates in its forward pass, as models of forces do
+            # The model takes derivatives in its forward pass, as models of physical forces do. Retry with gradients.
+            vars(model)[_NEEDS_GRADIENTS] = True
             return _outputs(model, inputs)
     return each(lambda value: value.detach() if isinstance(value, Tensor) else None, outputs)
 
@@ -212,7 +218,7 @@ def _row_shapes(batch: _Batch) -> list[torch.Size] | None:
     if any(isinstance(part, list) and len(part) == batch.size for part in (batch.outputs, batch.targets)):
         return None
     target_values: list[object] = []
-    each(target_values.append, batch.targets)
+    each(target_values.append, batch.targets)  # Collects all values in the nested targets.
     if not all(isinstance(value, Tensor) for value in target_values):
         return None
     if any(tensor.ndim and len(tensor) != batch.size for tensor in tensors(batch)):
@@ -229,7 +235,7 @@ def _concatenated(group: list[_Batch]) -> _Batch:
     def join(*parts: Any) -> Any:
         if not isinstance(parts[0], Tensor):
             return None
-        if parts[0].ndim:
+        if parts[0].ndim > 0:
             return torch.cat(parts)
         # Each part is a mean over its batch, such as a loss.
         return sum(part * size for part, size in zip(parts, sizes, strict=True)) / sum(sizes)
@@ -237,6 +243,10 @@ def _concatenated(group: list[_Batch]) -> _Batch:
     outputs = each(join, *(batch.outputs for batch in group))
     targets = each(join, *(batch.targets for batch in group))
     return _Batch(outputs, targets, sum(sizes))
+
+
+def _on_device(values: Nested, device: torch.device) -> Nested:
+    return on_tensors(lambda tensor: tensor.to(device), values)
 
 
 def _device_of(model: nn.Module) -> torch.device:

@@ -1,18 +1,23 @@
-"""Who may use the page, and with which roles. `p2pfl page` writes that into the member's folder; `guard.py` reads it.
+"""Stores who may use a member's web page, and with which roles. `p2pfl page` writes that, and `guard.py` reads it.
 
-A *link* lets one browser in. Opening it turns it into a *session*, which the browser proves with a cookie. Both belong
-to a named *person*, or to nobody in particular. A person's roles are read anew for each request.
+A *link* is a URL with a secret ticket, and lets one browser in. Opening it turns it into a *session*, which the browser
+proves with a cookie. Both belong to a named *person*, or to `UNNAMED`. A person's roles are read anew for each request.
+Alternatively, a reverse proxy signs people in, and names them in an HTTP header; then no links are needed.
+
+All of this is kept in files in the member's folder, so that it outlives the page's process:
 
     page/place.json     where the page listens, or did last
     page/person-HASH    a person's name and roles
     page/link-HASH      a link that nobody has opened, with the name of its person
     page/session-HASH   the same file, once a browser has opened the link
 
-So a session outlives the page's process, and the folder has no secret. Browsers send a cookie to all ports of a host.
-Each session therefore has a random path, which other programs on the machine do not know.
+Tickets and cookies appear only as hashes in these names, so reading the folder lets nobody in.
 
-A backup has these files as they were, also those that were revoked after it. So `app.py` shows nothing in a restored
-folder, and `p2pfl ledger --confirm` removes them all.
+Browsers send a cookie to all ports of a host, and so to other programs on the machine. Each session therefore also has
+a random URL path, which those programs do not know.
+
+Restoring a backup would bring back access that was revoked since. So `app.py` shows nothing in a restored folder, until
+`p2pfl ledger --confirm` has removed all people, links and sessions.
 """
 
 import hashlib
@@ -43,9 +48,16 @@ MAX_NAME = 100
 
 
 class Place(BaseModel, frozen=True):
-    """Where the page listens, as the peer fixed it at its start. See `p2pfl.core.config.PageConfig`.
+    """Where the page listens, copied from `p2pfl.core.config.PageConfig` when the peer starts.
 
-    The page goes by this, and never by a `peer.toml` that has changed since: else it could trust a header at a port.
+    The page uses this copy, and never a `peer.toml` that has changed since. Otherwise it could begin to trust
+    `user_header` while it still listens at a TCP port, where any user of the machine can send that header.
+
+    Attributes:
+        port: the TCP port on 127.0.0.1; 0 for none.
+        socket: the path of a Unix socket for a reverse proxy, in place of a port; empty for none.
+        url: where people reach the page through that proxy; empty without one.
+        user_header: the header in which the proxy names the person whom it has signed in; empty if people get links.
     """
 
     port: int = 0
@@ -88,15 +100,16 @@ class Access:
         """Where the page listens, or did last; without port and socket if it never has."""
         with suppress(OSError, ValueError):
             return Place.model_validate_json((self.folder / PLACE_FILE).read_bytes())
-        with suppress(OSError, ValueError):  # release 0.2 kept only this
+        with suppress(OSError, ValueError):  # release 0.2 stored only the port
             return Place(port=int((self.folder / "port").read_text()) % 65536)
         return Place()
 
     def begin(self, place: Place) -> int:
-        """Write where the page listens from now on. Return how many links and sessions that has ended.
+        """Record where the page listens from now on. Return how many links and sessions this has revoked.
 
-        While the peer was down, any user of the machine could take its port, and hear what an open tab sent. So links
-        and sessions outlive a start only at a socket, which nobody else can replace.
+        While the peer was down, any user of the machine could have listened at its port, and collected the cookie of an
+        open tab. So a start revokes all links and sessions, unless the page stays at the same Unix socket, which nobody
+        else can replace.
         """
         make_folder(self.folder)
         stays_at_socket = bool(place.socket) and place == self.place
@@ -125,7 +138,7 @@ class Access:
             raise InvalidConfig(f"{name!r} is no name of a person; use 1 to {MAX_NAME} characters, on one line")
         make_folder(self.folder)
         if self.person(name) is None:
-            self.revoke(name)  # Nothing that an earlier person of this name had may come back to life.
+            self.revoke(name)  # The new person must not inherit the sessions of an earlier one with this name.
         person = Person(name=name, roles=tuple(role for role in Role if role in roles))
         write_atomic(self._file("person", name), _PERSON.dump_json(person), KEY_MODE)
         return person
@@ -159,7 +172,7 @@ class Access:
         Raises:
             InvalidConfig: the page is not up, or its proxy names the people and this one has no name.
         """
-        if not is_held(self.folder):
+        if not is_held(self.folder):  # The page's process locks this folder while it runs.
             member = quoted(self.folder.parent)
             raise InvalidConfig(f"{self.folder.parent}: its page is not up; run: p2pfl serve {member} --page")
         place = self.place

@@ -1,8 +1,14 @@
-"""Moves averages back to where honest peers can have taken them, as real peers do if `training.clip_norm` is set.
+"""Simulates the norm bounds of `training.clip_norm` in the dense engine, which keeps all peers' models in one array.
 
-There are two bounds, both from `p2pfl.gossip.norm_bound`. That for a round limits how far an average is from the peer's
-last one; it grows with the *age* of that one, in rounds. That for the run (`TotalBound`) limits how far it is from the
-initial model. The peers of all seeds lie one after the other, and P is the length of a model.
+If each honest update has a limited norm, an honest average cannot be far from earlier ones. So a real peer pulls an
+average that is too far away back into a ball, which limits what an attacker can do. There are two such balls:
+
+- The bound for a round (`NormBound`) is around the peer's last average. Its radius grows with the *age* of that
+  average, which is the number of rounds since the peer got it.
+- The bound for the run (`TotalBound`) is around the initial model.
+
+The engine runs several random seeds at once. Arrays have a row for each peer of the first seed, then of the second, and
+so on. P is the number of a model's parameters.
 """
 
 import dataclasses
@@ -30,7 +36,7 @@ from p2pfl.learning.space import Space
 
 
 class Bounded:
-    """An exchange whose averages of models are within bounds.
+    """Wraps an `Exchange`, the step in which peers average their models, and applies both bounds to its averages.
 
     Real peers also suspend members after far averages. Only the engine `simnet` shows that.
 
@@ -40,7 +46,8 @@ class Bounded:
         graph: the mixing matrices, if peers see their neighbors' vectors and take the mean; else None.
 
     Attributes:
-        kept: the last averages, float32 [seeds * peers, P], and their age in rounds, [seeds * peers]; empty at first.
+        kept: the state that the engine saves in a checkpoint. It is empty at first, and then has two arrays: the last
+            averages, float32 [seeds * peers, P], and their ages, [seeds * peers].
     """
 
     def __init__(self, exchange: Exchange, total_bounds: Sequence[TotalBound], graph: Schedule | None = None) -> None:
@@ -50,22 +57,22 @@ class Bounded:
         self.kept: list[NDArray[np.float32]] = []
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
-        """See `Exchange`."""
+        """Average the models, which are the first of `request.vectors`, and limit the averages. See `Exchange`."""
         sent = space.rows(request.vectors[0]).cpu().numpy().copy()
         reply = self._exchange(round, request, space, spare)
         averages = space.rows(reply.vectors[0]).cpu().numpy()
         last, ages = self._last_averages(round, sent)
-        size = averages.shape[1]
         limited = averages.copy()
         for peers, bound in zip(seed_slices(len(sent), len(self._total_bounds)), self._total_bounds, strict=True):
-            step = bound.step + (bound.noise + bound.rounding) * size**0.5
-            radii = ages * NormBound(step, size).radius(1)
+            radii = ages * _radius_per_round(bound, parameters=averages.shape[1])
             from_last = np.linalg.norm(averages[peers] - last[peers], axis=1)
-            for peer in peers.start + np.flatnonzero(from_last > radii[peers]):
+            beyond_radius = peers.start + np.flatnonzero(from_last > radii[peers])  # `peers` is a slice of the rows.
+            for peer in beyond_radius:
                 limited[peer] = self._adopted(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
             _limit_for_run(limited[peers], bound, Round(round))
 
-        is_alone = (averages == sent).all(axis=1)  # Such a peer had no average, so its last one grows older.
+        # A peer that got back what it sent has averaged with nobody, so its last average grows older.
+        is_alone = (averages == sent).all(axis=1)
         new_ages = np.where(is_alone, ages, np.float32(0)) + np.float32(1)
         self.kept = [limited.copy(), new_ages]
         if np.array_equal(limited, averages):
@@ -95,6 +102,12 @@ class Bounded:
         return weighted_sum(near, matrix.weights[peer].tolist())
 
 
+def _radius_per_round(bound: TotalBound, parameters: int) -> float:
+    """Return the radius of the bound for a round at the age 1. Noise and rounding lengthen an honest step."""
+    error_norm = (bound.noise + bound.rounding) * parameters**0.5
+    return NormBound(bound.step + error_norm, parameters).radius(1)
+
+
 def _limit_for_run(models: Vector, bound: TotalBound, round: Round) -> None:
     """Bring one seed's models, [peers, P], within the bound for the run, in place."""
     from_initial = np.linalg.norm(models - bound.initial, axis=1)
@@ -116,19 +129,20 @@ def total_bounds_of(
     """
     terms = scenario.averaging
     noise = noise_of_scenario(scenario)
-    survivors = min(terms.colluders + 2, scenario.peers)
+    # The fewest members that a sum can have. There one member has the largest share, and the most noise remains.
+    min_summands = min(terms.colluders + 2, scenario.peers)
     rounding = 0.0
     clip = np.inf
-    if terms.masks == "on":
-        survivors = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
+    if terms.masks == "on":  # Masked sums clip each value, and round it to a 32-bit integer.
+        min_summands = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
         rounding = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step
         clip = terms.clip
     return [
         TotalBound(
-            first, scenario.training.clip_norm, scenario.training.rounds,
-            shares=scenario.peers / survivors if grouped else 1.0,
-            noise=0.0 if noise is None else noise.deviation / survivors**0.5,
+            model, scenario.training.clip_norm, scenario.training.rounds,
+            shares=scenario.peers / min_summands if grouped else 1.0,
+            noise=0.0 if noise is None else noise.deviation / min_summands**0.5,
             rounding=rounding, clip=clip, has_median=median,
         )
-        for first in initial
+        for model in initial
     ]  # fmt: skip

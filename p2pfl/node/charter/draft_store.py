@@ -1,8 +1,12 @@
-"""One draft of a charter on a member's disk, to which other members and commands may add at the same time.
+"""Keeps one draft of a charter on a member's disk, to which other members and commands may add at the same time.
 
-Each member has a copy of the draft, and puts its own *entry* into it: name, key and addresses. Copies are merged until
-all have joined and signed. If somebody has joined a first draft under a wrong name, the member who invites can *free*
-that name: the entry is removed, and its key is remembered, so that an old copy does not bring it back.
+A *charter* is the contract that all members sign, and a *draft* is one that is not complete yet. A *first draft* founds
+a consortium; a later one changes an earlier charter, whose hash it has in `continues`. Each member has a copy of the
+draft, and puts its own *entry* into it: name, key and addresses. Copies are merged until all have joined and signed.
+
+All members join a first draft through one of them, the *inviter*. If somebody has joined under a wrong name, the
+inviter can *free* that name: the entry is removed, and its key is remembered, so that merging an old copy does not
+bring it back. The other members notice that the entry is gone from the inviter's copy, and do the same.
 """
 
 import fcntl
@@ -26,7 +30,7 @@ from p2pfl.node.disk.store import KEY_MODE, read_text, write_atomic
 INVITATION_FILE = "invitation"
 """In a draft's folder: the invitation with which its members were asked to join."""
 FREED_FILE = "freed-keys"
-"""In a first draft's folder: the peer ids that had joined under a name that the member who invites has freed."""
+"""In a first draft's folder: the peer ids that had joined under a name that the inviter has freed."""
 
 
 class DraftStore:
@@ -63,14 +67,16 @@ class DraftStore:
             stored = self.read()
             invitation = self.invitation
             freed = self.freed
-            is_from_inviter = invitation is not None and sender == invitation.peer and stored.continues is None
-            if is_from_inviter:
+            is_first_draft = stored.continues is None
+            is_from_inviter = invitation is not None and sender == invitation.peer
+            if is_first_draft and is_from_inviter:
                 ours = self._without_entries_missing_in(stored, theirs)
             else:
                 ours = stored
                 theirs = _without_freed(theirs, freed, stored, sender)
             merged = merge_charters({str(self.path): ours, f"the copy of {sender}": theirs}, sender).charter
-            # Attack: a member changes its entry at one member only, and completes the signed copy at all others.
+            # Once we have signed a change, its content must stay. Otherwise a member could alter its entry in our copy
+            # alone, while all others complete the copy that we signed, and we would be left with another charter.
             if stored.continues and merged.hash() != stored.hash() and self._has_signed(stored):
                 raise InvalidConfig(f"{self.owner} has signed this draft, so its entries stay; propose a new change")
             if merged != stored:
@@ -78,12 +84,15 @@ class DraftStore:
         return merged
 
     def _without_entries_missing_in(self, stored: BaseCharter, of_inviter: BaseCharter) -> BaseCharter:
-        """Return our copy without the entries that the member who invites has freed, unless this member has signed."""
-        # All join through the member who invites. So an entry that it lacks is one whose name it has freed.
+        """Return our copy without the entries that the inviter's copy lacks, and remember their keys as freed.
+
+        All join through the inviter, so it lacks an entry only if it has freed it. Our own entry always stays, and
+        nothing is removed once this member has signed.
+        """
         others = {member.peer_id for member in stored.members if member.name != self.owner}
         gone = others - set(of_inviter.roster())
         if gone and self.owner and self.owner not in stored.signatures:
-            return self._forget(stored, gone)
+            return self._record_as_freed(stored, gone)
         return stored
 
     def free(self, name: str) -> None:
@@ -99,7 +108,7 @@ class DraftStore:
                 raise InvalidConfig(f"--free {name}: no other member has joined under this name")
             if draft.signatures:
                 raise InvalidConfig(f"--free {name}: {min(draft.signatures)} has signed; begin again in new folders")
-            save_charter(self.path, self._forget(draft, {member.peer_id}))
+            save_charter(self.path, self._record_as_freed(draft, {member.peer_id}))
 
     @property
     def freed(self) -> set[str]:
@@ -107,13 +116,13 @@ class DraftStore:
         path = self.path.with_name(FREED_FILE)
         return set(read_text(path, "the freed keys").split()) if path.exists() else set()
 
-    def _forget(self, draft: BaseCharter, peers: set[str]) -> BaseCharter:
+    def _record_as_freed(self, draft: BaseCharter, peers: set[str]) -> BaseCharter:
         """Note these keys as freed, and return the draft without their entries."""
         write_atomic(self.path.with_name(FREED_FILE), "\n".join(sorted(self.freed | peers)).encode())
         return _without(draft, peers)
 
     def changing(self) -> AbstractContextManager[None]:
-        """Keep other processes from changing the draft while the context lasts. It may take milliseconds."""
+        """Keep other processes from changing the draft while the context lasts. Hold it only briefly."""
         return locked(self.path.parent)
 
     def files(self) -> dict[str, Path]:
@@ -129,15 +138,15 @@ class DraftStore:
         }
 
     def store_for(self, peer: PeerId, known: bytes = b"") -> "DraftStore":
-        """Return this draft, whoever asks; see `p2pfl.node.charter.protocol.DraftStores`."""
+        """Return this store. With this method, it is a `p2pfl.node.charter.protocol.DraftStores` of one draft."""
         del peer, known
         return self
 
     def file_for(self, name: str, peer: PeerId) -> Path | None:
-        """Return a file that the draft names, if `peer` may have it.
+        """Return a file that the draft names, if `peer` may download it; else None.
 
-        The initial model of `p2pfl charter next` is a trained one. The invitation is not enough for it: this member
-        must have signed the draft, with the key that asks.
+        Most files go to whoever asks. But after `p2pfl charter next`, the draft's initial model is the trained result
+        of the earlier charter. That goes only to a peer that is in the draft, and only once this member has signed it.
         """
         path = self.files().get(name)
         draft = self.read()
@@ -147,6 +156,7 @@ class DraftStore:
         return path
 
     def _has_signed(self, draft: BaseCharter) -> bool:
+        """Return whether the draft has this member's signature, and that is valid."""
         return self.owner in draft.signatures and self.owner not in member_faults(draft)
 
     @property
@@ -161,7 +171,11 @@ class DraftStore:
 
 
 def _without_freed(theirs: BaseCharter, freed: set[str], stored: BaseCharter, sender: PeerId) -> BaseCharter:
-    """Return another member's copy without the entries of `freed` keys, unless these have joined `stored` again."""
+    """Return another member's copy without the entries of `freed` keys, unless these have joined `stored` again.
+
+    Raises:
+        InvalidConfig: the copy has such an entry, and its sender is not in our draft, as if its own name was freed.
+    """
     removed = freed - set(stored.roster())
     if not removed & set(theirs.roster()):
         return theirs
@@ -171,13 +185,14 @@ def _without_freed(theirs: BaseCharter, freed: set[str], stored: BaseCharter, se
 
 
 def _without(draft: BaseCharter, peers: set[str]) -> BaseCharter:
+    """Return a draft without these peers' entries. Its content changes, so signatures and revealed salts go, too."""
     members = tuple(member for member in draft.members if member.peer_id not in peers)
     return draft.model_copy(update={"members": members, "signatures": {}, "salts": {}})
 
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Keep other processes and threads out of this context for a folder. It may take milliseconds."""
+    """Keep other processes and threads out of this context for a folder. Hold it only briefly."""
     try:
         descriptor = os.open(folder, os.O_RDONLY)
     except OSError as error:
@@ -190,12 +205,15 @@ def locked(folder: Path) -> Iterator[None]:
 
 
 def is_plain_name(name: str) -> bool:
-    """Return whether a draft's file lies beside it. Attack: a draft names `../identity.pem` as its initial model."""
+    """Return whether a draft may give one of its files this name: one in its own folder that p2pfl does not use.
+
+    Otherwise a hostile draft could name `../identity.pem` as its initial model, and so have our private key served.
+    """
     return Path(name).name == name and name not in ("", "..", CHARTER_FILE, INVITATION_FILE, FREED_FILE, LEAVING_FILE)
 
 
 def invited_step(draft: Path, folder: Path | str) -> str:
-    """Return how the member in `folder` brings a draft into force; empty if the draft did not come by invitation."""
+    """Return the command to suggest next to the member in `folder`; empty if the draft did not come by invitation."""
     if not (draft.parent / INVITATION_FILE).exists():
         return ""
     return f"p2pfl sign {quoted(folder)}, which waits until all have joined and signed"

@@ -1,6 +1,8 @@
-"""The lanes on which standing peers exchange entries: a `Transport` over connections that others own.
+"""Carries the entries of the ledger, the consortium's shared log of jobs, between running peers.
 
-A lane is a long-lived stream of messages to or from a member. Jobs have their own lanes on the same connections.
+A *lane* is a long-lived stream of messages to or from a member. A peer has one libp2p connection to each member, and
+running jobs use it too. So `LedgerLanes` only adds streams under its own protocol name, and leaves working connections
+open when it is done with them. `neighbors.py` uses it.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -26,13 +28,17 @@ class _LaneKey(NamedTuple):
 
 
 class LedgerLanes:
-    """See `p2pfl.node.network.transport.Transport`. `transport` must run."""
+    """A `p2pfl.node.network.transport.Transport` that opens the ledger's lanes on the connections of another one.
+
+    Args:
+        transport: owns the connections. The caller must keep it running while this object is used.
+    """
 
     def __init__(self, transport: Libp2pTransport) -> None:
         self._transport = transport
         self._lanes: dict[_LaneKey, MuxedDuplexStream] = {}
         self._declined: set[PeerId] = set()
-        """The members that were connected, and did not take the last lane that this peer tried to open."""
+        """The members that rejected our last attempt to open a lane, although they were connected."""
         self.identity = transport.identity
         self.connect = transport.connect
         self.is_connected = transport.is_connected
@@ -48,7 +54,7 @@ class LedgerLanes:
         return self._transport.bytes_out
 
     def without_ledger(self) -> set[PeerId]:
-        """Return the members that are connected, and whose programs do not know these lanes."""
+        """Return the members that are connected, but whose programs do not speak the ledger's protocol."""
         self._declined = set(filter(self.is_connected, self._declined))
         return self._declined
 
@@ -56,7 +62,7 @@ class LedgerLanes:
     async def run(
         self, listen: Sequence[str], on_lane: LaneHandler, on_refused: RefusalHandler
     ) -> AsyncIterator[Sequence[str]]:
-        """Accept lanes from now on."""
+        """Accept lanes from now on. The other transport listens and refuses connections, so this one does neither."""
         del on_refused
 
         async def accept(kind: LaneKind, lane: MuxedDuplexStream) -> None:
@@ -84,7 +90,7 @@ class LedgerLanes:
         return lane
 
     async def disconnect(self, peer: PeerId) -> None:
-        """End these lanes to a member. The connection also carries jobs."""
+        """Reset the ledger's lanes with a member. The connection stays open, because it also carries jobs."""
         for key in [key for key in self._lanes if key.peer == peer]:
             if (lane := self._lanes.pop(key, None)) is not None:
                 await lane.reset()

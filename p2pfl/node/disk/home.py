@@ -1,6 +1,10 @@
 """A member's folder: the settings in `peer.toml`, the private keys, the data sets, and where everything else is.
 
-`open_home` reads a folder, and `create_home` makes one. Which charter `peer.toml` names is decided in `next_charter`.
+`open_home` reads a folder, and `create_home` makes one. The *charter* is the contract that all members sign, and a
+*draft* is one that still lacks signatures. A *task* is the code that defines a training's model and loads its data.
+
+A data set is a table in `peer.toml` with three kinds of keys: `TABLE_KEYS` say where the data is, the fields of
+`DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the task.
 """
 
 import os
@@ -42,9 +46,9 @@ CONFIG_FILE = "peer.toml"
 TABLE_KEYS = ("path", "test_path", "reading")
 """The keys of a data set that p2pfl's own reader of tables takes."""
 NOISE_KEYS = ("person", "colluders")
-"""The limits that count only beside `epsilon`. Elsewhere they stay a task's own keys, as they were in release 0.2."""
+"""These keys are limits only in a data set with `epsilon`. In others they go to the task, as in release 0.2."""
 LIKE_A_LIMIT = 0.85
-"""How similar to a limit a key must be to count as a slip, by `difflib`: one wrong letter in seven."""
+"""From this similarity by `difflib` on, a key is taken for a misspelled limit: one wrong letter in seven."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +80,9 @@ class Dataset:
         return sorted(self.data.keys() - {*TABLE_KEYS})
 
     def verify_keys(self) -> None:
-        """Check that a job on its table reads every key: the operator may have meant another as a limit.
+        """Check that the data set has no keys for a task, before a job without a task reads its table.
+
+        Such a job would ignore these keys, although the operator may have meant one as a limit.
 
         Raises:
             InvalidConfig: the data set has a key that the job would ignore.
@@ -103,7 +109,7 @@ class Home:
         path: the folder.
         config: the settings of its `peer.toml`.
         file: the name of that file.
-        run: the run folder, once a peer has begun to run; None to look it up.
+        run: a fixed value for `run_path`, as a running peer sets it; None to derive that from the charter.
     """
 
     path: Path
@@ -122,8 +128,8 @@ class Home:
         if self.run is not None:
             return self.run
         base = self.path / self.config.run
-        if owner_of(base):  # a peer has run there, perhaps under an earlier charter
-            with suppress(InvalidConfig):  # whoever opens the charter reports it
+        if owner_of(base):  # A peer has run there. If that was under another charter, this one gets another folder.
+            with suppress(InvalidConfig):  # A faulty charter is reported by the code that needs its content.
                 return run_folder(base, load_any_charter(self.charter_path))
         return base
 
@@ -144,7 +150,7 @@ class Home:
         return self._with_absolute_paths(self.config.data)
 
     def dataset_names(self) -> list[str]:
-        """Return the names of the data sets, the usual one first."""
+        """Return the names of the data sets, the default one first."""
         names = [*self.config.datasets]
         if self.config.data or not names:
             names.insert(0, DEFAULT_DATASET)
@@ -163,8 +169,7 @@ class Home:
             raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
         table = datasets.get(name, {})
         values = {**self.config.data, **table} if name == DEFAULT_DATASET else dict(table)
-        keys = [key for key in DatasetLimits.model_fields if "epsilon" in values or key not in NOISE_KEYS]
-        limits = {key: values.pop(key) for key in keys if key in values}
+        limits = _pop_limits(values)
         checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
         if slip := next(_misspelled_limits(table), None):
             key, limit = slip
@@ -249,14 +254,22 @@ class Home:
         return cache(lambda: ask_passphrase(file, self.identity_path))
 
 
+def _pop_limits(values: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keys that are limits from a data set's values, and return them."""
+    keys = list(DatasetLimits.model_fields)
+    if "epsilon" not in values:
+        keys = [key for key in keys if key not in NOISE_KEYS]
+    return {key: values.pop(key) for key in keys if key in values}
+
+
 def _misspelled_limits(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield each key of a data set that was meant as a limit, with that limit. Other keys may be a task's own."""
+    """Yield (key, limit) for each key of a data set that looks like a limit, but would have no effect."""
     limits = DatasetLimits.model_fields.keys() - {*NOISE_KEYS}
     for key in sorted(table.keys() - limits):
-        for limit in get_close_matches(key.strip().lower(), limits, 1, LIKE_A_LIMIT):
+        for limit in get_close_matches(key.strip().lower(), limits, n=1, cutoff=LIKE_A_LIMIT):
             yield key, limit
         is_table_of_limits = key.lower() in ("limits", "limit", "privacy") and isinstance(table[key], Mapping)
-        if is_table_of_limits:  # limits count only directly in the data set
+        if is_table_of_limits:  # Limits in a nested table have no effect.
             yield from ((f"{key}.{limit}", limit) for limit in limits if limit in table[key])
 
 
@@ -318,7 +331,8 @@ def change_settings(home: Home, changes: Mapping[str, Any]) -> Home:
             document[key] = value
     text = tomlkit.dumps(document)
     config = with_multiaddresses(validate(PeerConfig, parse_toml(text, str(path)), str(path)), str(path))
-    write_atomic(path, text.encode(), path.stat().st_mode & 0o777)  # its URLs for notices may be secret
+    permissions = path.stat().st_mode & 0o777  # They are kept, since the file may have secret URLs for notices.
+    write_atomic(path, text.encode(), permissions)
     return replace(home, config=config)
 
 
@@ -326,13 +340,6 @@ def render_config(config: PeerConfig) -> str:
     """Return the text of a `peer.toml`, with a comment on the settings that need one."""
     document = tomlkit.document()
     document.add(tomlkit.comment("What this peer keeps for itself; paths are relative to this folder."))
-    values = config.model_dump(mode="json")
-    if "page" not in config.model_fields_set:
-        del values["page"]  # releases before 0.3 refuse files with this table
-    for key in ("notices", "retention"):  # earlier releases refuse files with these tables
-        values[key] = getattr(config, key).model_dump(mode="json", exclude_defaults=True)
-        if not values[key]:
-            del values[key]
     notes = {
         "listen": "where this peer listens",
         "announce": "where the others reach it; `p2pfl charter join` puts these into the charter",
@@ -344,11 +351,20 @@ def render_config(config: PeerConfig) -> str:
         "logging": "level is off, error, warning, info or debug; no file: stderr",
         "metrics": "port 0: nothing listens",
     }
-    for key, value in values.items():
-        if key in ("next", "contact", "cores", "datasets", "approve") and not value:
-            continue  # releases before it refuse files with this key
+    for key, value in _values_to_write(config).items():
         item = tomlkit.item(value)
         if key in notes:
             item.comment(notes[key])
         document.add(key, item)
     return tomlkit.dumps(document)
+
+
+def _values_to_write(config: PeerConfig) -> dict[str, Any]:
+    """Return the settings without the newer ones that are not in use, since older releases refuse unknown keys."""
+    values = config.model_dump(mode="json")
+    if "page" not in config.model_fields_set:
+        del values["page"]
+    for key in ("notices", "retention"):
+        values[key] = getattr(config, key).model_dump(mode="json", exclude_defaults=True)
+    omitted_if_empty = ("notices", "retention", "next", "contact", "cores", "datasets", "approve")
+    return {key: value for key, value in values.items() if value or key not in omitted_if_empty}

@@ -1,7 +1,8 @@
-"""A member that has missed the end of a training fetches its result from the others.
+"""Lets a member that has missed the end of a training fetch the final model from the others.
 
-Each member *names* its last average by its rounds and its hash (a `Start`). The result is the average that so many name
-that an honest one is among them. `offer_result` is the side of those who have it, `take_result` the other.
+The members that have the model run `offer_result`, and the one that lacks it runs `take_result`. That asks each member
+which average it ended with. The answer is a `Start`: the number of rounds, and the hash of the average's file. A member
+may lie, so an average is accepted only if more members report it than can be colluding; see `named_by_enough`.
 """
 
 from collections.abc import Callable
@@ -31,7 +32,7 @@ RECEIVED_FILE = "received.safetensors"
 async def offer_result(
     home: Home, charter: Charter, identity: Identity, wait: float, tell: Callable[[str], None]
 ) -> None:
-    """Answer members who ask for the result, for `wait` seconds. `tell` is called with each who has fetched it."""
+    """Answer members who ask for the result, for `wait` seconds. `tell` gets a line for each download."""
     transport = transport_under(home, charter, identity)
     server = DraftServer(None, Averages(home, charter), charter)
     reported: set[PeerId] = set()
@@ -48,56 +49,79 @@ async def offer_result(
 
 
 async def take_result(home: Home, charter: Charter, identity: Identity, wait: float) -> tuple[Start, list[str]]:
-    """Ask the others for `wait` seconds, and save the result as this member's model.
+    """Ask the others for up to `wait` seconds, and save the result as this member's model.
 
     Returns:
-        The result, and who has named it. If none was received, `NO_AVERAGE`, and who has named any average.
+        The result, and the names of the members that report it. If none was received, `NO_AVERAGE`, and the names of
+        those that report any average.
 
     Raises:
         P2pflError: a file cannot be written, or the network cannot be used at all.
     """
-    others = {PeerId(member.peer_id): member for member in charter.members if member.peer_id != identity.peer_id}
-    transport = transport_under(home, charter, identity)
-    until = trio.current_time() + wait
-    answers: dict[PeerId, Start] = {}
-    received = home.run_path / RECEIVED_FILE
-    initial = home.charter_path.parent / charter.model.file
+    fetcher = _Fetcher(home, charter, identity)
+    result = await fetcher.fetch(wait)
+    reports = {fetcher.others[peer].name: start for peer, start in fetcher.answers.items()}
+    if result is None:
+        return NO_AVERAGE, sorted(name for name, start in reports.items() if start != NO_AVERAGE)
+    names = sorted(name for name, start in reports.items() if start == result)
+    _finish_run(home, charter, result.rounds, names)
+    return result, names
 
-    async def ask(peer: PeerId) -> None:
-        with suppress(RemoteError, TransportError):  # it does not run
-            async with stream_to(transport, others[peer]) as stream:
-                answers[peer] = await fetch_result(stream)
 
-    async def receive(chosen: Start) -> bool:
-        """Fetch an average from one of the members who name it; return whether one has sent it."""
-        largest = initial.stat().st_size + PROOF_BYTES
-        for peer in [peer for peer, start in answers.items() if start == chosen]:
-            with suppress(RemoteError, TransportError, InvalidConfig):  # another one has it too
-                async with stream_to(transport, others[peer]) as stream:
-                    await fetch_file(stream, AVERAGE_FILE, received, chosen.sha256, largest)
+class _Fetcher:
+    """Asks the other members for their last average, and downloads the one that enough of them report.
+
+    Attributes:
+        others: all members but this one.
+        answers: the average that each has reported so far.
+    """
+
+    def __init__(self, home: Home, charter: Charter, identity: Identity) -> None:
+        self.others = {PeerId(each.peer_id): each for each in charter.members if each.peer_id != identity.peer_id}
+        self.answers: dict[PeerId, Start] = {}
+        self._charter = charter
+        self._transport = transport_under(home, charter, identity)
+        self._run_path = home.run_path
+        self._initial_model = home.charter_path.parent / charter.model.file
+
+    async def fetch(self, wait: float) -> Start | None:
+        """Download the result into `RECEIVED_FILE`, and return it; None if that has not succeeded in `wait` seconds."""
+        until = trio.current_time() + wait
+        make_folder(self._run_path)
+        async with self._transport.run((), ignore_lane, ignore_refusal):  # It only dials, and listens nowhere.
+            while True:
+                async with trio.open_nursery() as nursery:
+                    for peer in self.others:
+                        nursery.start_soon(self._ask, peer)
+                chosen = named_by_enough(self._charter, NO_AVERAGE, self.answers)
+                if chosen != NO_AVERAGE and await self._download(chosen):
+                    return chosen
+                if trio.current_time() >= until:
+                    return None
+                await trio.sleep(RETRY)
+
+    async def _ask(self, peer: PeerId) -> None:
+        with suppress(RemoteError, TransportError):  # That member may be offline.
+            async with stream_to(self._transport, self.others[peer]) as stream:
+                self.answers[peer] = await fetch_result(stream)
+
+    async def _download(self, chosen: Start) -> bool:
+        """Fetch an average from one of the members that report it; return whether one has sent it."""
+        max_bytes = self._initial_model.stat().st_size + PROOF_BYTES
+        sources = [peer for peer, start in self.answers.items() if start == chosen]
+        for peer in sources:
+            with suppress(RemoteError, TransportError, InvalidConfig):  # Then try the next one.
+                async with stream_to(self._transport, self.others[peer]) as stream:
+                    await fetch_file(stream, AVERAGE_FILE, self._run_path / RECEIVED_FILE, chosen.sha256, max_bytes)
                 return True
         return False
 
-    make_folder(home.run_path)
-    async with transport.run((), ignore_lane, ignore_refusal):
-        while True:
-            async with trio.open_nursery() as nursery:
-                for peer in others:
-                    nursery.start_soon(ask, peer)
-            chosen = named_by_enough(charter, NO_AVERAGE, answers)
-            is_received = chosen != NO_AVERAGE and await receive(chosen)
-            if is_received or trio.current_time() >= until:
-                break
-            await trio.sleep(RETRY)
-    if not is_received:
-        return NO_AVERAGE, sorted(others[peer].name for peer, start in answers.items() if start != NO_AVERAGE)
-    names = sorted(others[peer].name for peer, start in answers.items() if start == chosen)
-    _finish_run(home, charter, chosen.rounds, names)
-    return chosen, names
-
 
 def _finish_run(home: Home, charter: Charter, rounds: int, names: list[str]) -> None:
-    """Leave the run folder as if the peer had ended with the average in `RECEIVED_FILE`, which `names` name."""
+    """Leave the run folder as if this peer had finished the training with the average in `RECEIVED_FILE`.
+
+    `names` are the members that reported that average, for a note in the trace.
+    """
     run = home.run_path
     initial = home.charter_path.parent / charter.model.file
     # The tensors that are never averaged come from this member's latest model.
@@ -105,9 +129,9 @@ def _finish_run(home: Home, charter: Charter, rounds: int, names: list[str]) -> 
     about = {"charter": charter.hash().hex(), "member": home.config.name, "rounds": str(rounds)}
     write_over(latest_model, run / RECEIVED_FILE, run / MODEL_FILE, about)
     (run / RECEIVED_FILE).replace(run / AVERAGE_FILE)
-    trace = TraceWriter(run / TRACE_FILE, lambda: (0, 0), home.config.logging.trace_bytes)
+    trace = TraceWriter(run / TRACE_FILE, traffic=lambda: (0, 0), max_bytes=home.config.logging.trace_bytes)
     trace.write(Note(f"fetched the result that {', '.join(names)} name"))
     trace.write(PeerFinished("done", rounds, agreed=True, reason=FETCHED))
     trace.close()
-    (run / STATUS_FILE).unlink(missing_ok=True)  # of a peer that came too late
+    (run / STATUS_FILE).unlink(missing_ok=True)  # A peer that came too late for the training may have left one.
     write_atomic(run / FINISHED_FILE, f"{about['charter']}\n".encode())
