@@ -20,9 +20,11 @@ from p2pfl.simulation.standard import Case, standard_network
 BEGIN = 3.0
 """Virtual seconds until the first peers leave. All have links by then."""
 PEERS, GROUP, AWAY, ROUNDS = 24, 8, 7, 70
-"""Seven of 24 peers are 29 %. There are enough rounds for the peers that return last."""
+"""The number of peers, the size of a group, how many peers are away (29 %), and the number of rounds with training.
+The rounds outlast the absences, so that the peers that return last still take part in some."""
 SECONDS = 6.0
-"""Virtual seconds for each round until all peers are back. With peers away, a round takes 9 seconds, else one."""
+"""The absences go on for `SECONDS` times the number of rounds, in virtual seconds. A round takes about 9 seconds while
+peers are away, and one second afterwards."""
 MEAN_AWAY = 10.0
 """The mean time for which a peer is away, in virtual seconds: some rounds."""
 
@@ -42,7 +44,7 @@ def absences(seed: int, peers: int, away: int, seconds: float, mean: float) -> S
     end = BEGIN + seconds
     here = list(range(peers))
     crashes: list[Crash] = []
-    back: list[tuple[float, int]] = []  # a heap of the peers that are away: (when it returns, its place)
+    back: list[tuple[float, int]] = []  # a heap of the peers that are away: (time of return, peer's index)
 
     def leave(at: float) -> None:
         place = here.pop(draw.randrange(len(here)))
@@ -52,9 +54,9 @@ def absences(seed: int, peers: int, away: int, seconds: float, mean: float) -> S
 
     for _ in range(away):
         leave(BEGIN)
-    while back[0][0] < end:  # until the next return is at the end
+    while back[0][0] < end:  # back[0][0] is the time of the next return.
         at, place = heapq.heappop(back)
-        leave(at)
+        leave(at)  # Another peer leaves at the moment at which this one returns.
         here.append(place)
     return Schedule(tuple(crashes))
 
@@ -84,7 +86,7 @@ def absence_network(seed: int, *, lasting: bool, rounds: int = ROUNDS, log: bool
 
 @dataclass(frozen=True)
 class Story:
-    """How a run went, for the peers that are not lost for good.
+    """The summary of a run. It covers all peers except those that have crashed and never return.
 
     Attributes:
         ended: how often each outcome occurred, over all of these peers and their rounds with training.
@@ -109,24 +111,25 @@ class Story:
 
 def story(network: Network) -> Story:
     """Return how a run went that has ended."""
-    left = [peer for peer in network.peers if not peer.gone]
-    are_absences_lasting = len(left) < len(network.peers)
+    remaining = [peer for peer in network.peers if not peer.gone]
+    are_absences_lasting = len(remaining) < len(network.peers)
     until = network.now if are_absences_lasting else network.faults.healed_at
     ended: Counter[str] = Counter()
     passed = 0
     adopted = []  # for each peer, how many averages
-    for peer in left:
+    for peer in remaining:
         records = _records(peer)
         outcomes = [record.outcome for _, record in records]
         ended.update(outcomes)
+        # These are the outcomes with which a peer adopts an average.
         adopted.append(sum(outcome in ("full", "late", "partial") for outcome in outcomes))
         passed = max([passed, *(record.round + 1 for at, record in records if at <= until)])
     return Story(
         ended=ended,
         passed=passed,
         fewest=min(adopted),
-        models=len({peer.last_model.tobytes() for peer in left}),
-        waiting=sum(not peer.finished for peer in left),
+        models=len({peer.last_model.tobytes() for peer in remaining}),
+        waiting=sum(not peer.finished for peer in remaining),
         seconds=network.now,
     )
 

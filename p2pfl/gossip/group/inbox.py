@@ -7,6 +7,15 @@ and its `claim` is the latest round that it has said to be in. Members send thre
 * *payloads*, chunks of vectors. Each is offered first, and refused before memory is allocated if it is not wanted;
 * *proofs*, lists of statements that show a lie, or that a group has released an average.
 
+A member that lacks something sends `Have`, which lists the statements that it has, or `Want`, which asks for a payload
+or a proof. Besides the session, three parts of the shared `GroupState` get what arrives:
+
+* `catch_up` fetches the latest average after this peer has missed rounds (`Part.AVERAGE`);
+* `median` collects the averages that all groups announce, to combine them (`Part.ANNOUNCED`);
+* `ending` handles the *common* rounds after training, in which all members get the same average. Its `holders` record
+  who has shown that it has this average.
+
+Against flooding, each member has a rate limit, its *budget*. `Members.may_send` charges it, or says that it is used up.
 A comment that begins with the name of an attack says what the check below it prevents.
 """
 
@@ -75,7 +84,7 @@ class Inbox:
             return self._state.drop_sender(place, error)
 
     def remind(self, place: int) -> list[Effect]:
-        """Show a member its latest statement: if its disk was restored from an old copy, it must not sign again."""
+        """Send a member its own latest statement, in case its disk has lost it; see `_on_own_statement`."""
         return [self._send_statement(place, self._latest_statements[place])] if place in self._latest_statements else []
 
     def replay(self, now: Seconds) -> list[Effect]:
@@ -167,14 +176,21 @@ class Inbox:
         return self._pass_on(session, statement)
 
     def _pass_on(self, session: Session, statement: Statement) -> list[Effect]:
-        """As a star's center, send a leaf's statement to the leaves that have no link with it."""
+        """Forward a statement if this peer is the center of a star: a group that consists of it and its neighbors.
+
+        The statement goes to the members of the group that have no link with its signer.
+        """
         if session.terms.center != self._plan.me:
             return []
         have_it = (self._plan.me, statement.signer, *self._plan.neighbors_of(statement.signer))
         return [self._send_statement(who, statement) for who in session.terms.group if who not in have_it]
 
     def _on_own_statement(self, statement: Statement) -> None:
-        """Take part in no round that this peer has signed a statement of in an earlier run, if its disk lost that."""
+        """Handle a statement of this peer that another member sends back.
+
+        If this peer does not remember it, then it signed it before its disk was lost or restored. To sign again in that
+        round could contradict it, which would count as a lie. So this peer skips all rounds up to that one.
+        """
         round = statement.content.round
         if round < self._state.round or (self._state.session is not None and self._state.session.holds(statement)):
             return
@@ -212,7 +228,8 @@ class Inbox:
 
     def _longest_payload(self) -> int:
         """Return the bytes of a whole average, with a header for each of its chunks."""
-        # An average has 4 bytes for each value. That of changes is sent with its base, and has 2 more.
+        # An average has 4 bytes for each value. If members sum only their changes to a model, the average is sent
+        # together with that model, which makes 6.
         has_changes = self._state.masks is not None and self._state.masks.change_clip is not None
         bytes_per_value = 6 if has_changes else 4
         return bytes_per_value * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP

@@ -1,5 +1,8 @@
 """The overlay of a consortium: which members are neighbors. Nodes are 0 to n-1, in the order of the charter's roster.
 
+The *charter* is the members' signed agreement, and its *roster* lists them. All builders take the number of nodes and a
+seed, so that they fit into `TOPOLOGIES`; only the random one uses the seed.
+
 All links are bidirectional. A graph that is not connected is refused. The first line of each builder's docstring is
 what `p2pfl topology` prints.
 """
@@ -166,10 +169,13 @@ def diameter(graph: nx.Graph) -> int:
 
 
 def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[int, ...], tuple[int, ...]]]:
-    """Return the gaps that dead nodes leave beside `me`: for each gap its dead nodes, and the living ones around it.
+    """Return the gaps that dead nodes leave beside the node `me`, each as a pair: its dead nodes, and its rim.
 
-    A gap is a connected component of the dead nodes that contains a neighbor of `me`. If the living nodes around each
-    gap are joined, all living nodes stay connected: a path that leads through a gap enters and leaves it over its rim.
+    A *gap* is a connected component of the dead nodes that contains a neighbor of `me`. Its *rim* are the living nodes
+    that have a link into it. In the path 0-1-2-3 with 1 and 2 dead, node 0 has the one gap ((1, 2), (0, 3)).
+
+    Peers use this to repair the overlay. If the nodes of each rim are joined, all living nodes stay connected, because
+    a path through a gap enters and leaves it over its rim.
     """
     pieces = []
     for part in nx.connected_components(graph.subgraph(dead)):
@@ -180,9 +186,10 @@ def gaps(graph: nx.Graph, me: int, dead: Collection[int]) -> list[tuple[tuple[in
 
 
 def around(rim: tuple[int, ...], me: int) -> list[int]:
-    """Return the other nodes of a ring, those closest to `me` first."""
+    """Return the other nodes of a gap's rim, those closest to `me` first. The rim counts as a circle in its order."""
     place = rim.index(me)
     size = len(rim)
+    # The distance of a node is the number of steps to it along the circle, in the shorter direction.
     return sorted(
         set(rim) - {me}, key=lambda node: min((rim.index(node) - place) % size, (place - rim.index(node)) % size)
     )

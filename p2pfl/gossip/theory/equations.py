@@ -1,5 +1,9 @@
 """The equations that colluders can combine, and the sets of colluders that can matter. `leakage.py` searches these.
 
+*Colluders* are peers that pool what they see, to compute an honest peer's update. Peers are numbered from 0. A `Sum` is
+a weighted sum of updates together with its *readers*, the peers that learn it; if `readers` is None, the sum is
+published to all.
+
 Each sum that a colluder reads is one linear equation in the peers' updates: a *row* of weights. Two things keep the
 number of sets small. A further colluder helps only if its rows share a summand with those of the others. And of
 *twins*, peers whose swap changes no sum, only the number among the colluders matters.
@@ -30,6 +34,7 @@ class Equations:
     """
 
     def __init__(self, sums: Sequence[Sum]) -> None:
+        # Sums with equal weights become one, with the readers of all. It is published if any of them is.
         merged: dict[tuple[tuple[int, Fraction], ...], frozenset[int] | None] = {}
         for each in sums:
             before = merged.get(each.weights, frozenset())
@@ -100,17 +105,17 @@ class Equations:
         Being twins is transitive, so it suffices to compare each peer with the first of a class.
         """
         rows = [tuple(row.items()) for row in self._rows]
-        table = {row: each.readers for row, each in zip(rows, self.sums, strict=True)}
-        touching: dict[int, set[_FrozenRow]] = {peer: set() for peer in self.peers}
-        for row, readers in table.items():
+        readers_of_row = {row: each.readers for row, each in zip(rows, self.sums, strict=True)}
+        rows_of_peer: dict[int, set[_FrozenRow]] = {peer: set() for peer in self.peers}  # as summand or reader
+        for row, readers in readers_of_row.items():
             for peer in {peer for peer, _ in row} | (readers or frozenset()):
-                touching[peer].add(row)
-        classes: dict[int, list[list[int]]] = {}  # by how many rows they touch, which is the same for twins
+                rows_of_peer[peer].add(row)
+        classes: dict[int, list[list[int]]] = {}  # by their members' number of rows, which is the same for twins
         twins: dict[int, list[int]] = {}
         for peer in self.peers:
-            alike = classes.setdefault(len(touching[peer]), [])
+            alike = classes.setdefault(len(rows_of_peer[peer]), [])
             for group in alike:
-                if _swappable(group[0], peer, touching[peer] | touching[group[0]], table):
+                if _swappable(group[0], peer, rows_of_peer[peer] | rows_of_peer[group[0]], readers_of_row):
                     group.append(peer)
                     twins[peer] = group
                     break
@@ -124,30 +129,38 @@ class Equations:
 
         Rows are also connected through published sums.
         """
-        # Peers that published sums connect form one part. Each peer touches its own part and those of the sums that it
-        # reads. Two classes reach each other if they touch the same part.
-        joined = nx.Graph()
-        joined.add_nodes_from(self.peers)
+        # Peers that are summands of the same published sum, directly or through others, form a component.
+        graph = nx.Graph()
+        graph.add_nodes_from(self.peers)
         for number in self._public:
-            nx.add_path(joined, list(self._rows[number]))
-        part = {peer: number for number, component in enumerate(nx.connected_components(joined)) for peer in component}
-        touched = {peer: {part[peer]} for peer in self.peers}
+            nx.add_path(graph, list(self._rows[number]))
+        component_of = {peer: index for index, peers in enumerate(nx.connected_components(graph)) for peer in peers}
+
+        # A peer has information on its own component, and on those of the summands in the sums that it reads.
+        seen_by = {peer: {component_of[peer]} for peer in self.peers}
         for peer, numbers in self._read_by.items():
-            touched[peer].update(part[summand] for number in numbers for summand in self._rows[number])
-        touching: dict[int, set[int]] = {}
-        for peer, parts in touched.items():
-            for each_part in parts:
-                touching.setdefault(each_part, set()).add(self._class_of[peer])
+            seen_by[peer].update(component_of[summand] for number in numbers for summand in self._rows[number])
+
+        classes_that_see: dict[int, set[int]] = {}  # by component
+        for peer, components in seen_by.items():
+            for component in components:
+                classes_that_see.setdefault(component, set()).add(self._class_of[peer])
+
+        # Two classes reach each other if they have information on the same component.
         reach: dict[int, set[int]] = {name: set() for name in self._class_of.values()}
-        for peer, parts in touched.items():
-            reach[self._class_of[peer]].update(*(touching[each_part] for each_part in parts))
+        for peer, components in seen_by.items():
+            reach[self._class_of[peer]].update(*(classes_that_see[component] for component in components))
         return reach
 
 
 def _swappable(
     one: int, other: int, rows: Iterable[_FrozenRow], table: Mapping[_FrozenRow, frozenset[int] | None]
 ) -> bool:
-    """Return whether swapping two peers maps the given rows to rows of the table with equally swapped readers."""
+    """Return whether swapping two peers changes none of these sums.
+
+    `table` has the readers of every row. With the two peers swapped, each of `rows` must again be in the table, and
+    have the swapped readers.
+    """
     swap = {one: other, other: one}
     for row in rows:
         swapped = tuple(sorted((swap.get(peer, peer), value) for peer, value in row))
@@ -161,7 +174,8 @@ def _swappable(
 def colluder_sets(equations: Equations, max_colluders: int, sets: int) -> Iterator[list[frozenset[int]] | None]:
     """Yield lists of the sets of 0, 1, ... up to `max_colluders` colluders that can matter.
 
-    If there are more than `sets` in total, the last element is None.
+    `sets` limits the total number of sets. If the next list would exceed it, this yields None and ends, which tells the
+    caller that the search is incomplete.
     """
     level = {frozenset[int]()}
     left = sets

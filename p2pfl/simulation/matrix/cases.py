@@ -1,6 +1,11 @@
 """The cases of the fault matrix: which members fail, at which stage of a round, and how.
 
-A case is determined by its seed and the size of the group.
+The matrix tests one group of simulated peers, which compute a masked sum of their vectors in each round. First a leader
+*enrolls* the members that have sent an *advert*; this begins a *session*, one attempt at the sum. The members upload
+chunks of their vectors, and vote on a leader's *proposal* of whose uploads count. docs/design/protocol.md has the rest.
+
+A case is a `Plan`, and is determined by its seed and the size of the group. It has one of three kinds of trouble:
+`Strike`s, which are faults at a stage; a `Kill`, which is a crash at an exact step; or a member that lies.
 """
 
 from dataclasses import dataclass
@@ -66,7 +71,7 @@ LAST_WORDS = ("Advert", "Deal", "Ready", "Commitments", "Vote", "Reveal", "Resul
 TO_ONE = frozenset({"products"})
 """Lies that are told to one member."""
 DISPUTING = frozenset({"fewer", "dodge", "deny", "hoard", "starve", "abandon"})
-"""Lies after which an acknowledgement lacks the upload of a living member."""
+"""Lies after which two living members disagree on whether the upload of one has reached the other."""
 LIARS_ROLES = ("enroller", "proposer", "last", "deputy", "charge")
 """Which member lies while another one dies. deputy: the deputy for the dead member's chunk. charge: the member whose
 deputy the dead one is. The others are those of `ROLES`."""
@@ -162,10 +167,11 @@ class Plan:
 
 
 _COMBINATIONS = [*((stage,) for stage in STAGES), *combinations_with_replacement(STAGES, 2)]
+"""The stages at which a case strikes: each single stage, and each pair of stages."""
 
 
 def deceived_count(lie: str, members: int) -> int:
-    """Return how many members `Lie.against` names for a lie: half, one, or none, which stands for all."""
+    """Return to how many members a lie is told: half of them, or one. 0 stands for all, as in `Lie.against`."""
     if lie in TO_HALF:
         return members // 2
     return 1 if lie in TO_ONE else 0
@@ -189,7 +195,7 @@ def draw_plan(seed: int, members: int) -> Plan:
                 draw.choice(roles),
                 draw.randrange(members),
                 fate,
-                draw.choice((0.0, 0.0, draw.expovariate(10.0))),
+                draw.choice((0.0, 0.0, draw.expovariate(10.0))),  # the delay; next, the seconds
                 draw.uniform(0.1, MAX_LATE) if fate == "slow" else draw.choice((0.3, 3.0, 15.0)),
                 silent=draw.random() < 0.3,
             )

@@ -1,5 +1,10 @@
 """Checks that a case of the fault matrix went as the protocol promises.
 
+A case runs one simulated group in which chosen members fail or lie (`cases.py`), and a `Witness` records the run.
+Members are named by their place in the group. In each round they try to sum their updates in a session. The vector is
+cut into one chunk for each member: that member, the chunk's aggregator, sums it, and the next member is its deputy, who
+checks or replaces that sum. A member's base is its model after a round.
+
 The survivors of a session are the members whose updates are in its sum, and a certificate is enough votes for them.
 Victims are the members that a fault has hit. The other honest members are spared, and most promises are about them.
 
@@ -37,7 +42,7 @@ from p2pfl.simulation.standard import Case, plans_of
 PATIENCE = 400.0
 """Virtual seconds within which a case has to end."""
 FEW_WAIT = 60.0
-"""The same if too few members are left to go on: there is nothing to wait for."""
+"""The shorter time for which a case runs if too few members are left to go on, so that it cannot end."""
 
 
 @dataclass(frozen=True)
@@ -151,7 +156,7 @@ class Judge:
         """Return the members whose failure or lie may cost a chunk."""
         # The deputy of a dead aggregator may be too late, and nobody replaces a signed result that is wrong.
         causes = {members[chunk]}
-        # Who contradicts an aggregator is its deputy, whose sum of the chunk does not count either.
+        # With these lies, the deputy contradicts the aggregator. Then neither's sum of the chunk counts.
         if self.plan.lie in ("accuse", "rival", "deny", "frame"):
             causes.add(members[(chunk + 1) % len(members)])
         if self.plan.lie == "starve":
@@ -159,9 +164,10 @@ class Judge:
         return causes
 
     def _is_unprovable(self, survivors: tuple[int, ...]) -> bool:
-        """Return whether two survivors do not help with the check, so that right sums may not count.
+        """Return whether the group may be unable to check the sums of chunks, and so may discard right ones.
 
-        A result can be compared with the uploads if one of them is missing. The second is a liar's, or a dead member's.
+        The check needs the help of all survivors but one. It can fail if one survivor is dead and a liar hinders the
+        check, or if two are dead and the protection level checks every sum.
         """
         dead = sum(victim.place in survivors for victim in self.victims)
         is_hindered = dead > 0 and self.plan.lie in HINDERING
@@ -217,8 +223,8 @@ class Judge:
         # Each combination of how far the victims may have got allows some outcomes.
         for levels in product(*(self._levels(session, victim) for victim in self.victims)):
             lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
-            facts = members, survivors, self.min_survivors, self.plan.members, lost
-            outcomes |= outcomes_beside_liar(*facts, min(liars)) if liars else possible_outcomes(*facts)
+            situation = members, survivors, self.min_survivors, self.plan.members, lost
+            outcomes |= outcomes_beside_liar(*situation, min(liars)) if liars else possible_outcomes(*situation)
         return outcomes
 
     def weak(self) -> set[str]:
@@ -232,7 +238,11 @@ class Judge:
         return any(each.round == self.plan.round and each.attempt > 0 for each in self.witness.enrollments.values())
 
     def _levels(self, session: bytes, victim: Victim) -> list[int | None]:
-        """Return how many of LEVELS a victim may have reached for the others; None: it may not be lost to them."""
+        """Return each level at which the other members may have lost a victim.
+
+        A level is the number of the statements in `LEVELS` that had arrived from it. The list also has None if the
+        victim is not dead, since the others may then not lose it at all.
+        """
         lowest = self.witness.level(session, victim.place, self.spared, victim.at)
         if victim.strike.fate != "killed":
             return [*range(lowest, len(LEVELS) + 1), None]
@@ -250,7 +260,7 @@ class Judge:
             if not reason.startswith(stage):
                 raise InvariantViolated(f"{self._name(place)}: {reason}, though it was lost in {stage}")
         wrongly_absent = set(self._places(record.absent)) & set(self.spared)
-        # Beside a missing acknowledgement, one of two members that contradict each other is left out.
+        # If a liar disputes an upload and another member fails too, the group may leave out the honest disputant.
         allowed = 1 if self.victims and self.plan.lie in DISPUTING else 0
         if len(wrongly_absent) > allowed and self.plan.lie not in TO_HALF and not self._enrolled_twice():
             raise InvariantViolated(f"{self._name(place)}: {sorted(wrongly_absent)} absent, though they did not fail")

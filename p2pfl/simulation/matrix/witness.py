@@ -1,5 +1,9 @@
 """Records what peers said, heard and wrote to disk in a case of the fault matrix.
 
+A case runs one simulated group in which chosen members fail or lie (`cases.py`). The simulator calls `Witness.see` at
+each step of a peer, and `judge.py` checks the record afterwards. Members are named by their *place* in the group. A
+*statement* is a signed message, and a member's *base* is its model after a round.
+
 Except for the vectors that peers contribute, which masks hide, it does not look into the memory of any machine.
 A *session* is one attempt of the group to make a sum, and its *enrollment* names its members. They vote on the
 *survivors*, whose updates are in the sum.
@@ -93,7 +97,11 @@ class Witness:
         return sets[0] if sets else None
 
     def level(self, session: bytes, who: int, by: Iterable[int], until: float) -> int:
-        """Return how many of LEVELS a member had reached in a session, as far as the receivers `by` knew at `until`."""
+        """Return how far the member `who` had got in a session, as far as the members `by` knew at the time `until`.
+
+        `LEVELS` lists the statements that a member sends one after another. The result is the number, from 1, of the
+        last one that any of `by` had received; 0 for none. After a second vote, the last level needs a second reveal.
+        """
         others = set(by)
         for level in range(len(LEVELS), 0, -1):
             needs_second_reveal = level == len(LEVELS) and self.certificate(session, is_second=True) is not None
