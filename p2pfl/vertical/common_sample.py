@@ -1,4 +1,13 @@
-"""After matching, all members agree on the `Sample` of the common ids, and check that it suffices for a model."""
+"""After matching, all members agree on the `Sample` of the common ids, and check that it suffices for a model.
+
+In a vertical job, members have different columns about the same people. The *label holder* has the target, and the
+others are *partners*. Matching has found the ids that all of them have. Here each of these ids gets a `Role`, such as
+training or held out, and each member selects its rows for them from its table, `People`. One person may have several
+ids, such as one for each month, and the limits count persons.
+
+Each member runs `agree_on_sample` as a `Script`: a generator that yields what it sends, receives and computes.
+`computed(f, ...)` is the step that calls a slow function.
+"""
 
 from collections.abc import Iterable
 from typing import Annotated, NamedTuple
@@ -21,7 +30,9 @@ PEOPLE_FOR_A_COLUMN = 5
 """The fewest common people for each column of a partner. With about as many columns as people, its inputs can fit any
 labels, and its scores tell more about single rows. A cautious choice."""
 TWIN_SHARE = 0.5
-"""If this share of the held-out rows has an equal row in training, beyond what chance gives, a note says so. With two
+"""A *twin* of a held-out row is an equal row in training. Twins make a model's metrics look too good.
+
+If this share of the held-out rows has a twin, beyond what chance gives, a note says so. With two
 equal rows for each person it is 0.8."""
 _HASH_FACTOR = np.uint64(0x9E3779B97F4A7C15)
 """Any large odd number spreads rows over 64 bits."""
@@ -88,7 +99,11 @@ def _exchange_column_counts(side: Side, people: People) -> Script[dict[str, int]
 
 
 def _agree_on_roles(side: Side, people: People, common: Array) -> Script[Array]:
-    """Return the `Role` of each common id. Only the label holder has dates, so by date it tells the partners."""
+    """Return the `Role` of each common id.
+
+    Usually each member computes the roles itself. If rows are held out from a date on, only the label holder can,
+    because only it has the dates. Then it sends the roles to the partners.
+    """
     is_by_date = side.terms.held_out_from is not None
     if is_by_date and not side.is_holder:
         roles = yield from receive_array(side.terms.holder, np.uint8, len(common))
@@ -103,7 +118,11 @@ def _agree_on_roles(side: Side, people: People, common: Array) -> Script[Array]:
 
 
 def _verify_enough_people(aim: str, people: int, which: str, advice: str, columns: dict[str, int]) -> None:
-    """Check `MIN_PEOPLE` and `PEOPLE_FOR_A_COLUMN`. All members do, so each can say why the job ends."""
+    """Check `MIN_PEOPLE` and `PEOPLE_FOR_A_COLUMN`. All members do, so each can say why the job ends.
+
+    `aim`, `which` and `advice` are parts of the error: what the job makes, which people were counted, and what to do.
+    `columns` has each partner's number of columns.
+    """
     if people < MIN_PEOPLE:
         raise RoundFailed(f"only {people:,} people {which}, and {aim} needs {MIN_PEOPLE}; {advice}")
     for partner, count in columns.items():

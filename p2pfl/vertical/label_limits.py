@@ -1,5 +1,10 @@
 """Limits on the sums that partners get, because enough sums over few people can be solved for their labels.
 
+In a vertical job, members have different columns about the same people. The *label holder* has the target, and the
+others are *partners*. A partner's *inputs* are the numbers that it makes of its columns for the model, such as an
+indicator for each bin of a column. The job either trains a joint model, or is a *transfer*, in which a partner ends
+with a regression of its own. A `Script` is one member's side of a protocol, as a generator that yields messages.
+
 For each of its inputs, a partner learns the sum of that input times the residuals, or in a transfer times the targets.
 Each such sum is one linear equation about the labels. There are four limits:
 
@@ -45,8 +50,11 @@ MAX_LEVERAGE = 0.25
 """The most that a person's own residual may weigh in its best linear estimate from the sums. At 1, the sums give it
 exactly; 0.25 is the weight in a bin of four. Without this limit, one extreme number would show that person's label."""
 MAX_SIGNAL = 2
-"""The most that a residual may move a partner's estimate of it, in that estimate's deviations, at average leverage.
-Among some hundred people, chance alone gives 3. Unweighted labels of two classes stay near 1 by `RARE_FOR_A_SUM`."""
+"""The highest signal-to-noise ratio with which a partner may estimate one person's residual from the sums.
+
+The noise is the standard deviation that the other people's residuals cause, for a person of average leverage; see
+`capped_residuals`. Among some hundred people, chance alone gives ratios of 3. Unweighted labels of two classes stay
+near 1, because of `RARE_FOR_A_SUM`."""
 WHITENING_RIDGE = 5
 """Is added to the diagonal of the inputs' Gram matrix, which is singular if columns repeat each other."""
 
@@ -55,14 +63,14 @@ Sums = Annotated[int, Field(ge=0, le=MAX_INPUTS + 1)]
 
 
 class SumRange(Settings):
-    """A partner's message with the sums that its coarsest and its finest inputs need."""
+    """A partner's request: how many sums it needs with its coarsest bins (`least`), and with its finest (`most`)."""
 
     least: Sums
     most: Sums
 
 
 class SumCount(Settings):
-    """The label holder's message with the sums that it allows, or 0; then the partner's with those that it takes."""
+    """A number of sums. The label holder sends how many it allows (0 refuses), and the partner how many it takes."""
 
     sums: Sums
 
@@ -129,7 +137,8 @@ def share_out_sums(side: Side, sample: Sample) -> Script[Allotment]:
     elif limit.sums >= sum(each.least for each in ranges.values()):
         allowed = _fair_shares(ranges, limit.sums)
     elif side.terms.action == "train" and limit.sums >= len(ranges):
-        # Partners can condense their inputs into fewer principal components. In a transfer, `least` counts on that.
+        # Partners can condense their inputs into fewer principal components. (In a transfer, `least` is
+        # already the condensed number.)
         allowed = _fair_shares({name: SumRange(least=1, most=each.least) for name, each in ranges.items()}, limit.sums)
     else:
         for partner in side.partners:  # Only a 0: the message below would tell them how rare a label is.
@@ -157,7 +166,7 @@ def share_out_sums(side: Side, sample: Sample) -> Script[Allotment]:
 
 
 class _Limit(NamedTuple):
-    """The most sums of all partners together; and for the label holder why, and what would raise that."""
+    """The most `sums` of all partners together. `text` explains it to the label holder; `advice` how to raise it."""
 
     sums: int
     text: str
@@ -190,15 +199,20 @@ def _limit_for(sample: Sample) -> _Limit:
 def capped_residuals(residuals: Array, person_of_id: Array, sums: int) -> Array:
     """Return `residuals` [ids], with those of each person scaled down until its row would not stand out in the sums.
 
-    Leverage knows nothing of sample weights or targets. From k `sums`, a residual r among residuals of the length R is
-    estimated with a signal of √k r / R deviations. One weight of 30 among 1,600 of 1 can thus name its person.
+    The limit on leverage looks only at the inputs, and so misses a residual that is large through its sample weight or
+    target. From k `sums`, a partner estimates a residual r with the signal-to-noise ratio √k r / R, where R is the
+    Euclidean norm of all residuals. One weight of 30 among 1,600 of 1 can thus single out its person.
+
+    This finds the cap c at which that ratio is `MAX_SIGNAL`. If the j largest residuals are lowered to c, and the
+    squares of the others add up to S, then k c² = MAX_SIGNAL² (j c² + S), and so c² = S / (k / MAX_SIGNAL² - j).
     """
-    sizes = np.bincount(person_of_id, np.abs(residuals))
-    # With the j largest at the cap c, and the squares of the rest summing to S: k c² = MAX_SIGNAL² (j c² + S).
+    sizes = np.bincount(person_of_id, np.abs(residuals))  # [people]
+    # These three arrays are indexed by j: the largest square that is not capped, S, and the divisor of the formula.
     squares = np.sort(sizes)[::-1] ** 2
     of_rest = np.cumsum(squares[::-1])[::-1]
     divisors = sums / MAX_SIGNAL**2 - np.arange(len(squares))
-    capped = int(np.argmax(squares * divisors <= of_rest))  # The least j that leaves the rest below the cap.
+    is_rest_below_cap = squares * divisors <= of_rest
+    capped = int(np.argmax(is_rest_below_cap))  # The least such j.
     if not capped:
         return residuals
     cap = np.sqrt(of_rest[capped] / divisors[capped])

@@ -1,4 +1,10 @@
-"""One member's side of an attempt: who takes part, the salt, and how arrays and small messages travel."""
+"""What a member knows when it runs a vertical job (`Side`), and how it sends arrays and small messages.
+
+In a vertical job, members have different columns about the same people. The *label holder* has the target, and the
+others are *partners*. Each runs its side of the protocol as a `Script`: a generator that yields steps such as `Write`
+and `Read`, and does no I/O itself. To send, a script writes `yield send_message(...)`, and to receive, `yield from
+receive_message(...)`. An *attempt* is one run of these scripts.
+"""
 
 import math
 from collections.abc import Callable
@@ -18,7 +24,7 @@ from p2pfl.gossip.vertical.script import Read, Script, Write
 from p2pfl.vertical.terms import VerticalTerms
 
 MAX_MESSAGE = 1 << 18
-"""Bytes of a message. That is room for the list of a partner's cuts, and nobody can make us allocate more."""
+"""The most bytes of a message. The borders of a partner's bins fit into it, and nobody can make us allocate more."""
 LENGTH_BYTES = 4
 MAX_NUMBER = 1e100
 """Far above any real number, and small enough that sums of its squares stay finite."""
@@ -35,9 +41,11 @@ class Side:
         partners: all members but the label holder, sorted.
         suite: the ciphers and hashes.
         entropy: gives random bytes.
-        salt: the hash of the job's charter; after the greeting, that of the attempt, to which all have contributed.
-        before_scores: called before a partner gives scores, and by all before joint trees; raises if they must not.
-        multiplier: does the work on the curve, with the cores that this member allows.
+        salt: separates the hashes of this attempt from all others. At first it is the hash of the job's charter. Once
+            the members have greeted each other, it is a value to which all of them have contributed.
+        before_scores: a check that raises if this member must not go on. A partner calls it before it gives scores,
+            and every member before joint trees are grown.
+        multiplier: multiplies points of the elliptic curve, with the cores that this member allows.
     """
 
     terms: VerticalTerms

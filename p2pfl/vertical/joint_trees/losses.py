@@ -1,5 +1,13 @@
 """Gradients, hessians and the held-out loss on shares: the log loss for two classes, the squared error for a number.
 
+Two members grow boosted trees together: the *label holder*, which has the targets, and a *partner*. A *shared* array
+exists only as two random shares, one at each member, which add up to it modulo 2^32 or 2^64, the *ring*. Both members
+run each function here. A `Circuit` is such a function as a generator, which yields where they exchange messages.
+`party.public` turns numbers that the label holder knows into shares, and `widen` moves shares to a larger ring.
+
+The trees continue the *start*, a model on the label holder's own columns. A *margin* is a model's raw output: the log
+odds for two classes, or the predicted number.
+
 What is shared for each row is the sum of its leaves so far, its *joint sum*: uint32 with `LEAF_FRACTION` bits behind
 the point. The label holder adds what only it knows: the margins of the start, the targets and the sample weights.
 A gradient here points downhill, so it is the target less the prediction.
@@ -31,9 +39,11 @@ LARGEST_WEIGHT = 2**WEIGHT_BITS - 1
 MAX_SUM_BITS = 30
 """A sum of gradients or hessians is below 2 to this power: a quarter of the ring, as `widen` needs."""
 MAX_EXTRA_BITS = 4
-"""Derivatives get so many more bits as the sums have room for. That makes the error of the product count less."""
+"""Derivatives are scaled up by at most this many bits, as far as their sums have room. Errors in the lowest bits then
+matter less."""
 MAX_ROWS = 2_000_000
-"""Of the label holder. With so many, derivatives still have the two extra bits that the sigmoid's hessians need."""
+"""The most rows of the label holder. With so many, derivatives still have the two extra bits that the sigmoid's
+hessians need."""
 MAX_START = 30
 """Log odds of the start are clipped to this size, far inside the range of the sigmoid."""
 MAX_RESIDUAL = 256
@@ -50,7 +60,8 @@ class Derivatives(NamedTuple):
     Attributes:
         pairs: shared uint32 [rows in training, 2].
         sum_bits: the size of every sum of them is below 2 to this power.
-        mean_unit: what stands for a derivative of 1 at the mean sample weight. Only the label holder's counts.
+        mean_unit: the number in `pairs` that stands for a derivative of 1 at the mean sample weight. A partner does not
+            know the weights, so its value has no meaning.
     """
 
     pairs: Array
@@ -64,7 +75,7 @@ class Targets:
 
     Attributes:
         is_logistic: whether the target has two classes.
-        training_rows: how many rows come first.
+        training_rows: the number of rows in training. They come first, and the held-out rows follow.
         y: [rows], 0 or 1; for a number, the target less the start's prediction, over `unit`.
         start: [rows], the start's log odds; 0 for a number.
         weights: the sample weights, [rows].
@@ -80,7 +91,7 @@ class Targets:
 
     @classmethod
     def of(cls, sample: Sample, start_margins: Array) -> "Targets":
-        """Return the label holder's, for trees that continue a model with these margins [rows]."""
+        """Return the label holder's targets, for trees that continue a model with these margins [rows]."""
         training = sample.training
         if sample.is_logistic:
             return cls(True, training.stop, sample.y, start_margins.clip(-MAX_START, MAX_START), sample.weights)
@@ -92,7 +103,7 @@ class Targets:
 
     @classmethod
     def unknown(cls, is_logistic: bool, rows: int, training_rows: int) -> "Targets":
-        """Return a partner's."""
+        """Return placeholders of the right shapes, for a partner."""
         return cls(is_logistic, training_rows, np.zeros(rows), np.zeros(rows), np.ones(rows))
 
 
@@ -105,7 +116,8 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: flo
 
     if targets.is_logistic:
         margins = yield from _margins(party, targets, joint_sums, rows, reach)
-        # The table gives 127 w p, and 4 * 127 w p (1 - p).
+        # For the weight w and the probability p, `sigmoid` gives 127 w p, and 4 * 127 w p (1 - p). So the hessians
+        # already have two of the extra bits.
         probabilities, hessians = (yield from sigmoid(party, margins, LEAF_FRACTION, weights)).T
         labels = party.public(party.rounded_at_random(LARGEST_WEIGHT * weights * targets.y[rows]), np.uint32)
         gradients = (labels - probabilities) << np.uint32(extra_bits)
@@ -122,7 +134,7 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: flo
 
 
 def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: float) -> Circuit[Array]:
-    """Return the weighted sum of the held-out rows' losses, as shared uint64 [1]. Its unit serves only to compare."""
+    """Return the weighted sum of the held-out rows' losses, as shared uint64 [1], in an arbitrary fixed unit."""
     rows = slice(targets.training_rows, None)
     weights = relative_weights(targets.weights[rows])
     if targets.is_logistic:

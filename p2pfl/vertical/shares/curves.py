@@ -1,5 +1,11 @@
 """Functions of shared margins, by a table for each row: the sigmoid with its slope, and the log loss.
 
+Two members, the *label holder* and a *partner*, each have a random *share* of a number; the shares add up to it, modulo
+a power of two. They get shares of f(number) without learning the number, by a look-up in a table of f. If their shares
+are a and b, the label holder rotates the table by a. Then its entry b is f(a + b), and the partner picks that entry by
+oblivious transfer, which hides b. Both members run each function here; a `Circuit` is a generator that yields where
+they exchange messages.
+
 A *margin* is a logit, as a shared uint32 with `fraction` bits behind the point. Its size must be below `MAX_MARGIN`,
 and its shares must be uniform (`words.reshare`), or the rounding has a bias. Both functions take these steps:
 
@@ -25,7 +31,8 @@ from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import shift, widen
 
 MAX_MARGIN = 124
-"""A margin's number of fours has 6 bits, so it is from -32 to 31. Rounding may add one four."""
+"""`_table_index` computes a margin's *fours*, the margin divided by 4 and rounded, in 6 bits: from -32 to 31. Rounding
+may add 1, so the margin must stay below 4 * 31."""
 PROBABILITY_UNIT = 127
 """What `sigmoid` returns for a probability of 1. It is the largest byte whose top bit is 0, as `widen` needs it."""
 SLOPE_UNIT = 4 * PROBABILITY_UNIT
@@ -38,9 +45,11 @@ FLAT_FROM = 8
 _SPAN = 32
 """A table has the margins from -16 to below 16."""
 _FOURS = 64
+"""The number of values that a margin's fours can have."""
 _KEPT_FOURS = 3
+"""A margin keeps at most this many fours, in either direction. The rest is its *excess*, and is subtracted."""
 _EXCESS_BITS = 4
-"""Of the fours that are taken away. They count only modulo the span, which has 8 of them."""
+"""The bits of a shared excess. Few suffice: it matters only modulo the table's span, which is 8 fours."""
 _LOSS_STEP_BITS = 4
 """The table of the loss has steps of 1/16. With steps of 1, its noise would drown what ten late trees gain."""
 _PIECE_BYTES = 1 << 23
@@ -91,7 +100,7 @@ def _signed_range(entries: int) -> Array:
 
 
 def _turned(table: Array) -> Array:
-    """Return a table [entries, k] in all its turns [entries, entries, k]: [a, b] is the entry a + b."""
+    """Return all rotations of a table [entries, k], as [entries, entries, k]: [a, b] is the table's entry a + b."""
     indices = np.arange(len(table))
     return np.asarray(table[(indices[:, None] + indices) % len(table)])
 
@@ -121,9 +130,12 @@ def _turned_loss_tables() -> Array:
 def _table_index(party: Party, margins: Array, fraction: int, step_bits: int, dtype: type) -> Circuit[Array]:
     """Return shares of each margin's index in a table with steps of 2^-step_bits, modulo the table's entries.
 
-    A first table says by how many fours the margin exceeds `_KEPT_FOURS` of them, and these are taken away. The fours
-    and the steps are rounded from the same shares, so they differ by less than 4. The result thus stays below 16 in
-    size, and is beyond 8 if anything was taken away.
+    A margin can be far outside the table, so it is first moved into it. A look-up in a small table gives its excess,
+    which is subtracted. For example, 41 has 10 fours and an excess of 7, and becomes 41 - 4 * 7 = 13. The functions
+    are flat there, so their value stays the same.
+
+    The fours and the steps are rounded from the same shares, so they differ by less than 4. The result thus stays below
+    16 in size, and is beyond 8 if anything was subtracted.
     """
     fours = shift(party, margins, fraction + 2, np.uint8) % _FOURS
     steps = shift(party, margins, fraction - step_bits, dtype)
@@ -165,7 +177,7 @@ def _entries(
     `tables_of` returns the label holder's turned tables [rows, entries, k] for some of the rows. `width` is that of
     `choice.choose`.
     """
-    no_tables = tables_of(slice(0))
+    no_tables = tables_of(slice(0))  # Empty: it only shows the tables' shape and dtype.
     _, entries, k = no_tables.shape
     piece_rows = _PIECE_BYTES // (entries * k * no_tables.itemsize)
     shares = np.empty((len(index), k), no_tables.dtype)

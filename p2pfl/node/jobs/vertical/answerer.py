@@ -1,4 +1,12 @@
-"""A partner's side of joint scoring: keeps its table up to date, counts look-ups, and answers the label holder."""
+"""A partner's side of joint scoring: keeps its table up to date, counts look-ups, and answers the label holder.
+
+In a vertical model, members have different columns about the same people. When the *label holder* scores rows, it needs
+what a *partner's* `Part` of the model gives for these people. From its data file, the partner makes a *scoring table*
+with an encrypted entry for each person, and the label holder may fetch all of it. To open one entry, it sends the
+person's id as a blinded curve point, and the partner *evaluates* that point with its secret key. This is a *look-up*.
+The partner does not learn who is looked up, but limits their number per day. `lookups.py` has the messages, and
+`connection.py` the label holder's side.
+"""
 
 import hashlib
 import json
@@ -34,16 +42,17 @@ from p2pfl.vertical.shared_scoring import partner_sums
 from p2pfl.vertical.terms import VerticalCharter
 
 TABLE = "scoring.bin"
-"""A stamp of what the table was made from, and the fields of its `ScoringTable`. One file, as they change together."""
+"""The file with the scoring table. It begins with a *stamp*, a hash of what the table was made from. The fields of
+`ScoringTable` follow: salt, secret, entry secrets, entry keys and cells. The next constants are offsets in it."""
 _STAMP_END = 32
 _SALT_END = _STAMP_END + SALT_BYTES
 _KEY_END = _SALT_END + Key.SECRET_BYTES
 LOOKUPS = "lookups.json"
-"""Today's date, with the number of people who were looked up."""
+"""The file with today's date, and the number of people who were looked up."""
 MAX_STREAMS = 16
 """Streams that are served at once. Further ones wait."""
 FEW_PEOPLE = 32
-"""So many are served without a thread, which would cost more than they do."""
+"""A request for at most this many people is computed in the event loop, because a thread would cost more."""
 PROGRESS_SECONDS = 2
 """Between two messages while the table is made. They keep the label holder from taking this member for absent."""
 
@@ -77,7 +86,7 @@ async def _answer_points(stream: DuplexStream, key: Key, points: bytes, most: in
 
 
 class Answerer:
-    """Serves the streams of one job. `path` is this partner's table."""
+    """Serves the streams of one job. `path` is this partner's data file."""
 
     def __init__(self, job: OwnJob[VerticalCharter], part: Part, path: Path) -> None:
         self._job = job
@@ -122,7 +131,8 @@ class Answerer:
             return
         await send(stream, Ready(table.salt, len(table.cells)))
         await self._answer(stream, table, request.people)
-        if self._part.turn is not None:  # Exactly one score for each look-up.
+        # Trees with secret-shared leaves need a two-party computation as well. It gives one score for each look-up.
+        if self._part.turn is not None:
             circuit = partner_sums(self._part.turn, table.entry_secrets, request.people)
             await self._sessions.follow(stream, circuit, in_threads=request.people > FEW_PEOPLE)
 
@@ -140,7 +150,8 @@ class Answerer:
         """
         key = Key(self._suite, table.salt, table.secret)
         message = await receive(stream, Fetch, Data)
-        if isinstance(message, Fetch):  # Only here, or one look-up would pay for any number of tables.
+        # Only the first message may be a `Fetch`. Otherwise one look-up would allow any number of downloads.
+        if isinstance(message, Fetch):
             await send_bytes(stream, _bytes_of(table.entry_keys))
             await send_bytes(stream, _bytes_of(table.cells))
             message = await receive(stream, Data)
@@ -171,7 +182,7 @@ class Answerer:
         sys.stderr.write(f"job {self._job.id[:8]}: {printable(line)}\n")
 
     def _current_table(self) -> ScoringTable | None:
-        """Return the stored table, after making it anew if this member's data has changed; None if that is a misfit."""
+        """Return the scoring table, made anew if this member's data has changed; None if that misfits the model."""
         file = self._job.folder / TABLE
         stamp = self._stamp()
         if not file.exists() or np.fromfile(file, np.uint8, _STAMP_END).tobytes() != stamp:
@@ -181,9 +192,13 @@ class Answerer:
                 return None
             arrays = (table.entry_secrets, table.entry_keys, table.cells)
             replace_durably(file, [stamp, table.salt, table.secret, *map(_bytes_of, arrays)])
+        return self._read_table(file)
+
+    def _read_table(self, file: Path) -> ScoringTable:
+        """Map the stored scoring table into memory; `TABLE` describes its layout."""
         data = np.memmap(file, np.uint8, "r")
         entries = self._part.entries
-        secrets_end = _KEY_END + entries * N
+        secrets_end = _KEY_END + entries * N  # Each entry secret is a polynomial with N coefficients of one byte.
         keys, cells = keys_and_cells(data[secrets_end:], self._part.words, entries)
         return ScoringTable(
             salt=data[_STAMP_END:_SALT_END].tobytes(),
@@ -194,7 +209,10 @@ class Answerer:
         )
 
     def _stamp(self) -> bytes:
-        """Return a hash that changes with the model, the member's file, how that is read, or what was accepted."""
+        """Return a hash that changes with the model, the member's data file, or how that is read.
+
+        It also changes when the operator accepts shifted data with `p2pfl monitor`, since a misfit may then fit.
+        """
         status = self._path.stat()
         source = [self._part.run, str(self._path), status.st_size, status.st_mtime_ns, repr(self._job.dataset.data)]
         # A query's rows change without its file, so they are read again each day.

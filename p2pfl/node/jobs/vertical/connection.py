@@ -1,4 +1,15 @@
-"""The label holder's side of joint scoring with one partner. `lookups.py` has the messages, and explains the terms."""
+"""The label holder's side of joint scoring with one partner. `answerer.py` is the partner's side.
+
+In a vertical model, members have different columns about the same people. To score a row, the *label holder* needs what
+a *partner's* part of the model gives for that person, and must not show whom it asks about. One *exchange* has these
+steps; `lookups.py` has their messages:
+
+* The label holder fetches the partner's *table*, which has an encrypted entry for each of the partner's people.
+* It sends its ids as blinded curve points, and the partner applies its secret key to them. Unblinded, each gives a
+  *tag*, with which that person's entry can be read. This is one *look-up*.
+* For most models the entry is the answer. For `SharedTrees`, whose leaves are secret-shared between the two members,
+  they then compute each row's score in a two-party computation, a *circuit*.
+"""
 
 import os
 from collections.abc import Callable, Sequence
@@ -39,7 +50,7 @@ from p2pfl.vertical.terms import VerticalCharter
 PREPARING = 4 * 3600.0
 """Seconds to wait for a partner that makes its table, which takes a curve multiplication for each of its ids."""
 PIECES_FOR_A_LINE = 8
-"""A line of progress follows so many pieces of ids: one every few seconds."""
+"""Ids are sent in batches, called pieces. A line of progress is shown after this many: one every few seconds."""
 DUMMY_ID_BYTES = 32
 
 Tell = Callable[[str], None]
@@ -57,20 +68,21 @@ class Partner:
         self._folder = job.folder
         self._model = model
         self._suite = suite(job.charter.security.suite)
-        self._words = model.words_of(name)
+        self._words = model.words_of(name)  # This and the next determine the layout of the partner's table.
         self._entries = model.entries_of(name)
-        # These two serve shared leaves only.
+        # These two are used only for `SharedTrees`.
         self._sessions = Sessions(self._suite, model.run)
         self._reader: EntryReader | None = None
 
     async def exchange(self, stream: DuplexStream, ids: Sequence[bytes], x: Array, tell: Tell) -> Answers | str:
         """Return the partner's answers about rows with these `ids` and own columns `x`, or why it refuses."""
-        together = self._model.together
+        joint_model = self._model.together
         # Each person is asked about once. The same point twice would tell the partner that two rows are one person's.
         asked = list(dict.fromkeys(ids))
         number_of = {each: number for number, each in enumerate(asked)}
         person_of_row = np.array([number_of[each] for each in ids])
-        if isinstance(together, SharedTrees):  # Each row is a look-up then, so made-up ids stand in for repeated ones.
+        if isinstance(joint_model, SharedTrees):
+            # The circuit scores one row for each look-up, so random ids fill up the look-ups to the number of rows.
             asked += [os.urandom(DUMMY_ID_BYTES) for _ in range(len(ids) - len(asked))]
 
         ready = await self._open(stream, len(asked), tell)
@@ -78,7 +90,7 @@ class Partner:
             return f"{self.name} refuses: {ready.reason}"
         keys, cells = await self._table(stream, ready)
         tags = (await self._tags(stream, asked, ready.salt, tell))[person_of_row]
-        if not isinstance(together, SharedTrees):
+        if not isinstance(joint_model, SharedTrees):
             return answers_in(cells, tags, self._model, self.name)
 
         def progress(done: int) -> None:
@@ -86,9 +98,10 @@ class Partner:
                 tell(f"{self.name} has scored {done:,} of {len(ids):,} rows")
 
         reader = self._reader_for(ready, keys)
-        circuit = holder_sums(together.turns[self.name], reader, read_table(cells, tags), x, progress)
+        trees_with_partner = joint_model.turns[self.name]
+        circuit = holder_sums(trees_with_partner, reader, read_table(cells, tags), x, progress)
         is_known, sums = await self._sessions.lead(stream, circuit)
-        return Answers(is_known, together.scores_of(sums))
+        return Answers(is_known, joint_model.scores_of(sums))
 
     def _reader_for(self, ready: Ready, keys: Array) -> EntryReader:
         """Return the reader of the table that `ready` names. It is kept until the partner has another table."""
@@ -97,6 +110,7 @@ class Partner:
         return self._reader
 
     async def _open(self, stream: DuplexStream, people: int, tell: Tell) -> Ready | Refused:
+        """Announce the number of look-ups, and wait until the partner has its table ready or refuses."""
         await send(stream, Open(bytes.fromhex(self._model.run), people))
         with trio.fail_after(PREPARING):
             while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):
@@ -108,7 +122,7 @@ class Partner:
         """Return the keys and the cells of the partner's table; see `ScoringTable`.
 
         The whole table is fetched, because asking for single cells would tell the partner who is scored. The copy in
-        the job's folder begins with the table's salt, looks random, and serves until the partner names another salt.
+        the job's folder begins with the table's salt, and is used until the partner names another salt for a new table.
         """
         path = self._folder / f"table-of-{self.name}.bin"
         size = table_bytes(ready.cells, self._words, self._entries)

@@ -1,5 +1,8 @@
 """Scores the rows of a file with a vertical model: reads them, asks the partners, and makes the result's columns.
 
+In a vertical model, members have different columns about the same people. The member that scores has only its own
+columns and its part of the model. It asks the others, its *partners*, for their contributions by each row's id.
+
 `VerticalResult.predict`, `p2pfl predict` and `p2pfl score` all come here.
 """
 
@@ -48,7 +51,7 @@ class Scorer:
 
     @property
     def predicted_column(self) -> str:
-        """The name of the column with `Scores.values`, as 0.2.0 has it. Other models call it otherwise."""
+        """The name that release 0.2.0 gave the column with the predictions. It is kept for programs that read it."""
         model = self.model
         return f"p_{model.classes[1]}" if model.classes else f"predicted {model.target}"
 
@@ -64,28 +67,37 @@ class Scorer:
     ) -> Table:
         """Return the columns that `VerticalResult.predict` describes.
 
-        `read` has answers for `with_answers`. `given` are rows in place of the file, as for `read_table`.
+        Args:
+            path: the file with the rows.
+            tell: gets notes, warnings and lines of progress.
+            read: the values of `--read`, such as `decimal=,`, which say how the file is read.
+            deadline: limits the wait for the partners.
+            reasons: how many reasons to give for each score.
+            given: rows in memory, which are scored in place of the file's.
         """
         model = self.model
         options = with_answers(self.options, read)
-        written = read_table(path, model.columns, options, texts=model.id, every_row=True, given=given)
-        for note in written.notes:
+        as_read = read_table(path, model.columns, options, texts=model.id, every_row=True, given=given)
+        for note in as_read.notes:
             tell(f"read: {without_charter(note)}")
-        ids, table = ids_to_score(path, written, self._terms, options)
+        ids, table = ids_to_score(path, as_read, self._terms, options)
         x = numbers_of(table, model.columns)
         scores = score(model, x, ids, table.problems, partial(self.asker.look_up, tell=tell, deadline=deadline))
         for row, notes in value_notes(table, model.columns).items():
             add_note(scores, [row], "; ".join(notes))
-        self._monitor_rows(np.delete(x, list(table.problems), axis=1), tell)
+        sound_rows = np.delete(x, list(table.problems), axis=1)  # x is [columns, rows]; `problems` is by row.
+        self._monitor_rows(sound_rows, tell)
 
-        answers = dict(self._columns_of(scores))
+        results = dict(self._columns_of(scores))
         if self.scale is not None:
-            answers["points"] = self.scale.points(scores.values)
+            results["points"] = self.scale.points(scores.values)
         if reasons:
-            count = min(reasons, len(model.columns) + len(model.widths))
-            answers |= reason_columns(reasons_of_scores(model, x, scores, count), count, self.scale)
-        id_columns = {f"{name} (id)" if name in answers else name: cells for name, cells in written.texts.items()}
-        return {**id_columns, **answers}
+            partners = len(model.widths)
+            count = min(reasons, len(model.columns) + partners)
+            results |= reason_columns(reasons_of_scores(model, x, scores, count), count, self.scale)
+        # The ids come first. An id column is renamed if a column of the results has its name.
+        id_columns = {f"{name} (id)" if name in results else name: cells for name, cells in as_read.texts.items()}
+        return {**id_columns, **results}
 
     def _monitor_rows(self, x: Array, tell: Callable[[str], None]) -> None:
         if shifted := self.monitor.record(x):
@@ -93,7 +105,11 @@ class Scorer:
             tell(f"warning: these rows differ from those of the training in {columns}; check their units and codes")
 
     def _columns_of(self, scores: Scores) -> Table:
-        """Return the three columns of 0.2.0 in their places, and then the score under the names of all other models."""
+        """Return the columns with the scores.
+
+        The first three are those of release 0.2.0, in its order. Then the predictions follow again, under the names
+        that the other kinds of models use.
+        """
         columns: Table = {self.predicted_column: scores.values, "model": scores.models, "note": scores.notes}
         if not self.model.classes:
             return {**columns, "prediction": scores.values}
