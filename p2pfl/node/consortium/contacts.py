@@ -1,7 +1,8 @@
-"""Members tell each other whom to ask: `contact` in `peer.toml`.
+"""Members exchange their *contacts*: the text `contact` in `peer.toml`, which says whom to call at that member.
 
-A contact names a person and changes with the staff, so it is in neither the charter nor the ledger. A standing peer
-sends its own whenever a link comes up or the setting changes. Peers of release 0.2 do not take it.
+A contact names a person and changes with the staff, so it is not in the members' signed records, the charter and the
+ledger. A peer of `p2pfl serve` sends its contact whenever a link comes up or the setting changes. Peers of release 0.2
+do not know this protocol.
 """
 
 from collections.abc import Callable
@@ -20,12 +21,12 @@ from p2pfl.node.network.requests import decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 PROTOCOL = "/p2pfl/contact/1"
-LOOK = 1.0
-"""Seconds between two looks at the links and at the setting."""
-PATIENCE = 20.0
+POLL_SECONDS = 1.0
+"""How often the links and the setting are checked for changes."""
+TIMEOUT_SECONDS = 20.0
 """Seconds for a contact to be sent and confirmed."""
-RETRY = 600.0
-"""Seconds before a member that has not taken the contact gets it again."""
+RETRY_SECONDS = 600.0
+"""Seconds before a member that has not confirmed the contact gets it again."""
 
 _MAX_FRAME = 4 * MAX_CONTACT + 64
 _LENGTH_BYTES = 2
@@ -51,16 +52,17 @@ class Contacts:
         self.received: dict[str, str] = {}
 
     async def keep(self, transport: PeerTransport, linked: Callable[[], set[str]]) -> None:
-        """Exchange contacts with the members of the present version, until cancelled."""
-        transport.set_stream_handler(PROTOCOL, self._take)
+        """Exchange contacts with all other members, until cancelled. `linked` returns the names of the connected."""
+        transport.set_stream_handler(PROTOCOL, self._receive)
         async with trio.open_nursery() as nursery:
             for member in self._file.charter.members:
                 if member.name != self._file.me:
-                    nursery.start_soon(self._keep_told, transport, member.name, PeerId(member.peer_id), linked)
+                    nursery.start_soon(self._send_updates, transport, member.name, PeerId(member.peer_id), linked)
 
-    async def _keep_told(
+    async def _send_updates(
         self, transport: PeerTransport, name: str, peer: PeerId, linked: Callable[[], set[str]]
     ) -> None:
+        """Send this member's contact to one other member, again after each new link and each change."""
         confirmed = None  # what the member has confirmed on the present link
         not_before = 0.0
         while True:
@@ -72,23 +74,25 @@ class Contacts:
                 if await _send(transport, peer, contact):
                     confirmed = contact
                 else:
-                    not_before = trio.current_time() + RETRY
-            await trio.sleep(LOOK)
+                    not_before = trio.current_time() + RETRY_SECONDS
+            await trio.sleep(POLL_SECONDS)
 
-    async def _take(self, stream: DuplexStream) -> None:
+    async def _receive(self, stream: DuplexStream) -> None:
         name = next((member.name for member in self._file.charter.members if member.peer_id == stream.peer), None)
         if name is None:
             return
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(TIMEOUT_SECONDS):
             contact = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, Contact)
             self.received[name] = " ".join(contact.text.split())
             await write_frame(stream, encode(Contact("")), _LENGTH_BYTES)
-            await stream.read_into(memoryview(bytearray(1)))  # the sender ends the stream, once it has the answer
+            await stream.read_into(
+                memoryview(bytearray(1))
+            )  # Wait until the sender has the answer and ends the stream.
 
 
 async def _send(transport: PeerTransport, peer: PeerId, contact: str) -> bool:
     """Send a contact; return whether the member has confirmed it."""
-    with suppress(RemoteError, TransportError), trio.move_on_after(PATIENCE):
+    with suppress(RemoteError, TransportError), trio.move_on_after(TIMEOUT_SECONDS):
         stream = await transport.open_stream(peer, PROTOCOL)
         try:
             await write_frame(stream, encode(Contact(contact)), _LENGTH_BYTES)

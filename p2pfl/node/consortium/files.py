@@ -1,4 +1,8 @@
-"""How a proposal's files reach the invited members, and a result a member that was away.
+"""Transfers a job's files between members: the server's side is `serve_file`, and the client's `fetch_file`.
+
+There are two kinds of files. Those of a *proposal*, such as a task's code, are fetched by the members that are invited
+to the job. The job's *shared result* is fetched by a participant that was offline when the job ended. The ledger, the
+members' signed record of all jobs, decides who may have which file.
 
 A stream carries one request, the file's size as the answer, and then the file's bytes.
 """
@@ -31,7 +35,7 @@ UNAVAILABLE = -1
 AT_ONCE = 4
 """The most files that are fetched from one member at the same time, and sent to one."""
 PIECE_SECONDS = 60.0
-"""The time for a piece of a file: 35 kbit/s."""
+"""The time limit for each `PIECE_BYTES` of a file. It allows links as slow as 35 kbit/s."""
 
 _MAX_FRAME = 1024
 _LENGTH_BYTES = 2
@@ -48,7 +52,7 @@ class JobFileRequest:
 
 @dataclass(frozen=True)
 class JobFileSize:
-    """So many bytes follow; none if it is `UNAVAILABLE`."""
+    """The answer to a request: the number of bytes that follow, or `UNAVAILABLE`."""
 
     kind: ClassVar[int] = 1
     size: Annotated[int, Field(ge=UNAVAILABLE)]
@@ -64,15 +68,19 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
     if job is None or job.proposal is None:
         return None
     member = file.ledger.versions[job.version].charter.member(asker)
-    if member is None or member.peer_id != peer:  # a later member under an earlier one's name
+    if member is None or member.peer_id != peer:  # it was no member under the job's version of the charter
         return None
     folder = JobFolder.of(file.home, job.id)
     proposal = proposal_of(job)
     if name != RESULT:
-        return folder.files / name if asker in proposal.invited and name in proposal.files else None
+        may_have_it = asker in proposal.invited and name in proposal.files
+        return folder.files / name if may_have_it else None
+
     participants = job_status(file.ledger, job, file.me).participants
     end = job.first(End, file.me)
-    if participants is None or asker not in participants.members or end is None or end.outcome != "done":
+    has_taken_part = participants is not None and asker in participants.members
+    is_done_here = end is not None and end.outcome == "done"
+    if not (has_taken_part and is_done_here):
         return None
     shared = kind_named(proposal.kind).shared_result
     return None if shared is None else folder.path / shared
@@ -80,21 +88,22 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
 
 async def serve_file(file: LedgerFile, stream: DuplexStream) -> None:
     """Answer one request."""
-    patience = trio.move_on_after(PIECE_SECONDS)
+    timeout = trio.move_on_after(PIECE_SECONDS)
 
-    async def extend_patience() -> None:
-        patience.deadline = trio.current_time() + PIECE_SECONDS
+    async def restart_timeout() -> None:
+        timeout.deadline = trio.current_time() + PIECE_SECONDS
 
-    with patience:
+    with timeout:
         request = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileRequest)
         path = path_for(file, stream.peer, request.job.hex(), request.name)
         size = path.stat().st_size if path is not None and path.is_file() else UNAVAILABLE
         await write_frame(stream, encode(JobFileSize(size)), _LENGTH_BYTES)
         if path is not None and size > 0:
             with path.open("rb") as opened:
-                await send_file(stream, opened, size, extend_patience)
-        # A reset would discard what is on its way, so the other member ends the stream.
-        patience.deadline += size / PIECE_BYTES * PIECE_SECONDS
+                await send_file(stream, opened, size, restart_timeout)
+        # A reset would discard what is on its way, so wait until the other member has ended the stream.
+        # The read returns then. Until then, the whole file may still be in buffers, which takes time.
+        timeout.deadline += size / PIECE_BYTES * PIECE_SECONDS
         await stream.read_into(memoryview(bytearray(1)))
 
 
@@ -112,7 +121,7 @@ async def fetch_file(stream: MuxedDuplexStream, job: str, name: str, path: Path,
     if size > max_bytes:
         raise Malformed(f"offered {size} bytes for a file of at most {max_bytes}", stream.peer)
     if size > PIECE_BYTES:
-        stream.widen()
+        stream.widen()  # Enlarge the receive window, so that a link with high latency is not slow.
     try:
         return await receive_file(stream, path, size, PIECE_SECONDS)
     except OSError as error:

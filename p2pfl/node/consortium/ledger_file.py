@@ -1,5 +1,9 @@
 """The ledger in a member's folder. Commands, notebooks and the peer all read it, and add to it under a file lock.
 
+The *ledger* is the members' common record of jobs. It consists of signed *entries*, such as a proposal, a member's
+signature for it, or its end. Each entry belongs to a *version* of the charter, the members' agreement. This file stores
+the ledger, and `p2pfl.gossip.consortium` interprets it.
+
     ledger/entries          one line for each entry; it only grows
     ledger/versions/HASH    each version of the consortium's charter under which this member has taken part
     ledger/people/ID        the name of the person who decided the entry with this id; it goes to no other member
@@ -10,7 +14,8 @@
 To add an entry of this member: inside `locked`, check what has to hold, sign it with `entry`, and `write` it. Entries
 from other members come through `keep`.
 
-One file, not one for each entry: a reader finds what is new from its size, and a copy is always a beginning of it.
+All entries are in one file that only grows. So its size tells a reader whether there are new entries, and a backup is
+always a prefix of it.
 """
 
 import fcntl
@@ -66,13 +71,14 @@ T = TypeVar("T")
 class LedgerFile:
     """A member's ledger. Reading it writes nothing.
 
-    A reader that lasts for years sets `saves_memory`. It keeps an index, and reads a job when that is asked for.
+    A long-running process sets `saves_memory`. Then only an index stays in memory, and jobs are read on demand.
 
     Attributes:
         home: the member.
         folder: the ledger's folder.
         ledger: what has been read so far.
-        is_sent: whether this reader passes entries on, and so must read only what a crash cannot lose.
+        is_sent: whether this reader sends entries to other members. Then it syncs the file to the disk as it reads, so
+            that it never sends an entry which a crash could still lose here.
         person: the name to record for the entries that this object writes; empty for none.
 
     Raises:
@@ -109,7 +115,7 @@ class LedgerFile:
         return self.ledger.versions[self.ledger.present].charter
 
     def take_up(self, home: Home) -> None:
-        """Go on under the charter that `home` names.
+        """Make the charter that `home` names the present version.
 
         Raises:
             InvalidConfig: that charter is not in force.
@@ -143,13 +149,18 @@ class LedgerFile:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the last line that was read has left its place, as after a restore. Only a new reader can go on."""
+        """Whether the file was replaced or cut short since it was read, as by a restore. Then make a new `LedgerFile`.
+
+        The test is whether the last line that was read is still at its offset.
+        """
         if not self._last_line:
             return False
         try:
             status = self._path.stat()
             stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
-            if stamp == self._intact_stamp:  # so an idle peer needs no free descriptor
+            if (
+                stamp == self._intact_stamp
+            ):  # Unchanged. Not opening it lets an idle peer survive a lack of descriptors.
                 return False
             with self._path.open("rb") as file:
                 file.seek(self._offset - len(self._last_line))
@@ -172,7 +183,7 @@ class LedgerFile:
                 f"{self._path}: was replaced or cut short since it was read; stop `p2pfl serve`, and start it again"
             )
         is_collecting = gc.isenabled()
-        gc.disable()  # entries have no cycles, and looking for some would take a third of the time
+        gc.disable()  # Entries have no reference cycles, and the collector would take a third of the time.
         try:
             while lines := self._next_lines():
                 self._read(lines)
@@ -190,11 +201,11 @@ class LedgerFile:
                 block = file.read(BLOCK_BYTES)
                 if len(block) == BLOCK_BYTES:
                     block += file.readline()
-                if self.is_sent:  # their writer may still be waiting for the disk, or have died
+                if self.is_sent:  # The writer of these lines may not have synced them yet, or may have died.
                     sync_file(file.fileno())
         except FileNotFoundError:
             return []
-        return block.split(b"\n")[:-1]  # the rest is being written, or was when a process died
+        return block.split(b"\n")[:-1]  # Drop what follows the last line feed: it is an unfinished line.
 
     def _read(self, lines: list[bytes]) -> None:
         for line in lines:
@@ -232,7 +243,7 @@ class LedgerFile:
         """
         wanted = prefix.strip().lower()
         ids = [key.id for key in self.ledger.index.proposals() if key.id.startswith(wanted)]
-        jobs = [*filter(None, map(self.ledger.job, ids))] if len(wanted) >= MIN_PREFIX else []
+        jobs = self._jobs_of(ids) if len(wanted) >= MIN_PREFIX else []
         if len(jobs) > 1:
             raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in jobs)}")
         if not jobs:
@@ -264,7 +275,11 @@ class LedgerFile:
     def open_jobs(self) -> list[JobEntries]:
         """Return the jobs that are open for this member, the oldest first."""
         ids = [job for job, state in self.states().items() if state.is_open]
-        return [*filter(None, map(self.ledger.job, ids))]
+        return self._jobs_of(ids)
+
+    def _jobs_of(self, ids: Iterable[str]) -> list[JobEntries]:
+        jobs = map(self.ledger.job, ids)
+        return [job for job in jobs if job]
 
     def people(self) -> dict[str, str]:
         """Return who decided this member's entries, by their ids, as far as that was recorded."""
@@ -316,7 +331,10 @@ class LedgerFile:
             os.close(descriptor)
 
     def entry(self, content: Content, signer: Signer, version: str, after: Entry | None = None) -> Entry:
-        """Return this member's next entry, signed and not written yet; `after` is one that is not written either."""
+        """Return this member's next entry, signed and not written yet.
+
+        Each entry names its author's previous one. To write several at once, pass the one before this as `after`.
+        """
         if has_other_key(self.ledger, version, self.me):  # the others would take it for a forgery, and drop the link
             raise InvalidConfig(f"this job is from before {self.me} replaced its key, and nothing can be added to it")
         previous = self.ledger.last.get((version, self.me)) if after is None else after.id
@@ -395,9 +413,11 @@ class LedgerFile:
             )
 
     def confirm(self) -> None:
-        """Note that the operator takes the ledger to be complete, and end this member's `open_noisy_studies`.
+        """Record the operator's word that a restored ledger is complete again, so that this member may write to it.
 
-        Their journals may be older than what they have sent, and new noise for the same sums would not be paid for.
+        This member's open studies with noise (differential privacy) are ended as failed. Their restored journals may
+        lack sums that they have already sent. To send these again with new noise would spend privacy that no budget
+        accounts for.
         """
         with self.locked():
             signer = None

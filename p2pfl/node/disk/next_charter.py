@@ -1,5 +1,8 @@
 """Which charter a member's `peer.toml` names, and when the next one takes its place.
 
+A *charter* is the agreement that all members sign: who they are, with their keys, and the terms. To change it, they
+sign a new version. `Home` is a member's folder with its settings.
+
 `peer.toml` has two settings for this: `charter` is the present one, and `next` a draft that the member has joined or
 signed. A peer changes to `next` when it starts, if that draft *binds* the member (`is_binding`).
 """
@@ -48,10 +51,11 @@ def remember_charter(home: Home, charter: Path) -> bool:
     """
     if home.charter_path.resolve() == charter.resolve():
         return False
-    key = "next" if has_run(home) else "charter"
+    was_run = has_run(home)
+    is_successor = False
     with suppress(InvalidConfig):  # there is no present one
-        if continues(load_any_charter(charter), load_any_charter(home.charter_path)):
-            key = "next"
+        is_successor = continues(load_any_charter(charter), load_any_charter(home.charter_path))
+    key = "next" if was_run or is_successor else "charter"
     relative_path = os.path.relpath(charter.resolve(), home.path.resolve())
     if getattr(home.config, key) == relative_path:
         return False
@@ -60,7 +64,7 @@ def remember_charter(home: Home, charter: Path) -> bool:
 
 
 def upcoming(home: Home) -> Home:
-    """Return this member under the charter that its peer will have when it starts the next time.
+    """Return `home` with the charter that its peer will use at its next start. Nothing is written.
 
     That is the one that `next` names, if it `is_binding`; else the present one.
     """
@@ -84,16 +88,21 @@ def begin_next(home: Home) -> Home:
 def is_binding(home: Home, path: Path) -> bool:
     """Return whether the charter in this file takes the place of the present one for this member.
 
-    All its members must have signed it, and this member with its own key. A version without that key ends the
-    membership only after `change --leave`, or if more than half of the present keys have signed. Else one member could
-    stop all peers with a version whose members are its own keys.
+    All its members must have signed it. Beyond that, one of these must hold:
+
+    * this member has signed it from this folder, or is in it with its present key;
+    * it removes this member, and more than half of the present members' keys have signed it;
+    * it removes this member, who has agreed to that with `change --leave`.
+
+    Otherwise one member could stop all peers, with a version that lists only keys which that member has made itself.
     """
     try:
         following = load_any_charter(path)
         if charter_faults(following):
             return False
-        # The record of revealed salts has each version that this member has signed.
-        has_signed_here = revealed(home).get((following.name, following.version)) == drawn_from(following)
+        # On signing, this member recorded a digest of the version's members, keys and commitments (`drawn_from`).
+        recorded_digest = revealed(home).get((following.name, following.version))
+        has_signed_here = recorded_digest == drawn_from(following)
         if has_signed_here:
             return True  # also with a new key, which the present charter does not have
         present = load_any_charter(home.charter_path)

@@ -1,6 +1,8 @@
-"""The doctor's checks for a charter that has a training of its own: disk space, data, and the trainer.
+"""The checks of `p2pfl doctor` for a charter that describes a training: disk space, data, and the trainer.
 
-They load torch. They change nothing, except that they keep how a table is read, if that is not kept yet.
+The *charter* is the members' signed agreement, `Home` is this member's folder, and each `Finding` is a line of the
+doctor's report. These checks load torch. They write only one thing: if a table is read for the first time, the guesses
+about its format are stored, as a peer would store them (`disk/kept_answers.py`).
 """
 
 import math
@@ -41,11 +43,11 @@ VECTORS_KEPT = 4
 def disk_finding(home: Home, charter: Charter, environment: Environment) -> Finding:
     """Check that the disk has room for a whole run."""
     model_bytes = 4 * charter.model.parameters
-    vectors = vectors_of(charter.training, charter.averaging)
+    checkpoint_vectors = vectors_of(charter.training, charter.averaging) * VECTORS_KEPT
+    checkpoints = KEEP + 1  # An old checkpoint is deleted only once the new one is written.
     every = home.config.history_every
-    copies = math.ceil(charter.rounds / every) if every else 0
-    # One more than KEEP: old checkpoints are deleted only once the new one is written.
-    needed = SPARE_BYTES + model_bytes * (vectors * VECTORS_KEPT * (KEEP + 1) + copies)
+    history_models = math.ceil(charter.rounds / every) if every else 0
+    needed = SPARE_BYTES + model_bytes * (checkpoint_vectors * checkpoints + history_models)
     if (fault := folder_fault(home.run_path)) is not None:
         return fault
     free = environment.free(home.run_path)
@@ -66,9 +68,9 @@ def training_findings(home: Home, charter: Charter, environment: Environment) ->
     if isinstance(task, Script):
         yield Finding("training", Level.OK, "a script of this member trains, with p2pfl.join; it was not tried")
         return
-    of_tables = list(_table_findings(home, charter))
-    yield from of_tables
-    if any(finding.level is Level.FAIL for finding in of_tables):
+    table_findings = list(_table_findings(home, charter))
+    yield from table_findings
+    if any(finding.level is Level.FAIL for finding in table_findings):
         return
     try:
         task = task_of_member(task, charter, home.data)
@@ -109,13 +111,13 @@ def _trainer_findings(
         yield failed("training", error)
         return
     member = charter.member(home.config.name)
-    if member is not None and not is_held(home.run_path):  # a running peer changes its state
-        size = len(trainer.begin(flatten(trainer.model)))
+    if member is not None and not is_held(home.run_path):  # A running peer holds the lock, and changes the state.
+        vector_length = len(trainer.begin(flatten(trainer.model)))
         try:
-            verify_state(home.run_path / STATE_FOLDER, charter.hash(), PeerId(member.peer_id), size)
+            verify_state(home.run_path / STATE_FOLDER, charter.hash(), PeerId(member.peer_id), vector_length)
         except InvalidConfig as error:
             yield failed("disk", error)
-    if isinstance(task, LoopTask):  # a round may take hours
+    if isinstance(task, LoopTask):  # It brings its own training loop. A round may take hours, so none is timed.
         what = f"the task's own loop is set up; each round of it must end within {charter.deadlines.round:g} s"
         yield Finding("training", Level.OK, what)
         return
@@ -133,6 +135,7 @@ def _table_findings(home: Home, charter: Charter) -> Iterator[Finding]:
     if not isinstance(home.data.get("path"), str):
         todo = 'write path = "TABLE.csv" under [data]'
         yield Finding("data", Level.FAIL, f"{home.path / home.file}: [data] names no file", todo)
+    # Version 3 of the task `tabular` accepts every cell, and earlier versions refuse those that do not fit.
     findings_of = _translation_findings if charter.task.is_tabular_3 else _cell_findings
     for key in ("path", "test_path"):
         if isinstance(file := home.data.get(key), str):
