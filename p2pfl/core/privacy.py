@@ -1,10 +1,13 @@
 """Differential privacy of a member's whole data: how much the released sums reveal.
 
-**Definitions.** In each round a group releases the sum over its survivors. A member contributes a public vector, its
-base, plus an update of L2 norm `clip` at most. Two runs are *neighbors* if they differ in one member: its updates are
-either those from its data, or zero ("zero-out" adjacency: Ponomareva et al. 2023, "How to DP-fy ML", arXiv 2303.00654).
-So the sensitivity of a release is `clip`. Two arbitrary updates of one member can be twice as far apart. To
-hide which of two arbitrary data sets a member has, multiply rho by 4.
+**Definitions.** In each round a group of members *releases* the sum of the vectors of its *survivors*, those who have
+not dropped out. Vectors are rounded to integers for the sum, and a *unit* is the step of that rounding. A member
+contributes a public vector, its base, plus an update of L2 norm `clip` at most.
+
+Two runs are *neighbors* if they differ in one member: its updates are either those from its data, or zero ("zero-out"
+adjacency: Ponomareva et al. 2023, "How to DP-fy ML", arXiv 2303.00654). So the sensitivity of a release is `clip`. Two
+arbitrary updates of one member can be twice as far apart. To hide which of two arbitrary data sets a member has,
+multiply rho by 4.
 
 **Accounting.** A release with Gaussian noise of standard deviation z * clip satisfies rho-zCDP with rho = 1 / (2 z^2)
 (Bun and Steinke 2016, arXiv 1605.02065, proposition 1.6). The same holds for discrete noise (Canonne, Kamath and
@@ -27,11 +30,12 @@ SAMPLING_ERROR = 2.0**-340
 """The largest total variation distance between one sampled noise value and a discrete Gaussian, guaranteed by
 `p2pfl.crypto.masking.gaussian`."""
 MIN_DEVIATION = 4.0
-"""The smallest standard deviation s of one member's noise, in units of the ring. The sum of m discrete Gaussians is
+"""The smallest standard deviation s of one member's noise, in units. The sum of m discrete Gaussians is
 then within 10 m exp(-pi^2 s^2) of a discrete Gaussian, in the exponent (Kairouz et al., proposition 14): 1e-66 for m =
 64."""
 MAX_ROUNDING = 0.05
-"""The largest share of the clip that rounding may use: sqrt(values) / 2 units. The value is a guess."""
+"""Rounding to integers can lengthen an update by sqrt(values) / 2 units. This is the largest share of the clip that
+this may take. The value is a guess."""
 MAX_SURVIVORS = 64
 """The number of members whose sampling errors are counted. No group is larger."""
 _MAX_ROUNDS = 10_000_000
@@ -79,7 +83,7 @@ def epsilon_of(rho: float, delta: float) -> float:
 
 @lru_cache(maxsize=256)
 def rho_for(epsilon: float, delta: float = SAFE_DELTA) -> float:
-    """Return the largest zCDP of six digits that implies (epsilon, delta)-differential privacy."""
+    """Return the largest rho that implies (epsilon, delta)-differential privacy, rounded down to six digits."""
     exact = _largest_rho(epsilon, delta)
     exponent = math.floor(math.log10(exact)) - 5
     return float(f"{math.floor(exact / 10.0**exponent)}e{exponent}")
@@ -98,7 +102,7 @@ def _largest_rho(epsilon: float, delta: float) -> float:
 
 @lru_cache(maxsize=256)
 def study_epsilon(rho: float) -> float:
-    """Return the epsilon of noisy studies that cost `rho` together, at their delta."""
+    """Return the epsilon, at `SAFE_DELTA`, of studies (joint statistics with noise) that cost `rho` together."""
     return epsilon_of(rho, SAFE_DELTA)
 
 
@@ -172,7 +176,10 @@ def max_allowed(allows: Callable[[int], bool]) -> int:
         low, high = high, 2 * high
     while high - low > 1:
         middle = (low + high) // 2
-        low, high = (middle, high) if allows(middle) else (low, middle)
+        if allows(middle):
+            low = middle
+        else:
+            high = middle
     return low
 
 

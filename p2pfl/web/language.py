@@ -1,8 +1,9 @@
-"""English and Chinese. `zh.toml` has two tables.
+"""Translates the texts of the web page from English into Chinese, with the two tables of `zh.toml`.
 
 `page` has the page's own texts, whole; see `translate`. `phrases` has the clauses of what the rest of the program
 writes in English, such as errors and verdicts; see `reword`. A phrase has *gaps* for what is filled in: `{}` stands for
-a word, and `{*}` for any text within the clause.
+a word, and `{*}` for any text within the clause. For example, the phrase `{} has no rows` would match the
+clause "bank has no rows", and "bank" would be put into its translation.
 """
 
 import re
@@ -18,8 +19,11 @@ NESTING = 3
 """How deep a message may stand in the gap of another, and still be translated."""
 
 _WORD = r"([^\s;]{0,200}[^\s;.,:])"
+"""Matches the gap `{}`: a word, without the punctuation that follows it."""
 _TEXT = r"((?:(?!\. )[^;]){1,2000}?)"
+"""Matches the gap `{*}`: as little text as possible, with no semicolon and no end of a sentence in it."""
 _END_OF_CLAUSE = r"([.;] |\.?$)"
+"""Matches a period or semicolon with its space, or the end of the text."""
 _NOUN = re.compile(r"(the|a|[\d,]+) [a-z]+|row \d+")
 """A noun with its article or its number, such as "the filter", "20 rows" or "row 7"."""
 _SEPARATORS = {";": "\N{FULLWIDTH SEMICOLON}", ".": "。"}
@@ -57,7 +61,7 @@ class _Phrase:
 
     @cached_property
     def clue(self) -> str:
-        """The longest fixed text, in lower case. Only a text that has it is worth the pattern."""
+        """The longest fixed text, in lower case. A text without it cannot match, which is quick to test."""
         return max(self.literals, key=len).lower()
 
     @cached_property
@@ -67,9 +71,11 @@ class _Phrase:
         beginning = self.literals[0]
         # A clause may begin a sentence. A single word is a heading, and keeps its case.
         pattern = f"(?i:{re.escape(beginning)})" if " " in self.english else re.escape(beginning)
-        for gap, literal, next_gap in zip(gaps, self.literals[1:], [*gaps[1:], ""], strict=False):
-            step = (_WORD if gap == "{}" else _TEXT) + re.escape(literal)
-            # Before another text, the first match is as good as any. Not to try further ones keeps the time linear.
+        next_gaps = [*gaps[1:], ""]
+        for gap, literal_after, next_gap in zip(gaps, self.literals[1:], next_gaps, strict=False):
+            step = (_WORD if gap == "{}" else _TEXT) + re.escape(literal_after)
+            # If two gaps for any text follow each other, the second takes in whatever the first leaves. So the first
+            # need not backtrack, and an atomic group keeps the time linear.
             pattern += f"(?>{step})" if gap == next_gap == "{*}" else step
         return re.compile(pattern + _END_OF_CLAUSE)
 
@@ -100,7 +106,8 @@ def _next_piece(text: str, position: int, phrases: list[_Phrase], nesting: int) 
     follows_colon = text.endswith(": ", 0, position)
     for phrase in phrases:
         if follows_colon and not phrase.literals[0]:
-            continue  # It begins with a gap, which has had its chance to take in what stands before the colon.
+            # The phrase begins with a gap. It was already tried before the colon, where that gap could span the colon.
+            continue
         if match := phrase.pattern.match(text, position):
             *fillings, separator = match.groups()
             fillings = [_translated_filling(each, nesting) for each in fillings]
@@ -108,8 +115,9 @@ def _next_piece(text: str, position: int, phrases: list[_Phrase], nesting: int) 
     separator_ahead = re.compile(r"[.;:] ").search(text, position)
     end = len(text) if separator_ahead is None else separator_ahead.end()
     piece = text[position:end]
-    if piece.endswith(": ") and piece[:-2] in chinese()["page"]:  # the label of a field
-        return f"{chinese()['page'][piece[:-2]]}\N{FULLWIDTH COLON}", end
+    label = piece.removesuffix(": ")
+    if piece.endswith(": ") and label in chinese()["page"]:  # the label of a form's field
+        return f"{chinese()['page'][label]}\N{FULLWIDTH COLON}", end
     return piece, end
 
 

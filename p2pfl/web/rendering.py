@@ -1,4 +1,8 @@
-"""Turns templates into responses. Also has the two screens that need no ledger: the guard's, and that of an error."""
+"""Turns the templates of a member's web page into HTTP responses.
+
+`render` fills in any screen. `door_screen` is the screen for a visitor who is not signed in, or whose request is
+refused. The other functions serve the style sheet and downloads.
+"""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -20,9 +24,14 @@ from p2pfl.web.language import reword, translate
 
 
 def _as_text(value: object) -> object:
-    """Replace what cannot be seen, such as the marks that make text run from right to left."""
-    is_plain = isinstance(value, str) and not isinstance(value, Markup) and not value.isprintable()
-    return printable(str(value).replace("\N{IDEOGRAPHIC SPACE}", " ")) if is_plain else value
+    """Make a value safe to display. Jinja calls this on every value that a template prints.
+
+    Invisible characters in a text are replaced, such as the marks that make text run from right to left.
+    """
+    is_plain_text = isinstance(value, str) and not isinstance(value, Markup)
+    if is_plain_text and not str(value).isprintable():
+        return printable(str(value).replace("\N{IDEOGRAPHIC SPACE}", " "))
+    return value
 
 
 TEMPLATES = jinja2.Environment(
@@ -42,14 +51,19 @@ TEMPLATES.globals |= {
 TEMPLATES.filters |= {
     "number": number_text,
     "time": lambda seconds: datetime.fromtimestamp(seconds).astimezone().strftime("%Y-%m-%d %H:%M %Z"),
-    "exact": Markup.escape,  # the value of a field must come back as it is
+    "exact": Markup.escape,  # Bypasses `_as_text`, for a form's value that must be submitted unchanged.
 }
 
 
 def render(screen: str, language: str, status: int, values: dict[str, Any]) -> Response:
-    """Return the template `screen`.
+    """Return the template with the name `screen`, filled with `values`.
 
-    In it, `_` translates the page's own texts, and `reword` the program's. `advise` also removes the command line.
+    A template can call these functions:
+
+    * `_` translates one of the page's own texts;
+    * `reword` translates a message that the rest of the program has written, such as an error;
+    * `advise` is like `reword`, and also removes commands and options, which a visitor cannot use;
+    * `in_english` is like `advise`, but always gives English.
     """
     wording = {
         "language": language,
@@ -62,7 +76,14 @@ def render(screen: str, language: str, status: int, values: dict[str, Any]) -> R
 
 
 def door_screen(root: str, status: int, text: str, *, has_button: bool = False) -> Response:
-    """Return the screen for somebody who is not signed in. It is in both languages, and names no member."""
+    """Return the screen for somebody who is not signed in. It is in both languages, and names no member.
+
+    Args:
+        root: the prefix of the page's URLs.
+        status: the HTTP status.
+        text: what the screen says, in English.
+        has_button: whether it offers a button to sign in. Without one, it is a refusal.
+    """
     values = {"root": root, "text": text, "has_button": has_button, "in_chinese": partial(translate, "zh")}
     return render("door", "en", status, values)
 

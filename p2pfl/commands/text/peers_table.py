@@ -1,4 +1,9 @@
-"""The table of the live view (`live.py`): a row for each peer, a line above it, and a legend below."""
+"""The table of the live view (`live.py`): a row for each peer, a line above it, and a legend below.
+
+The live view shows a running training in the terminal. A `PeerView` is what one peer's trace, its log of events, says
+so far. In a *masked* run, peers learn only sums of their updates; such a run has two further columns. *Settling* rounds
+follow the training and only average; the table calls them "final".
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -81,6 +86,7 @@ def peers_table(views: Sequence[PeerView], rounds: int, now: float, max_rows: in
 
 
 def _metric_names(views: Sequence[PeerView]) -> Iterator[str]:
+    """Yield the name of the task's main metric, such as accuracy, for each peer that has measured it."""
     for view in views:
         if view.metric is not None:
             name, _ = view.metric
@@ -106,8 +112,12 @@ def _quiet_seconds(view: PeerView, now: float) -> float:
 
 def _masked_columns(views: Sequence[PeerView]) -> list[str]:
     """Return the columns that only masked sums have. The group's loss has room only if a single peer is shown."""
-    columns = [GROUP_LOSS] if len(views) == 1 and views[0].group_loss is not None else []
-    return [*columns, APART] if any(view.distance is not None for view in views) else columns
+    columns = []
+    if len(views) == 1 and views[0].group_loss is not None:
+        columns.append(GROUP_LOSS)
+    if any(view.distance is not None for view in views):
+        columns.append(APART)
+    return columns
 
 
 def _row(view: PeerView, rounds: int, now: float, masked_columns: Sequence[str]) -> list[Text]:
@@ -118,9 +128,9 @@ def _row(view: PeerView, rounds: int, now: float, masked_columns: Sequence[str])
     return [
         Text(view.name),
         _state(view, now),
-        Text(f"{view.rounds - view.settling}/{rounds}" + (f" +{view.settling}" if view.settling else "")),
+        _progress(view, rounds),
         Text("" if view.loss is None else f"{view.loss:.4f}"),
-        Text("" if view.metric is None else f"{view.metric[1]:.3f}"),
+        _metric(view),
         *(Text(cells[column]) for column in masked_columns),
         _heard(view),
         Text(size_text(view.bytes_in)),
@@ -128,7 +138,21 @@ def _row(view: PeerView, rounds: int, now: float, masked_columns: Sequence[str])
     ]
 
 
+def _progress(view: PeerView, rounds: int) -> Text:
+    """Return the completed training rounds and, if there are any, the settling rounds: "60/60 +2"."""
+    trained = f"{view.rounds - view.settling}/{rounds}"
+    return Text(f"{trained} +{view.settling}" if view.settling else trained)
+
+
+def _metric(view: PeerView) -> Text:
+    if view.metric is None:
+        return Text("")
+    _, value = view.metric
+    return Text(f"{value:.3f}")
+
+
 def _state(view: PeerView, now: float) -> Text:
+    """Return what a peer is doing, followed by its mark, such as that it was killed, or by how long it is silent."""
     text = Text(PHASES.get(view.state, view.state), _STYLES[view.state])
     if view.finished is not None and view.finished.outcome == "stopped":
         text = Text("stopped", "yellow")
@@ -139,6 +163,7 @@ def _state(view: PeerView, now: float) -> Text:
 
 
 def _heard(view: PeerView) -> Text:
+    """Return how many of the expected other peers were in the last average, and who was missing."""
     if not view.rounds:
         return Text("")
     text = Text(f"{view.heard}/{view.expected}", no_wrap=True)

@@ -1,5 +1,8 @@
 """What an observer on the wire sees of two peers, and whether the models and names that they know are in it.
 
+`p2pfl verify-wire` runs two real peers and records their TCP traffic, the *capture*. `observe` then measures that
+traffic, and searches it for bytes that must stay secret.
+
 What the peers sent is known exactly. In a settling round a peer sends the model that it adopted in the round before,
 and `history.f32` holds that model byte for byte. (Settling rounds follow the training, and only average.)
 
@@ -106,16 +109,16 @@ def observe(run: Run, capture: Capture, listeners: Mapping[Endpoint, str]) -> Ob
         capture: of all their traffic.
         listeners: the peers' names by the address that each announces.
     """
-    carried = [connection for connection in capture.connections if connection.pieces]
+    used = [connection for connection in capture.connections if connection.pieces]
     rounds = [event for _, event in run.peers[0].rounds_ended()]
     settling = sum(event.settling for event in rounds)
     return Observation(
-        connections=tuple((connection.dialer, connection.listener) for connection in carried),
+        connections=tuple((connection.dialer, connection.listener) for connection in used),
         refused=sum(connection.ending is Ending.REFUSED for connection in capture.connections),
         parameters=run.charter.model.parameters,
         rounds=(len(rounds) - settling, settling),
-        sent=tuple(_sent(peer, run, carried, listeners) for peer in run.peers),
-        texts=tuple(_find_texts(run.charter, carried, listeners)),
+        sent=tuple(_sent(peer, run, used, listeners) for peer in run.peers),
+        texts=tuple(_find_texts(run.charter, used, listeners)),
     )
 
 
@@ -124,15 +127,16 @@ def _side(peer: str, connection: Connection, listeners: Mapping[Endpoint, str]) 
     return Side.LISTENER if listeners[connection.listener] == peer else Side.DIALER
 
 
-def _sent(peer: PeerRun, run: Run, carried: Sequence[Connection], listeners: Mapping[Endpoint, str]) -> Sent:
+def _sent(peer: PeerRun, run: Run, used: Sequence[Connection], listeners: Mapping[Endpoint, str]) -> Sent:
+    """Return what the observer sees of the traffic that one of the two peers sends."""
     (other,) = (each for each in run.peers if each.name != peer.name)
-    directions = [_Direction.of(connection, _side(peer.name, connection, listeners)) for connection in carried]
+    directions = [_Direction.of(connection, _side(peer.name, connection, listeners)) for connection in used]
     sizes_and_times = [pair for each in directions for pair in each.sizes_and_times()]
     large = commonest([size for size, _ in sizes_and_times])
-    rest = b"".join(each.stream[each.clear_bytes :] for each in directions)
+    large_size, _ = large
+    after_lines = b"".join(each.stream[each.clear_bytes :] for each in directions)
     models = [row.tobytes() for row in peer.history]
     training_rounds = sum(not event.settling for _, event in peer.rounds_ended())
-    large_size, _ = large
     _, bytes_sent = peer.traffic()
     bytes_received, _ = other.traffic()
     return Sent(
@@ -145,11 +149,11 @@ def _sent(peer: PeerRun, run: Run, carried: Sequence[Connection], listeners: Map
         large=large,
         interval=median_interval([at for size, at in sizes_and_times if size == large_size]),
         bursts=sum(len(bursts(each.connection.pieces, each.side)) for each in directions),
-        entropy=entropy(rest),
-        encrypted=len(rest),
+        entropy=entropy(after_lines),
+        encrypted=len(after_lines),
         # The model after the last training round was sent in the first settling round, and the last one never.
         updates=KnownText(models[training_rounds:-1]).search(each.stream for each in directions),
-        models=KnownText(models).search(connection.stream(side) for connection in carried for side in Side),
+        models=KnownText(models).search(connection.stream(side) for connection in used for side in Side),
     )
 
 
@@ -180,21 +184,24 @@ class _Direction:
         return [(record.size, when) for record, when in zip(self.records, at, strict=True)]
 
 
-def _find_texts(
-    charter: Charter, carried: Sequence[Connection], listeners: Mapping[Endpoint, str]
-) -> Iterator[TextMatch]:
+def _find_texts(charter: Charter, used: Sequence[Connection], listeners: Mapping[Endpoint, str]) -> Iterator[TextMatch]:
+    """Search the streams of both peers for each of the charter's short texts."""
     streams = {}
-    for number, connection in enumerate(carried):
+    for number, connection in enumerate(used):
         for peer in listeners.values():
-            name = peer if len(carried) == 1 else f"{peer}, connection {number}"
+            name = peer if len(used) == 1 else f"{peer}, connection {number}"
             streams[name] = connection.stream(_side(peer, connection, listeners))
     for what, why, texts in _texts(charter):
-        where = None
-        for name, stream in streams.items():
-            offsets = [offset for text in texts if (offset := stream.find(text)) >= 0]
-            if offsets and where is None:
-                where = f"{name}, byte {min(offsets)}"
-        yield TextMatch(what, why, where)
+        yield TextMatch(what, why, _first_occurrence(texts, streams))
+
+
+def _first_occurrence(encodings: Sequence[bytes], streams: Mapping[str, bytes]) -> str | None:
+    """Return the name of the first stream that contains any of a text's encodings, with the offset; None if none."""
+    for name, stream in streams.items():
+        offsets = [stream.find(encoding) for encoding in encodings if encoding in stream]
+        if offsets:
+            return f"{name}, byte {min(offsets)}"
+    return None
 
 
 def _texts(charter: Charter) -> Iterator[tuple[str, str, list[bytes]]]:
@@ -205,6 +212,7 @@ def _texts(charter: Charter) -> Iterator[tuple[str, str, list[bytes]]]:
         key = public_key(PeerId(member.peer_id)).public_bytes_raw()
         yield f"id and key of {member.name}", "in the encrypted part of the handshake", [member.peer_id.encode(), key]
     yield "members' names", "never sent; only in the charter", [m.name.encode() for m in charter.members]
+    # A lane is a stream within the connection, and the muxer is the protocol that carries several of them.
     lanes = [f"/p2pfl/{kind}/".encode() for kind in LaneKind]
     yield "lanes' names", "negotiated for each stream", lanes
     yield "muxer's name", "negotiated after the keys", [b"/yamux/", b"/mplex/"]

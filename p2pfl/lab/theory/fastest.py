@@ -11,6 +11,7 @@ from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
 
 MAX_OPTIMIZED = 512
 """The most nodes. For 512 nodes of degree 4 the search takes 100 s on one core, for 200 nodes 7 s (measured)."""
+_MIN_FIRST_SMOOTHING = 0.05
 
 
 def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.float64]:
@@ -36,28 +37,37 @@ def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.floa
             f"topology.weights: optimal supports at most {MAX_OPTIMIZED} peers, not {n}; choose metropolis-hastings"
         )
     ends = np.array(graph.edges, dtype=np.int64)
+    # The search starts from the Metropolis-Hastings weights.
     matrix = metropolis_hastings(graph)
     weights = matrix[ends[:, 0], ends[:, 1]]
-    best = weights
-    smallest = 1.0 - spectral_gap(matrix)
-    last = tolerance / (4 * np.log(2 * n))
-    # Begin with much smoothing, and divide it by 4 down to `last`. Each descent starts from the result before it.
-    smoothing = last
-    while smoothing < 0.05:
+    best_weights = weights
+    best_norm = 1.0 - spectral_gap(matrix)
+
+    # Begin with much smoothing, and divide it by 4 down to the final one. Each descent continues the one before it.
+    final_smoothing = tolerance / (4 * np.log(2 * n))
+    smoothing = final_smoothing
+    while smoothing < _MIN_FIRST_SMOOTHING:
         smoothing *= 4
-    while smoothing >= last:
-        weights = _descend(_Smoothed(n, ends, smoothing), weights, tolerance / 100)
-        norm = _Smoothed(n, ends, last).norm(weights)
-        if norm < smallest:
-            best = weights
-            smallest = norm
+    while smoothing >= final_smoothing:
+        bound = _Smoothed(n, ends, smoothing)
+        weights = _descend(bound, weights, tolerance / 100)
+        norm = bound.norm(weights)
+        if norm < best_norm:
+            best_weights = weights
+            best_norm = norm
         smoothing /= 4
-    return best
+    return best_weights
 
 
 @dataclass(frozen=True)
 class _Smoothed:
-    """A smooth upper bound of the spectral norm of W - 11'/n, as a function of the weights of the links [links, 2]."""
+    """A smooth upper bound of the spectral norm of W - 11'/n, as a function of the weights of the links.
+
+    Attributes:
+        n: the number of nodes.
+        ends: the two nodes of each link, [links, 2].
+        smoothing: m in the formula of `fastest_weights`.
+    """
 
     n: int
     ends: NDArray[np.int64]
@@ -69,8 +79,8 @@ class _Smoothed:
         matrix = np.full((self.n, self.n), -1.0 / self.n)
         matrix[one, other] += weights
         matrix[other, one] += weights
-        lost = np.bincount(self.ends.ravel(), np.repeat(weights, 2), minlength=self.n)
-        matrix[np.diag_indices(self.n)] += 1.0 - lost
+        weighted_degrees = np.bincount(self.ends.ravel(), np.repeat(weights, 2), minlength=self.n)
+        matrix[np.diag_indices(self.n)] += 1.0 - weighted_degrees
         return matrix
 
     def norm(self, weights: NDArray[np.float64]) -> float:
@@ -81,15 +91,22 @@ class _Smoothed:
         """Return the bound and its gradient [links]."""
         values, vectors = np.linalg.eigh(self.matrix(weights))
         top = float(np.abs(values).max())
-        up, down = np.exp((values - top) / self.smoothing), np.exp((-values - top) / self.smoothing)
-        total = float(up.sum() + down.sum())
+        # The terms exp(+-eigenvalue / m). Each is divided by the largest, so that none overflows.
+        plus_terms = np.exp((values - top) / self.smoothing)
+        minus_terms = np.exp((-values - top) / self.smoothing)
+        total = float(plus_terms.sum() + minus_terms.sum())
         one, other = self.ends.T
-        gradient = -((vectors[one] - vectors[other]) ** 2) @ ((up - down) / total)
+        eigenvalue_slopes = -((vectors[one] - vectors[other]) ** 2)  # by each link's weight, [links, eigenvalues]
+        gradient = eigenvalue_slopes @ ((plus_terms - minus_terms) / total)
         return top + self.smoothing * float(np.log(total)), gradient
 
 
 def _descend(function: _Smoothed, start: NDArray[np.float64], min_gain: float) -> NDArray[np.float64]:
-    """Minimize the bound with L-BFGS. A single step often gains little, so it stops far below `min_gain`."""
+    """Minimize the bound with L-BFGS, and return the weights.
+
+    `min_gain` is the smallest improvement that matters. Many small steps can add up to that, so the descent stops only
+    when a step gains less than a thousandth of it.
+    """
     from scipy.optimize import minimize  # noqa: PLC0415 - slow to import, and only these weights need it
 
     # With little smoothing, the first step is far too long. SciPy's 20 trials of a line search would end the descent.

@@ -1,4 +1,10 @@
-"""The tables that `p2pfl topology` prints."""
+"""The tables that `p2pfl topology` prints.
+
+The command shows how fast peers agree on a graph, and how well it hides a member's update from *colluders*, members who
+pool what they see. A `Mode` is one way of averaging on the graph, and gets a row of the table. The *consensus distance*
+is how far the peers' models are from their mean. A *schedule* is a topology that changes from round to round, or has
+one-way links.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -29,7 +35,9 @@ def render_topology(report: TopologyReport) -> Group:
     for mode in report.modes:
         modes.add_row(*_row(mode, report))
     notes = [Text(f"{mode.name}: {mode.meaning}") for mode in report.modes]
-    return Group(_two_columns(_facts(report)), Text(), modes, Text(), *notes, Text(f"many rounds: {_solved(report)}"))
+    return Group(
+        _two_columns(_facts(report)), Text(), modes, Text(), *notes, Text(f"many rounds: {_many_rounds_text(report)}")
+    )
 
 
 def render_schedule(report: ScheduleReport) -> Group:
@@ -78,18 +86,20 @@ def _facts(report: TopologyReport) -> Iterator[tuple[str, str]]:
 
 
 def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
+    """Return a mode's cells: its name, the colluders needed, an example of them, the cosine, and the traffic."""
     if mode.refused is not None:
         return mode.name, "not possible", "", "", ""
     example = "all others in a group" if mode.victim is None else f"{_listed(mode.colluders)} -> {mode.victim}"
     cosine = _cosine(mode)
     sent = ""
     if mode.sent_mean is not None and mode.sent_most is not None:
-        mean, largest = (_length(value, report.parameters) for value in (mode.sent_mean, mode.sent_most))
+        mean, largest = (_traffic_text(value, report.parameters) for value in (mode.sent_mean, mode.sent_most))
         sent = mean if mean == largest else f"{mean}, at most {largest}"
-    return mode.name, _needed(mode), example, cosine, sent
+    return mode.name, _colluders_needed(mode), example, cosine, sent
 
 
 def _cosine(mode: Mode) -> str:
+    """Write the cosine between an update and the colluders' best estimate of it; 1 means that they learn it."""
     if mode.cosine is None:
         return ""
     text = f"{mode.cosine:.3f}" if mode.cosine_exact else f">= {mode.cosine:.3f}"
@@ -98,7 +108,12 @@ def _cosine(mode: Mode) -> str:
     return text
 
 
-def _needed(mode: Mode) -> str:
+def _colluders_needed(mode: Mode) -> str:
+    """Write how many colluders it takes to compute one member's update.
+
+    `isolating` colluders are known to suffice, and `at_least` is a proven lower bound. If these differ, both are shown.
+    `lying` colluders suffice if they also break the protocol.
+    """
     if mode.isolating is None:
         return "not possible"
     count = f"{mode.isolating}" if mode.isolating == mode.at_least else f"{mode.at_least} to {mode.isolating}"
@@ -109,7 +124,7 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:4])}, ... ({len(names)})"
 
 
-def _solved(report: TopologyReport) -> str:
+def _many_rounds_text(report: TopologyReport) -> str:
     """Say whether colluders who know the averages of many rounds can solve for one member's contribution."""
     if len(report.names) > MAX_SOLVED:
         return f"not computed for more than {MAX_SOLVED} peers"
@@ -136,7 +151,9 @@ def _schedule_facts(report: ScheduleReport) -> Iterator[tuple[str, str]]:
         yield "rounds", "drawn at random" if report.period is None else f"repeat after {report.period}"
     low, mean, high = report.heard
     yield "received from", counted(low, "peer") if low == high else f"{low} to {high} peers, {mean:.3g} on average"
-    mean_sent, largest_sent = (_length(value, report.parameters) for value in (report.sent_mean, report.sent_most))
+    mean_sent, largest_sent = (
+        _traffic_text(value, report.parameters) for value in (report.sent_mean, report.sent_most)
+    )
     more = "" if mean_sent == largest_sent else f" on average; a peer sends or receives at most {largest_sent}"
     yield "sent per round", f"{mean_sent}{more}"
     yield "contraction", _contraction(report)
@@ -147,16 +164,16 @@ def _schedule_facts(report: ScheduleReport) -> Iterator[tuple[str, str]]:
 def _contraction(report: ScheduleReport) -> str:
     if report.contraction.exact_after is not None:
         return f"the consensus distance is 0 after {counted(report.contraction.exact_after, 'round')}"
-    left = f"each round multiplies the consensus distance by {report.contraction.kept:.4f}"
+    factor = f"each round multiplies the consensus distance by {report.contraction.kept:.4f}"
     if report.period is None:
-        return f"{left} on average"
-    return f"{left} or less" if report.period == 1 else f"{left} or less, as the mean over {report.period} rounds"
+        return f"{factor} on average"
+    return f"{factor} or less" if report.period == 1 else f"{factor} or less, as the mean over {report.period} rounds"
 
 
 def _after(rounds: int | None) -> str:
     return "never" if rounds is None else counted(rounds, "round")
 
 
-def _length(vectors: float, parameters: int | None) -> str:
+def _traffic_text(vectors: float, parameters: int | None) -> str:
     """Write an amount that is given in lengths of the model: in bytes, if the number of parameters is known."""
     return f"{vectors:.3g} |x|" if parameters is None else size_text(vectors * BYTES_PER_PARAMETER * parameters)

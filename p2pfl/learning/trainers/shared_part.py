@@ -1,4 +1,10 @@
-"""Which part of a model an algorithm averages, and how several vectors travel as one."""
+"""Which part of a model an algorithm averages, and how several vectors travel as one.
+
+A model's parameters are flattened into one vector, whose layout a `Space` describes. An algorithm may average further
+vectors of that size beside the model; `Algorithm.vectors` counts them all. Under `PartialSharing`, some tensors are
+*personal* and never leave the peer. `algorithm_trainer.py` uses this file to pack what a peer sends, and to unpack the
+average.
+"""
 
 from itertools import accumulate
 
@@ -13,7 +19,7 @@ from p2pfl.learning.vector import Vector
 
 
 class SharedPart:
-    """The values of a model that an algorithm averages: all of them, or those that `PartialSharing` does not keep.
+    """The values of a model that an algorithm averages: all of them, except those of personal tensors.
 
     Peers send a single vector, which holds the shared values of each of the algorithm's vectors one after another, the
     model first.
@@ -30,7 +36,12 @@ class SharedPart:
         self.width = space.size if self.indices is None else len(self.indices)
 
     def join(self, vectors: tuple[Tensor, ...], spare: int = 0) -> Vector:
-        """Return the vector that is sent, with zeros for vectors that are not given, and `spare` more at its end."""
+        """Return the vector that is sent.
+
+        Args:
+            vectors: the algorithm's vectors. If there are fewer than it averages, zeros stand for the rest.
+            spare: the number of zeros to append, which the caller may overwrite with a signal to the other peers.
+        """
         joined = np.zeros(self._algorithm.vectors * self.width + spare, np.float32)
         for number, each in enumerate(vectors):
             shared = each if self.indices is None else each[self.indices]
@@ -57,14 +68,14 @@ class SharedPart:
         return own.clone().index_copy_(0, self.indices, shared[self.indices])
 
     def masked(self, x: Tensor) -> Tensor:
-        """Return a new vector with the shared values of `x`, and 0 elsewhere, as algorithms return it in requests."""
+        """Return a new vector with the shared values of `x`, and 0 in place of the personal ones."""
         return self.merge(torch.zeros_like(x), x)
 
 
 def positions(space: Space) -> dict[str, slice]:
     """Return the position of each tensor of the model in its vector, by name."""
-    ends = list(accumulate((block.size for block in space.blocks), initial=0))
-    return {block.name: slice(start, start + block.size) for block, start in zip(space.blocks, ends, strict=False)}
+    starts = list(accumulate((block.size for block in space.blocks), initial=0))
+    return {block.name: slice(start, start + block.size) for block, start in zip(space.blocks, starts, strict=False)}
 
 
 def to_tensor(vector: Vector) -> Tensor:
@@ -79,6 +90,7 @@ def to_vector(tensor: Tensor) -> Vector:
 
 
 def _indices(algorithm: Algorithm, space: Space) -> Tensor | None:
+    """Return the positions of the values that are not personal; None if the algorithm has no personal tensors."""
     if not isinstance(algorithm, PartialSharing):
         return None
     shared = [

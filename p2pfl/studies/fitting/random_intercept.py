@@ -2,6 +2,9 @@
 
 Given the ratio of the variances of u and e, the coefficients and the residual variance follow from one matrix of sums
 of products. So only that ratio is searched, as the root of the derivative of the profiled deviance.
+
+The rows are spread over several members, and each runs this code on its own. A function that returns `Sums` is a
+generator: at `yield from add_up(...)` it hands in this member's numbers, and gets their totals over all members.
 """
 
 import math
@@ -23,6 +26,22 @@ TOLERANCE = 1e-9
 NO_RESIDUALS = "the model leaves no variance within the clusters; choose an outcome that varies within them"
 
 
+class LikelihoodSums(NamedTuple):
+    """A member's terms of the likelihood for one ratio. V is the covariance of its rows, over the residual variance.
+
+    Attributes:
+        products: Z' V^-1 Z, where Z has the model's columns and the outcome; [parameters + 1, parameters + 1].
+        product_slopes: their derivatives by the ratio.
+        log_determinant: of V.
+        log_determinant_slope: its derivative by the ratio.
+    """
+
+    products: Array
+    product_slopes: Array
+    log_determinant: float
+    log_determinant_slope: float
+
+
 class Clusters:
     """A member's rows, reduced to what the likelihood needs.
 
@@ -37,12 +56,16 @@ class Clusters:
         deviations = columns - self._means[:, cluster_of_row]
         self._within = deviations @ deviations.T
 
-    def sums(self, ratio: float) -> tuple[Array, Array, float, float]:
-        """Return the products weighted by the inverse covariance, and its log determinant; each with its derivative."""
+    def sums(self, ratio: float) -> LikelihoodSums:
+        """Return this member's terms of the likelihood, for a ratio of the variances of u and e."""
         weights = self.sizes / (1 + self.sizes * ratio)
         weighted = self._means * weights
-        products = self._within + weighted @ self._means.T
-        return products, -weighted @ weighted.T, np.log1p(self.sizes * ratio).sum(), weights.sum()
+        return LikelihoodSums(
+            products=self._within + weighted @ self._means.T,
+            product_slopes=-weighted @ weighted.T,
+            log_determinant=np.log1p(self.sizes * ratio).sum(),
+            log_determinant_slope=weights.sum(),
+        )
 
 
 class Profile(NamedTuple):
@@ -65,14 +88,16 @@ class Profile(NamedTuple):
 def fit_random_intercept(
     member: StudyMember, clusters: Clusters, rows: int, mean_size: float, *, is_restricted: bool
 ) -> Sums[Profile]:
-    """Return the fit of greatest likelihood, or of greatest restricted likelihood. `rows` is the pooled number.
+    """Return the fit of greatest likelihood, or of greatest restricted likelihood (REML).
+
+    `rows` is the number of rows of all members together, and `mean_size` the mean number of rows in a cluster.
 
     Raises:
         NoAnswer: the residual variance is 0.
     """
 
     def profile(ratio: float) -> Sums[Profile]:
-        member.tell("searches the variance of the clusters", 0, 0)
+        member.tell("searches the variance of the clusters", 0, 0)  # Progress, without a count of steps.
         return _profile(clusters, ratio, rows, is_restricted=is_restricted)
 
     low = yield from profile(0.0)
@@ -95,7 +120,7 @@ def _root(profile: Callable[[float], Sums[Profile]], low: Profile, high: Profile
     """
 
     def height(point: Profile) -> float:
-        # For clusters of one size this is nearly linear in the ratio, so few sums are needed.
+        # The slope, scaled to be nearly linear in the ratio if clusters have one size. So few steps are needed.
         inflation = 1 + mean_size * point.ratio
         return point.slope * inflation * inflation
 
@@ -117,22 +142,25 @@ def _root(profile: Callable[[float], Sums[Profile]], low: Profile, high: Profile
 
 
 def _profile(clusters: Clusters, ratio: float, rows: int, *, is_restricted: bool) -> Sums[Profile]:
+    """Return the best fit for one ratio, from the sums of all members."""
     products, product_slopes, log_determinant, slope = yield from add_up("ratio", *clusters.sums(ratio))
     # The outcome is the last column. If the others explain it but for rounding, Cholesky's method leaves it out.
     basis, is_used = whitening_basis(products, tolerance=1e-12)
     if not is_used.all():
         raise NoAnswer(NO_RESIDUALS)
-    # Whitening the outcome last regresses it on the columns, so the basis holds the whole fit.
-    root = basis[_COLUMNS, _COLUMNS]
-    to_residual = basis[:, _OUTCOME]  # The residuals, divided by the root of their sum of squares.
-    squares = 1 / (to_residual[_OUTCOME] * to_residual[_OUTCOME])
-    inverse = times(root, root.T)
+    # The basis W is triangular with W' products W = I, as from Gram-Schmidt. So its last column has the combination of
+    # outcome and columns that gives the residuals, scaled to a sum of squares of 1. The rest of W factors the inverse
+    # of the columns' products.
+    inverse_factor = basis[_COLUMNS, _COLUMNS]
+    to_residual = basis[:, _OUTCOME]
+    squares = 1 / (to_residual[_OUTCOME] * to_residual[_OUTCOME])  # The residual sum of squares.
+    inverse = times(inverse_factor, inverse_factor.T)
 
-    df = rows - len(root) if is_restricted else rows
+    df = rows - len(inverse_factor) if is_restricted else rows
     deviance = log_determinant + df * (1 + math.log(2 * math.pi * squares / df))
     slope = slope + df * math.fsum(to_residual * times(product_slopes, to_residual))
     if is_restricted:
-        deviance -= 2 * np.log(np.diag(root)).sum()
+        deviance -= 2 * np.log(np.diag(inverse_factor)).sum()
         slope += math.fsum((inverse * product_slopes[_COLUMNS, _COLUMNS]).ravel())
     variance = squares / df
     parameters = -to_residual[_COLUMNS] / to_residual[_OUTCOME]

@@ -1,4 +1,9 @@
-"""The study "compare": tests of whether numbers differ between groups."""
+"""The study "compare": tests of whether numbers differ between groups.
+
+The rows are spread over several members, and each runs this code on its own rows. A function that returns `Sums` is a
+generator: at each `yield from` it hands in this member's numbers, and gets their *pooled* totals over all members. A
+figure that rests on too few rows would expose them, so it is *hidden*: nan in computations, `HIDDEN` in tables.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -17,12 +22,12 @@ from p2pfl.studies.study import Name, Names, Needs, Study, Usable, only_numbers
 from p2pfl.studies.sums import add_up
 
 MAX_NAMED_COLUMNS = 3
-"""A title counts more columns, and does not name them."""
+"""The most columns that a title lists by name. For more, it gives their number."""
 TEST_COLUMNS = ("column", "test", "statistic", "df", "df of rows", "p", "difference", "2.5 %", "97.5 %")
 
 
 class _Group(NamedTuple):
-    """One number in one group: this member's values, and their pooled count, mean and variance as in `Moments`."""
+    """One column in one group: this member's values (`sample`), and the pooled count, mean and variance."""
 
     level: str
     sample: Array
@@ -86,7 +91,9 @@ class Compare(Study):
         groups = yield from self._described_groups(member, group_rows)
         tests = yield from _tests_table(member, groups)
         described = self._groups_table(groups)
-        if hidden := [f"{line[0]} for {self.by} = {line[1]}" for line in described.rows if has_hidden(line)]:
+        hidden_lines = filter(has_hidden, described.rows)
+        hidden = [f"{column} for {self.by} = {level}" for column, level, *_ in hidden_lines]
+        if hidden:
             notes.append(f"Hidden groups enter no test: {', '.join(hidden)}.")
         notes.append(f"Tests of ranks are approximate: about {2 * member.min_rows} neighboring rows count as tied.")
         if len(group_rows) == 2:
@@ -100,9 +107,10 @@ class Compare(Study):
             for level, rows in group_rows.items():
                 values = rows[name].numbers()
                 samples[name, level] = values[~np.isnan(values)]
-        # What is small among all rows is hidden in each group, untested. "0, hidden" would show these rows' group.
-        wholes = [np.concatenate([samples[name, level] for level in group_rows]) for name in self.columns]
-        few_differ = yield from few_rows_differ(member, wholes)
+        # A column is rare if only a few of all rows have a value, or an unusual one. Then it is hidden in every group.
+        # If each group were judged by itself, the pattern of shown and hidden groups would tell where those rows are.
+        whole_columns = [np.concatenate([samples[name, level] for level in group_rows]) for name in self.columns]
+        few_differ = yield from few_rows_differ(member, whole_columns)
         is_rare = dict(zip(self.columns, few_differ, strict=True))
         for name, level in samples:
             if is_rare[name]:
@@ -158,6 +166,8 @@ def _rank_sums(member: StudyMember, columns: Sequence[Sequence[_Group]]) -> Sums
     samples = [np.concatenate([group.sample for group in groups]) for groups in columns]
     sizes = np.array([sum(group.rows for group in groups) for groups in columns], int)
     all_ranks = yield from pooled_ranks(member, samples, sizes)
+    # Ranks of ties can end in a half, so they are summed doubled, as integers. Each column's ranks are in the order of
+    # its groups, and are split by group again here.
     own_sums = []
     for groups, ranks in zip(columns, all_ranks, strict=True):
         ends = np.cumsum([len(group.sample) for group in groups[:-1]])
