@@ -1,8 +1,11 @@
 """Shares of one entry of another member's encrypted vectors. Their owner does not learn which entry.
 
-It is the product of `ring_lwe.py`, with that file's letters and parameters, for a matrix whose rows are unit vectors,
-and without the answer. a0 and a are public polynomials, and each e is a new small error. Numbers have 96 bits, in three
-*limbs*, and top() rounds them to the highest limb. A *place* names one entry of each of k vectors.
+Scoring with a vertical model uses this: a partner encrypts its answers about all its people, and the label holder picks
+one person's. Both end with additive secret shares of those answers.
+
+The scheme is ring-LWE, with the parameters of `ring_lwe.py`: polynomials modulo X^N + 1, whose coefficients have 96
+bits, in three *limbs* of 32. top() rounds a coefficient to its highest limb. a0 and a are public polynomials, and each
+e is a new small error. There are k vectors, and a *place* is an index into them, so it names one entry of each.
 
 1. Once, the *owner* encrypts each vector v under a secret s of its own: the key is b0 = a0 s + e, and the encrypted
    vector is c = top(a s + e) + v.
@@ -51,11 +54,12 @@ def encrypt_entries(
     encrypted = np.empty(entries.shape, np.uint32)
     cipher = VectorHolder(suite, salt, size, entropy)
     vector = np.zeros(size)
+    # The lowest byte starts in its middle, so that an error of either sign stays inside it.
+    middle_of_byte = 1 << (ERROR_BITS - 1)
     for index in range(vectors):
-        # The lowest byte starts in its middle, so that an error of either sign stays inside it.
-        words = entries[:, index].astype(np.uint32) << ERROR_BITS | 1 << ERROR_BITS - 1
+        words = (entries[:, index].astype(np.uint32) << ERROR_BITS) | middle_of_byte
         vector[places] = words.view(np.int32)
-        secrets[index], query = cipher.encrypt(vector)
+        secrets[index], query = cipher.encrypt(vector)  # The query is b0, followed by c.
         keys[index] = query[:KEY_WORDS]
         encrypted[:, index] = query[KEY_WORDS + places]
     return secrets, keys, encrypted
@@ -68,7 +72,8 @@ class EntryReader:
         self.salt = salt
         self.size = size
         self._noise = Noise(suite, entropy)
-        self._a = public_polynomials(suite, salt, size)  # [limbs, 1 + blocks, N]
+        self._a = public_polynomials(suite, salt, size)  # [limbs, 1 + blocks, N]: a0, then each block's a
+        # `transform` is a Fourier transform, under which polynomials multiply elementwise.
         self._a0 = transform(self._a[:, 0]).conj()  # Conjugated, because a hint needs the transposed multiplication.
         self._b0 = keys.reshape(-1, N).astype(np.float64)  # [k * limbs, N]
 
@@ -89,7 +94,8 @@ class EntryReader:
         a = self._a[:, 1 + block].astype(np.int64)
         # Coefficient `offset` of a s is the sum over t of a[offset - t] s[t]. Where that wraps around, X^N is -1.
         # All of a is negated, so that the work is the same for each place.
-        row = np.concatenate([-a, a], axis=1)[:, N + offset : offset : -1]
+        extended = np.concatenate([-a, a], axis=1)
+        row = extended[:, N + offset : offset : -1]  # a[offset] down to a[0], then -a[N - 1] down to -a[offset + 1]
         limbs = row + inverse_transform(self._a0 * transform(r))
         limbs[0] += self._noise.error(N)
         return _rounded_top(limbs)
@@ -102,5 +108,5 @@ def owner_shares(hints: Array, secrets: Array) -> Array:
 
 def _rounded_top(limbs: Array) -> Array:
     """Return the numbers in int64 `limbs` [3, ...], rounded to their top limb. The limbs are overwritten."""
-    limbs[1] += WORD // 2
+    limbs[1] += WORD // 2  # Half a unit of the top limb, so that cutting off the lower ones rounds.
     return np.asarray(carried(limbs)[2])

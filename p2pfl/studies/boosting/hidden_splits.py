@@ -1,11 +1,15 @@
 """The circuit that chooses the best split of each node from sums that stay in shares.
 
+Members grow boosted trees together, without showing each other their sums. A `Circuit` is a generator that computes on
+secret shares; `together` runs several in the same rounds of messages. `best_splits` is the entry point.
+
 G is a side's pooled sum of gradients, and H that of its hessians. A split is worth G²/H of its left side plus that of
 its right side (Chen and Guestrin 2016, equation 7). Dividing on shares is dear, so all of this is done in logarithms,
-which count sixteenths of an octave. Only the winner is opened, with rough logarithms of its two sides.
+which count sixteenths of an octave (a factor of 2). Only the winner is opened, with rough logarithms of its two sides.
 
 Shared numbers are arrays of bit planes, the lowest first, with eight *lanes* to a byte: one lane for each tried split
-of each node. The letters x and y are such numbers.
+of each node. The letters x and y are such numbers. Shares combine by XOR, so `x ^ roles.ones` inverts x, and
+`constant & roles.ones` makes shares of a public constant.
 """
 
 import math
@@ -75,13 +79,14 @@ def best_splits(roles: Roles, own: OwnSums, directions: Array, floor: int, width
     """Open the first best allowed split of each node.
 
     Args:
-        roles: this member's.
+        roles: this member's part in the computation on shares.
         own: its sums.
-        directions: `Candidate.direction` of each tried split, [tried splits, nodes].
-        floor: see `floor.py`.
+        directions: [tried splits, nodes]; positive if predictions must rise with the split's column, negative if they
+            must fall, and else 0.
+        floor: the fewest rows that a side may have, so that no leaf exposes a few people; see `floor.py`.
         width: the bits, with sign, into which G and H fit.
     """
-    padding = -directions.size % 8
+    padding = -directions.size % 8  # The lanes must fill whole bytes.
     gradients, hessians, counts = (np.pad(sums.reshape(2, -1), ((0, 0), (0, padding))) for sums in own)
     sides, is_large = yield from together(
         _sides(roles, gradients, hessians, width), both_pass_floor(roles, counts, floor)
@@ -94,17 +99,24 @@ def best_splits(roles: Roles, own: OwnSums, directions: Array, floor: int, width
 
     tried, nodes = directions.shape
     place_bits = max((tried - 1).bit_length(), 1)
-    place = pack(unpack(planes(np.arange(tried), place_bits), tried).repeat(nodes, 1)) & roles.ones
+    # Each lane carries its place among the tried splits, so that the winner can be identified.
+    place_flags = unpack(planes(np.arange(tried), place_bits), tried)  # [place_bits, tried]
+    place = pack(place_flags.repeat(nodes, 1)) & roles.ones
     about_sides = np.concatenate([sides.sign, sides.step, sides.size])
-    lanes = np.concatenate([rank, place, about_sides[:, 0], about_sides[:, 1]])
-    contenders = unpack(lanes, directions.size).reshape(len(lanes), *directions.shape)
+    about_left, about_right = about_sides[:, 0], about_sides[:, 1]
+    lanes = np.concatenate([rank, place, about_left, about_right])
+    contenders = unpack(lanes, directions.size).reshape(len(lanes), tried, nodes)
     winners = yield from best(roles, contenders, len(rank))
 
     opened = yield from open_bits("best split", pack(winners[len(rank) :]))  # without the rank
-    flags = unpack(opened, nodes)
+    return _decoded_winners(unpack(opened, nodes), place_bits, len(sides.step))
+
+
+def _decoded_winners(flags: Array, place_bits: int, step_bits: int) -> Winners:
+    """Read the opened bits [planes, nodes]: the place, then sign, step and size of the left side, and of the right."""
     by_side = np.stack(np.split(flags[place_bits:], 2), 1)  # [planes, left and right, nodes]
-    sign, step, size = np.split(by_side, [1, 1 + len(sides.step)])
-    step_octaves = numbers(step) - (1 << (len(step) - 1))
+    sign, step, size = np.split(by_side, [1, 1 + step_bits])
+    step_octaves = numbers(step) - (1 << (step_bits - 1))  # Removes the offset that kept it from being negative.
     return Winners(numbers(flags[:place_bits]), sign[0].astype(bool), step_octaves, numbers(size))
 
 
@@ -114,11 +126,12 @@ def _sides(roles: Roles, gradients: Array, hessians: Array, width: int) -> Circu
     bits = yield from bits_of(roles, words, width)
     signs = bits[-1]
     logs = yield from logarithm(roles, bits[:-1] ^ signs)  # A negative G is inverted, which gives |G| - 1.
+    # The lanes are [G and H, left and right, lanes / 8]. Each result is [planes, left and right, lanes / 8].
     log_g, log_h = logs.reshape(len(logs), 2, 2, -1).swapaxes(0, 1)
 
     # Inverting log H subtracts it from a constant, so no number here is negative.
     less_log_h = log_h ^ roles.ones
-    twice_log_g = np.concatenate([np.zeros_like(log_g[:1]), log_g])
+    twice_log_g = np.concatenate([np.zeros_like(log_g[:1]), log_g])  # A new lowest bit of 0 doubles a number.
     log_width = len(logs)
     worth, step = yield from together(
         add(widened(twice_log_g, log_width + 2), widened(less_log_h, log_width + 2)),
@@ -126,6 +139,7 @@ def _sides(roles: Roles, gradients: Array, hessians: Array, width: int) -> Circu
         add(widened(log_g, log_width + 1), widened(less_log_h, log_width + 1)),
     )
     sign_of_g = signs.reshape(2, 2, -1)[:1]
+    # Dropping the planes behind the point leaves whole octaves, and keeping one of them leaves half octaves.
     return _Sides(sign_of_g, worth, step[MANTISSA:], log_h[MANTISSA - 1 :])
 
 
@@ -134,7 +148,8 @@ def _log_of_sum(roles: Roles, x: Array, y: Array) -> Circuit[Array]:
     difference = yield from add(widened(x, len(x) + 1), widened(y, len(y) + 1) ^ roles.ones)  # x - y - 1
     is_y_larger = difference[-1]
     distance = difference[:-1] ^ is_y_larger
-    quarters, further_bits = distance[MANTISSA - 2 : MANTISSA + 2], distance[MANTISSA + 2 :]
+    quarters = distance[MANTISSA - 2 : MANTISSA + 2]  # two bits on each side of the point: 0 to 15 quarter octaves
+    further_bits = distance[MANTISSA + 2 :]  # all 0 if the distance is below four octaves
     larger, entry, is_near = yield from together(
         choose(is_y_larger, y, x), lookup(roles, LOG_OF_SUM, MANTISSA, quarters), all_of(further_bits ^ roles.ones)
     )
@@ -149,7 +164,9 @@ def _is_allowed(roles: Roles, is_large: Array, signs: Array, directions: Array) 
     is_monotone_column = pack(directions.ravel() != 0)
     has_wrong_sign = (signs ^ (must_be_negative & roles.ones)) & is_monotone_column
     is_allowed = yield from all_of(np.stack([is_large, *(has_wrong_sign ^ roles.ones)]))
-    splits_nothing = pack(np.indices(directions.shape)[0].ravel() == NO_SPLIT)
+    place_of_lane, _ = np.indices(directions.shape)
+    splits_nothing = pack(place_of_lane.ravel() == NO_SPLIT)
+    # These lanes are public, so they are simply cleared and then set to 1.
     return np.asarray((is_allowed & ~splits_nothing) ^ (splits_nothing & roles.ones))
 
 

@@ -1,4 +1,11 @@
-"""Newton's method with step halving, for a log likelihood that is a sum over the members."""
+"""Newton's method with step halving, for a log likelihood that is a sum over the members.
+
+Regressions call `maximum_of` at every member. It is a generator (`Sums`), because each evaluation of the likelihood
+yields this member's numbers and receives their sum over all members. The *information* is the negative Hessian.
+
+The search runs on whitened columns, whose coefficients are the *parameters*. *Separation* means that some columns
+predict the outcome perfectly, so that the likelihood keeps rising as their coefficients grow.
+"""
 
 import itertools
 import math
@@ -18,7 +25,7 @@ PooledLikelihood = Callable[[Array], Sums[list[Array]]]
 
 
 class Separation(NoAnswer):
-    """The likelihood rises without end. `changes` has the last step of the intercept, and of what else still moves."""
+    """The likelihood rises without end. `changes` has the last step of the intercept and of each diverging column."""
 
     changes: dict[str, float]
 
@@ -47,8 +54,8 @@ def maximum_of(
     Args:
         member: this member.
         likelihood: evaluates it at given parameters.
-        names: of the model's columns, for a refusal.
-        to_coefficients: [names, parameters]; leads from the parameters to the columns' coefficients.
+        names: the model's columns, so that an error can name those at fault.
+        to_coefficients: [names, parameters]; the matrix that maps parameters to the original columns' coefficients.
 
     Raises:
         NoAnswer: there is no finite maximum.
@@ -69,6 +76,7 @@ def maximum_of(
         if null_value is None:
             null_value = best_value
 
+        # The inverse of the information is root @ root.T. `is_informed` is False where that matrix is singular.
         root, is_informed = whitening_basis(information)
         if not is_informed.all():
             # At the start, the parameters without information are at fault. Later, the last step has led here.
@@ -94,7 +102,9 @@ def _no_finite_estimate(
     """Return the refusal that names the columns whose coefficients move most in this direction of the parameters."""
     scales = np.sqrt(np.diag(times(to_coefficients, to_coefficients.T))).clip(1e-300)  # 0 for a column left out
     changes = times(to_coefficients, direction)
-    moves = np.where([name == INTERCEPT for name in names], 0, np.abs(changes) / scales)
+    # Dividing by the scales makes columns of different units comparable. The intercept is never blamed.
+    is_intercept = [name == INTERCEPT for name in names]
+    moves = np.where(is_intercept, 0, np.abs(changes) / scales)
     largest = moves.max(initial=0)
     columns = ", ".join(itertools.compress(names, moves >= largest / 2))
     why = "does not vary among the rows that are compared" if is_at_start else "separates the outcome"
