@@ -53,10 +53,16 @@ class _Seed:
         )  # fmt: skip
         grouped = terms.topology in GROUPED
         schedule = setup.schedule(derived(seed, "topology", terms.topology_seed) % 2**31)
-        column = "column" in (schedule.kind, setup.algorithm.needs)
+        is_column_stochastic = "column" in (schedule.kind, setup.algorithm.needs)
+        # The schedule has each round's mixing matrix. Move attackers to their places in it, and drop absent peers.
         placed = Relabeled(schedule, setup.places(seed)) if setup.attackers else schedule
-        self.schedule = Present(placed, self.presence, grouped, column, terms.gossip_steps)
+        self.schedule = Present(placed, self.presence, grouped, is_column_stochastic, terms.gossip_steps)
         self.sampler = sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this seed has ended early: by its stopping rule, or because its models diverged."""
+        return bool(self.curve.outcome)
 
 
 class DenseRun:
@@ -116,6 +122,7 @@ class DenseRun:
         presence = [seed.presence for seed in self._seeds]
 
         def working(round: int) -> torch.Tensor:
+            """Return which peers of all seeds take part in a round."""
             return torch.from_numpy(np.concatenate([each.working(round) for each in presence]))
 
         return Experiment(
@@ -158,10 +165,11 @@ class DenseRun:
         began = time.perf_counter() - self._seconds
         rounds = self._scenario.training.rounds
         engine = self._engine
-        if not self._seeds[0].curve.rows:
+        is_resumed = bool(self._seeds[0].curve.rows)
+        if not is_resumed:  # The curves begin with the initial models.
             no_losses = torch.full((engine.space.n,), math.nan)
             self._record(RoundMetrics(BEFORE_TRAINING, no_losses, engine.evaluate()))
-        while engine.round < rounds and any(not seed.curve.outcome for seed in self._seeds):
+        while engine.round < rounds and not all(seed.has_ended for seed in self._seeds):
             self._record(engine.step())
             if watch is not None:
                 watch(engine.round, rounds)
@@ -204,7 +212,7 @@ class DenseRun:
         """Add a round to the curve of each seed that has not ended."""
         losses_by_seed = metrics.loss.double().cpu().numpy().reshape(len(self._seeds), -1)
         for place, seed in enumerate(self._seeds):
-            if not seed.curve.outcome:
+            if not seed.has_ended:
                 self._record_seed(place, metrics, losses_by_seed[place])
 
     def _record_seed(self, place: int, metrics: RoundMetrics, losses: NDArray[np.float64]) -> None:
@@ -234,7 +242,7 @@ class DenseRun:
             curve.peers.append(self._peer_table(curve.seed, metrics.round + 1, losses, evaluation))
         else:
             row["consensus"] = self._consensus(place)
-        honest = self._engine.parts[place]
+        honest = self._engine.parts[place]  # the slice of this seed's honest peers among all stacked ones
         honest_models = partial(self._engine.space.rows, self._engine.state["x"], honest)
         self._observers[place].add_to(row, honest_models, metrics.loss[honest])
         curve.add(row)
@@ -256,6 +264,7 @@ class DenseRun:
     def _peer_table(
         self, seed: int, round: int, losses: NDArray[np.float64], evaluation: Evaluation
     ) -> pd.DataFrame:  # fmt: skip
+        """Return a row for each peer. Only a sample of peers is evaluated, and the others' metrics are NaN."""
         n = len(losses)
         columns: dict[str, Any] = {
             "seed": np.full(n, seed), "round": np.full(n, round), "peer": np.arange(n), "train_loss": losses,

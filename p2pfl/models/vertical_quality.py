@@ -1,4 +1,10 @@
-"""What `p2pfl evaluate` and `p2pfl importance` find out about a vertical model."""
+"""What `p2pfl evaluate` and `p2pfl importance` find out about a vertical model.
+
+In such a model, the *label holder* has the target and some columns, and *partners* have other columns about the same
+people. The label holder's `Model` predicts *alone*, from its columns `rows.x`, or *together*, with the partners' scores
+or answers in `rows.given`. A partner has only a `Part`, and no labels to measure it by. Of a set of metrics, the first
+is the main one, and `gain` compares by it.
+"""
 
 import statistics
 from collections import Counter
@@ -84,7 +90,7 @@ def measured_on(member: str, model: Model, chosen: RowsToMeasure, scale: Scale |
 
 
 def _as_sample(rows: KnownRows, persons: Array, model: Model) -> Sample:
-    """Return rows as a sample in which all are held out, and each has an id of its own."""
+    """Return rows as the `Sample` that `gain_interval` takes: none is for training, and each has an id of its own."""
     each_row = np.arange(len(rows.y))
     return Sample(
         x=rows.x,
@@ -127,14 +133,15 @@ def importances_on(member: str, model: Model, chosen: RowsToMeasure, watch: Call
 def shares_of_part(member: str, part: Part | Model, file: Path, options: ReadOptions) -> Importances:
     """Return how much each column counts at a member that has no labels, on the rows of its table.
 
-    For a sum, that is how far the column moves the score of a row from the average. For trees, it is how many cuts of
-    the column they ask about: only the label holder knows what follows from the answers.
+    For a linear model, that is how far the column moves the score of a row from the average. For trees, it is the
+    number of distinct splits on the column: only the label holder knows how much each split changes a prediction.
 
     Raises:
         InvalidConfig: the file cannot be read.
     """
     table = read_table(file, part.columns, options, every_row=True)
-    x = np.delete(numbers_of(table, part.columns), list(table.problems), axis=1)
+    unreadable_rows = list(table.problems)
+    x = np.delete(numbers_of(table, part.columns), unreadable_rows, axis=1)  # [columns, rows]
     if not x.size:
         raise InvalidConfig(f"{file}: has no row that the model can read; name another table")
     score = part.score if isinstance(part, Part) else part.alone
@@ -143,7 +150,8 @@ def shares_of_part(member: str, part: Part | Model, file: Path, options: ReadOpt
         sizes = np.abs(column_effects(score, x)).mean(1).tolist()
     else:
         measure = "cuts asked about"
-        cuts = Counter(question.column for question in set(getattr(part, "own_questions", ())))
+        splits = set(part.own_questions) if isinstance(part, Part) else set()
+        cuts = Counter(split.column for split in splits)
         sizes = [cuts[place] for place in range(len(x))]
     columns = [Importance(name, size, 0.0) for name, size in zip(part.columns, sizes, strict=True)]
     columns.sort(key=lambda column: -column.drop)

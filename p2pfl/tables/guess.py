@@ -1,7 +1,8 @@
 """Guesses how a file is written, for all its columns and without any job's terms.
 
-Where cells disagree, most of them decide, so that no content is a reason to refuse the file. The member keeps
-the result as *answers* (`answers.py`), by which each row is later read alone.
+Where cells disagree, most of them decide, so that no content is a reason to refuse the file. The result is
+called *answers* (`answers.py`): the file's encoding, its decimal mark, the order of day and month, and so on. The
+member stores them and reads by them from then on, so that how one row is read never depends on the other rows.
 """
 
 import codecs
@@ -41,7 +42,7 @@ Choice = TypeVar("Choice")
 
 
 def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
-    """Return how a file is written. The member's `options` hold where they say how to find its table.
+    """Return how a file is written. What `options` say about its encoding and layout is taken as given.
 
     Raises:
         InvalidConfig: the file cannot be read, or holds no table.
@@ -77,7 +78,7 @@ def stamp_of(path: Path) -> str:
 def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list[Note]:
     """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
     is_unchanged = kept.stamp and kept.stamp == stamp_of(path)  # An empty stamp proves nothing.
-    if kept.stamp is None or is_unchanged:
+    if kept.stamp is None or is_unchanged:  # Only stored answers have a stamp, so with None nothing can be stale.
         return []
     try:
         now = guess_answers(path, options)
@@ -129,12 +130,12 @@ def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileAnswe
 def _column_answers(cells: Any) -> ColumnAnswers:
     """Return how most of a column's numbers are written. Each different text votes with the rows that have it."""
     sample = cells.take(np.arange(0, len(cells), 1 + len(cells) // SAMPLE_ROWS))
-    texts, codes = cell_texts(sample)
+    texts, codes = cell_texts(sample)  # the distinct texts, and each row's index among them; -1 for a null
     words = texts.to_pylist()
     votes = np.bincount(codes[codes >= 0], minlength=len(words))
     votes[[word in ALL_MISSING for word in words]] = 0
     numerals = read_numerals(texts)
-    is_number = ~np.isnan(numerals.values["."])
+    is_number = ~np.isnan(numerals.values["."])  # the values if the decimal mark is a point
     percent_votes = votes[numerals.has_percent & is_number].sum()
     return ColumnAnswers(
         decimal=_decimal_mark(words, numerals, votes),
@@ -146,7 +147,9 @@ def _column_answers(cells: Any) -> ColumnAnswers:
 
 
 def _decimal_mark(words: list[str], numerals: Numerals, votes: NDArray[np.int64]) -> Decimal | None:
-    was_text = np.array([not word.endswith(STORED) for word in words], np.bool_)  # A stored number proves no mark.
+    """Return the decimal mark that most cells prove. 1,5 proves the comma, while 1,500 could have either mark."""
+    # A cell that the file stores as a number got its point from us, and the suffix `STORED`. It proves nothing.
+    was_text = np.array([not word.endswith(STORED) for word in words], np.bool_)
     proofs: dict[Decimal, NDArray[np.bool_]] = {".": numerals.proves["."] & was_text, ",": numerals.proves[","]}
     return _most_usual(proofs, votes)
 
@@ -179,7 +182,10 @@ def _most_usual(proofs: Mapping[Choice, NDArray[np.bool_]], votes: NDArray[np.in
 
 
 def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...]:
-    """Return what marks the lines that are no rows. Their positions cannot: those change with the rows above."""
+    """Return the cells by which to recognize each line without data: units, totals, and the lines in `skip`.
+
+    Line numbers would not do, since they change when rows are added above.
+    """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     try:
@@ -192,7 +198,7 @@ def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...
 
 
 def _totals_mark(columns: Columns, place: int) -> dict[str, str]:
-    """Return the word of a line with totals, whose figures change with the rows; or else all cells of the line."""
+    """Return a line's label, such as Total, if it is unique in its column; else all cells. Totals change with rows."""
     cells = _cells_of(columns, place)
     for name, cell in cells.items():
         if as_word(cell) in TOTALS | FIGURES:

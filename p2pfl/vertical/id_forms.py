@@ -1,7 +1,11 @@
 """Notices ids that cannot match because they are written in another form, and ids that are mere placeholders.
 
-An id's *form* is its length and its kind of characters: "11 digits". A member's *shape* names its two most frequent
-forms, and is all that other members are told about them. Notes may quote an id, so they are for its owner only.
+A vertical job matches the members' rows by an id, such as a phone number. If one member writes it with a country code
+and another without, nothing matches. The checks here warn of that, on ids that are already cleaned (normalized).
+
+An id's *form* is its length and its kind of characters: "11 digits". A member's *shape* is a text with its two most
+frequent forms, such as "11 digits: 80 %, 13 digits: 15 %". That is all that other members are *told* about its ids.
+Notes may quote an id, so they are for its owner only.
 """
 
 import re
@@ -75,6 +79,7 @@ def shape_of(shares: Mapping[str, float]) -> str:
 
 def shares_in(shape: str) -> list[dict[str, float]]:
     """Return the forms and shares that a member's shape tells, for each column of its ids."""
+    # " and " joins the columns, but is also in "letters and digits". So split only where a column's shape ends.
     columns = re.split(r"(?:(?<=%)|(?<=lengths)) and ", shape)
     return [{form: int(percent) / 100 for form, percent in _TOLD_FORM.findall(column)} for column in columns]
 
@@ -138,16 +143,20 @@ def two_notations_note(column: str, ids: Sequence[str]) -> str | None:
 
 
 def _is_decorated(ids: Sequence[str], plain: str) -> bool:
-    """Return whether ids of one form are those of the form of `plain`, with the same characters added to each."""
+    """Return whether `ids`, which have one form, look like the id `plain` with separators, a prefix or a suffix.
+
+    For the plain id 5550123456, examples are 555-012-3456 and 865550123456.
+    """
     added = len(ids[0]) - len(plain)
     if added <= 0:
         return False
     if plain.isalnum() and all(form_of("".join(filter(str.isalnum, each))) == form_of(plain) for each in ids):
         return True
-    if not plain.isdecimal():  # Names and addresses of mail have many lengths, and end alike.
+    if not plain.isdecimal():  # Names and email addresses vary in length and often end alike, without any suffix.
         return False
     have_one_prefix = len({each[:added] for each in ids}) == 1
     have_one_suffix = len({each[-added:] for each in ids}) == 1
+    # The longer of some running numbers, such as 1000 to 1999 beside 999, begin alike without having a prefix.
     is_running_number = ids[0].isdecimal() and (added == 1 or len(plain) <= MAX_COUNTER_DIGITS)
     return (have_one_prefix or have_one_suffix) and not is_running_number
 
@@ -166,14 +175,18 @@ def placeholders(ids: CompactList[str], *, is_whole_id: bool) -> list[str]:
         return []
     busy = int(np.quantile(rows_of_id, BUSY_QUANTILE, method="lower"))
     most_frequent = np.argsort(-rows_of_id, kind="stable")[: MAX_PLACEHOLDERS + 1]
-    *candidates, (_, rows_of_next) = zip(ids.take(examples[most_frequent]), rows_of_id[most_frequent], strict=True)
+    ranking = list(zip(ids.take(examples[most_frequent]), rows_of_id[most_frequent], strict=True))
+    candidates = ranking[:-1]
+    _, rows_of_next = ranking[-1]  # The last id is no candidate, and only serves for comparison.
     # Among transactions, some real people have many rows. But then others come close to them.
     too_many = max(PLACEHOLDER_FACTOR * busy, GAP_FACTOR * rows_of_next)
-    return [
-        text
-        for text, rows in candidates
-        if (is_whole_id and rows >= too_many) or (_looks_like_placeholder(text) and rows > SUSPECT_FACTOR * busy)
-    ]
+    texts = []
+    for text, rows in candidates:
+        is_far_too_frequent = is_whole_id and rows >= too_many
+        is_suspect = _looks_like_placeholder(text) and rows > SUSPECT_FACTOR * busy
+        if is_far_too_frequent or is_suspect:
+            texts.append(text)
+    return texts
 
 
 def _looks_like_placeholder(text: str) -> bool:

@@ -1,4 +1,7 @@
-"""The connections over which members pass drafts on outside a running peer, and single questions over them.
+"""The short connections with which commands pass a draft of a charter on, while this member's peer is not running.
+
+A *charter* has a federation's terms and members. It is a *draft* until all have joined and signed it, and then it is
+*in force*. A connection *under* a charter admits only that charter's members. There are three situations:
 
 * A new member first asks the one who invited it (`ask_inviter`), with a key from the invitation; see
   `p2pfl.crypto.charter.guest_keys`.
@@ -150,9 +153,9 @@ async def visit_members(home: Home, identity: Identity, tell: Tell) -> list[str]
 
 
 async def _ask_under(
-    home: Home, charter: BaseCharter, identity: Identity, peers: Collection[PeerId], known: bytes
+    home: Home, charter: BaseCharter, identity: Identity, peers: Collection[PeerId], charter_hash: bytes
 ) -> dict[PeerId, str]:
-    """Return what those of `peers` that run under a charter answer to `fetch_draft`, as far as it is not empty."""
+    """Ask `peers` for their copies of a charter, connecting under it. Return the text of each peer that sent one."""
     transport = transport_under(home, charter, identity)
     copies: dict[PeerId, str] = {}
 
@@ -161,7 +164,7 @@ async def _ask_under(
             await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
             stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
             try:
-                if text := await fetch_draft(stream, known):
+                if text := await fetch_draft(stream, charter_hash):
                     copies[stream.peer] = text
             finally:
                 await stream.reset()

@@ -1,6 +1,11 @@
-"""The doctor's checks of this member's installation, its keys and its charter. They need no other member."""
+"""The doctor's checks of this member's installation, its keys and its charter. They need no other member.
+
+The *charter* is the file with the federation's terms and members. It is a *draft* until all members have joined and
+signed it, and is then *in force*. Each check gives `Finding`s, which are the lines that `p2pfl doctor` prints.
+"""
 
 import platform
+import stat
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -79,7 +84,7 @@ def key_findings(home: Home, charter: BaseCharter | None) -> tuple[Identity | No
         return None, [failed("keys", error)]
     findings = [Finding("keys", Level.OK, f"{home.identity_path}: {identity.peer_id}, readable only for its owner")]
     for folder in (home.path, home.run_path):
-        if folder.exists() and folder.stat().st_mode & 0o002:
+        if folder.exists() and folder.stat().st_mode & stat.S_IWOTH:
             what = f"{folder}: every user of this machine can write there"
             findings.append(Finding("keys", Level.WARN, what, f"run `chmod o-w {quoted(folder)}`"))
     return identity, findings
@@ -106,6 +111,7 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
         try:
             own_membership(home, charter, identity)
         except InvalidConfig as error:
+            # A charter in force that lacks this member can no longer be joined. That needs a new invitation.
             has_left = charter.member(home.config.name) is None and not charter_faults(charter)
             join = f"p2pfl charter join {quoted(shown)} --config {quoted(home.path)}"
             todo = invitation_again(home.config.name) if has_left else join
@@ -125,23 +131,30 @@ def charter_findings(home: Home, charter: BaseCharter, identity: Identity | None
 
 def _signature_findings(home: Home, charter: BaseCharter) -> Iterator[Finding]:
     """Check who has signed. A draft with invitations gets one finding, with the next step; others one per fault."""
-    name = home.config.name
     if charter_faults(charter) and (todo := invited_step(home.charter_path, home.path)):
-        waits_for_others = charter.awaited() or name in charter.signatures
+        # Either somebody has yet to join, or this member has done its part.
+        waits_for_others = charter.awaited() or home.config.name in charter.signatures
         problems = [problem for problem, _ in map(problem_and_advice, charter_faults(charter))]
         yield Finding("signatures", Level.WARN if waits_for_others else Level.FAIL, ", ".join(problems), todo)
         return
     if len(charter.members) < 2:
         yield Finding("signatures", Level.WARN, "nobody else has joined", "pass the charter's folder on")
         return
+    yield from _findings_by_signer(home, charter)
+
+
+def _findings_by_signer(home: Home, charter: BaseCharter) -> Iterator[Finding]:
+    """Report this member's missing signature, each invalid one, and the other members who have not signed."""
+    name = home.config.name
     faults = member_faults(charter)  # by member: why its signature is missing or not valid
-    unsigned = sorted(faults.keys() - charter.signatures.keys() - {name})
+    badly_signed = sorted(member for member in faults if member in charter.signatures)
+    unsigned = sorted(member for member in faults if member not in charter.signatures and member != name)
     if faults and name not in charter.signatures:
         todo = f"read p2pfl charter show, then p2pfl charter sign {quoted(shortest(home.charter_path))}"
         todo += f" --config {quoted(home.path)}"
         yield Finding("signatures", Level.FAIL, f"{name} has not signed", todo)
-    for each in sorted(set(faults) & set(charter.signatures)):
-        what, todo = problem_and_advice(faults[each])
+    for member in badly_signed:
+        what, todo = problem_and_advice(faults[member])
         yield Finding("signatures", Level.FAIL, what, todo)
     if unsigned:
         what = f"{', '.join(unsigned)} {'have' if len(unsigned) > 1 else 'has'} not signed"

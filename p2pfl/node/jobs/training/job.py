@@ -1,4 +1,7 @@
-"""A training as a job: the answers of this kind to what the standing peer asks of every `Kind`.
+"""A training as a job. A member's long-running peer drafts, checks and runs every job through the interface `Kind`.
+
+`Training` implements it. A job's terms are its *charter*. With the option `contributions`, the job also measures what
+each member's data is worth. Noise protects either one *example* (a row) or a member's whole data, each with a budget.
 
 It runs as `p2pfl peer` would, in a member's folder of its own: the job's folder (`home_of`). The terms are drafted in
 `draft`, judged in `verdict`, and checked in `proposal_checks` and `data_check`; `run` trains.
@@ -51,7 +54,7 @@ from p2pfl.node.monitoring.status_file import STATUS_FILE, read_progress
 
 
 class Training(Kind[Charter]):
-    """See `p2pfl.node.jobs.kind.Kind`."""
+    """The kind of job in which members train one model together. `Kind` says when each method is called."""
 
     charter_type = Charter
     can_continue = True
@@ -112,7 +115,8 @@ class Training(Kind[Charter]):
         if (examples := charter.example_budget) is not None:
             bounds.append(dict(zip(ORDERS, examples.divergences(examples.max_steps), strict=True)))
         if (budget := charter.budget) is not None:
-            rho = 4 * budget.rho * budget.max_rounds  # one row can turn an update around: twice the distance
+            # One row can reverse a member's update. That doubles the sensitivity, and so quadruples zCDP's rho.
+            rho = 4 * budget.rho * budget.max_rounds
             bounds.append({order: order * rho for order in orders})
         return {order: min(bound[order] for bound in bounds) for order in orders}
 
@@ -129,7 +133,8 @@ class Training(Kind[Charter]):
             budget = replace(budget, delta=min(SAFE_DELTA, budget.delta))
             cost["member"] = budget.spent(charter.rounds * budget.rho) if charter.rounds else 0.0
         if examples is not None:
-            # Restarts repeat steps until the job's own budget is spent. Older terms keep the cost that they had.
+            # Restarts repeat steps until the job's own budget is spent, so all allowed steps are charged. Charters
+            # without `privacy.examples.rate` keep their earlier cost, which is that of the planned steps.
             steps = examples.max_steps if charter.hides_examples else charter.rounds * examples.steps
             cost["example"] = replace(examples, delta=min(SAFE_DELTA, examples.delta)).spent(steps)
         return cost
@@ -219,7 +224,7 @@ class Training(Kind[Charter]):
     def fetched(
         self, job: OwnJob[Charter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
     ) -> Result:
-        """End with the fetched average as with any last one: judge it, keep the best model, and warn."""
+        """Finish with an average fetched from another member after an absence: evaluate it, and keep the best model."""
         home = home_of(job)
         _carry_best(job, home)
         ending.take_fetched(home, job.files / job.charter.model.file)
@@ -289,5 +294,6 @@ def home_of(job: OwnJob[Charter]) -> Home:
 
 
 def _carry_best(job: OwnJob[Charter], home: Home) -> None:
+    """If this job continues an earlier one, take over that one's best average as the model to beat."""
     if (earlier_run := continued_run(job)) is not None:
         ending.carry_best(earlier_run, home.run_path)

@@ -1,4 +1,7 @@
-"""Local training for the driver: evaluates the model when it is time, pays the privacy budget, and makes the steps."""
+"""A peer's local work in a round: evaluate the model when it is time, pay the privacy budget, and make the steps.
+
+The *driver* (`node/driver.py`) runs the peer's protocol, and calls `LocalTraining.train` in a worker thread.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -45,7 +48,7 @@ class LocalTraining:
             them; see `pay_for_steps`. None without noise in the gradients.
         threads: the number of torch's threads. Set in each call, because torch and its libraries keep the number per
             calling thread.
-        best: is shown the models that are evaluated, and the one before the last round.
+        best: keeps the best model so far. It sees each evaluated one, and the one before the last round.
         warn: is given the trainer's notes, which the operator should also see beside the result.
     """
 
@@ -72,10 +75,11 @@ class LocalTraining:
     def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
         """Make a round's local steps; see `p2pfl.node.driver.Worker`.
 
+        `vector` is the model to start from. `mixed` says whether it is the average that has this peer's last update.
         With noise in the gradients the loss is left out, because it is computed without noise.
         """
         torch.set_num_threads(self._threads)
-        with keeping_blocks():
+        with keeping_blocks():  # The allocator reuses freed memory, which makes steps faster.
             return self._train(round, vector, seconds, mixed)
 
     def _train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
@@ -90,7 +94,8 @@ class LocalTraining:
             events.append(Note(trained.note))
             self._warn(trained.note)
         previous = self._states[-1]
-        previous.fetch()  # so that only one state is in pinned memory
+        # Fetching finishes the previous state's copy from the GPU and frees its buffer, before the next copy begins.
+        previous.fetch()
         # One assignment, because `state_before` runs in another thread.
         self._states = (previous, _State(round, self._trainer.begin_state()))
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
