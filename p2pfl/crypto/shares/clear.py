@@ -1,7 +1,10 @@
 """Runs the circuits of all members in one process, without any secret: for rehearsals, and as the gates' definition.
 
-Each gate puts the shares together, and computes in the clear. The first holder's share of a result is the result, and
-all other shares are 0.
+A *circuit* is a computation on secret shares, written as a generator that each member runs. It yields *gates*, the
+operations that need messages between members, and is sent their results. `gates.py` defines both.
+
+Here each gate puts the shares together, and computes in the clear. The first member's share of a result is the result,
+and all other shares are 0.
 """
 
 from collections.abc import Callable, Sequence
@@ -36,7 +39,8 @@ def run_in_clear(
 ) -> list[Result]:
     """Return the result of each member's circuit. `see` gets each gate of the first member, and its result there.
 
-    `entropy` gives the random last bits of the reals in an `Ask`. By default they are zeros, and nothing is random.
+    An `Ask` is the gate that sums an array over all members. `entropy` gives the random last bits with which its real
+    numbers are encoded. By default they are zeros, and nothing is random.
 
     Raises:
         OutOfTurn: the members ask for different gates.
@@ -53,14 +57,15 @@ def run_in_clear(
                 results.append(end.value)
         if not asked:
             return results
+        # All members must end together, and must ask for gates of the same public form (kind and shapes).
         forms = [[form_of(gate) for gate in gates] for gates in asked]
         if results or any(form != forms[0] for form in forms):
             raise OutOfTurn(f"members differ at {forms[0][:1]}: the study has branched on their own rows")
         answers = [[] for _ in running]
-        for of_members in zip(*asked, strict=True):
-            for answer, result in zip(answers, _results(of_members, entropy), strict=True):
+        for gate_by_member in zip(*asked, strict=True):
+            for answer, result in zip(answers, _results(gate_by_member, entropy), strict=True):
                 answer.append(result)
-            see(of_members[0], answers[0][-1])
+            see(gate_by_member[0], answers[0][-1])
 
 
 def _results(gates: Sequence[Any], entropy: Callable[[int], bytes]) -> list[Any]:
@@ -73,9 +78,11 @@ def _results(gates: Sequence[Any], entropy: Callable[[int], bytes]) -> list[Any]
             x = reduce(np.bitwise_xor, [gate.x for gate in gates])
             y = reduce(np.bitwise_xor, [gate.y for gate in gates])
             return _as_shares(x & y, members)
-        case Scale(chooser, offerer):
+        case Scale(chooser, offerer):  # One member's flags times another's words.
             return _as_shares(gates[chooser].flags[:, None] * gates[offerer].words, members)
         case Transfer(chooser, offerer, flags, size):
+            # An oblivious transfer: the offerer gets two random strings (pads) for each flag, and the chooser the one
+            # that its flag selects. Here all zeros and all ones stand in for the two.
             pads = np.zeros((2, len(flags), size), np.uint8)
             pads[1] = 255
             by_place = {offerer: pads, chooser: pads[gates[chooser].flags, np.arange(len(flags))]}
@@ -85,7 +92,7 @@ def _results(gates: Sequence[Any], entropy: Callable[[int], bytes]) -> list[Any]
         case Open(are_bits=are_bits, readers=readers):
             values = reduce(np.bitwise_xor if are_bits else np.add, [gate.shares for gate in gates])
             return [np.array(values) if readers is None or place in readers else None for place in range(members)]
-        case _:
+        case _:  # An `Ask`: every member gets the sum itself.
             total = _total(gates, entropy)
             return [total.copy() for _ in gates]
 
@@ -95,8 +102,9 @@ def _as_shares(values: Array, members: int) -> list[Array]:
 
 
 def _total(asks: Sequence[Ask], entropy: Callable[[int], bytes]) -> Array:
-    like = asks[0].values
-    if not like.size:
-        return like
+    """Return the sum of the members' arrays, computed on the same integer words as in a real run."""
+    template = asks[0].values
+    if not template.size:
+        return template
     first, *others = (to_words(ask.values, entropy) for ask in asks)
-    return from_words(add_words(first, others), like, len(asks))
+    return from_words(add_words(first, others), template, len(asks))

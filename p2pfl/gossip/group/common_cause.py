@@ -3,7 +3,11 @@
 A sum is *spoiled* if its average is far beyond the norm bound, or if checksums contradict it although it is right.
 Nobody sees whose update or checksums did that. But that member was in every such sum, so each of them clears all
 others; those that are left are the *suspects*. Where groups change, soon only one is left. Where they do not, the
-suspects are suspended in turn. This proves nothing, so nobody is excluded.
+suspects take *turns*: in each round one of them is drawn and *suspended*, that is, left out of that round's sum. This
+proves nothing, so nobody is excluded for good.
+
+For example, sums of the members {1, 2, 3} and then of {3, 4, 5} are spoiled. Only 3 was in both, so 3 is suspended for
+the next 16 sums. Members are numbered by their places in the roster, and `Terms` describes one round and its group.
 """
 
 from collections.abc import Collection
@@ -49,7 +53,11 @@ class CommonCause:
         return (min(present, key=lambda who: terms.leader_rank(b"pause", who)),)
 
     def note_void(self, terms: Terms) -> None:
-        """Pause the turns after a round without a sum: with an honest member suspended, a liar can prevent any."""
+        """Note a round that ended without a sum. If a suspect was suspended in it, pause the turns.
+
+        The suspended suspect may have been honest. Without it, a liar can prevent every sum, and then the suspension,
+        which is counted in sums, would never end.
+        """
         if self.suspended(terms):
             self._turns_from = terms.round + FORGIVEN
 
@@ -62,7 +70,8 @@ class CommonCause:
             is_spoiled: whether its average was far, or checksums contradicted it although it was right.
 
         Returns:
-            The one or two members that are left, and for how many sums one is suspended; None unless that is long.
+            What to tell the operator: the suspects, and for how many sums one of them is suspended. None unless at most
+            two suspects are left and the suspension is long (`_LONG_LEVEL`).
         """
         if not is_spoiled:
             self._note_good_sum(terms)

@@ -1,4 +1,9 @@
-"""What the machine of a peer in groups shares with its inbox, and the effects that both need."""
+"""The state of a peer that averages its model in groups.
+
+Two parts of the peer change this state: the state machine that runs its rounds, and the *inbox* that handles messages.
+Neither does I/O. They return *effects*, such as `Emit` or `Disconnect`, which the node carries out; the methods here
+build the effects that both need. A member is known by its *place*, its index in the roster.
+"""
 
 from p2pfl.core.errors import P2pflError, RemoteError, RoundFailed
 from p2pfl.core.ids import PeerId, Round
@@ -25,6 +30,8 @@ class GroupState:
     """Where a peer is, and the parts that both rounds and messages change.
 
     Attributes:
+        plan, keyring: the settings of the run, and the keys for signed statements.
+        masks: the settings of masked sums; None if updates are summed in the clear.
         carried: the model that this peer carries from round to round.
         places: each member's place in the roster, by its peer id.
         phase: what this peer is doing, such as training or averaging.
@@ -63,9 +70,11 @@ class GroupState:
     def wanted(self) -> Round:
         """The first round whose average would be new to this peer.
 
-        After a restart with the last average, this is that average's round: the disk does not hold its proof.
+        Usually that is the round after the one whose average it has. The exception is a restart with the final average,
+        which is common to all members. The peer needs that average's proof, the signed statements of those who computed
+        it, and the disk does not hold them. So it wants the same round again.
         """
-        released = self.carried.released
+        released = self.carried.released  # The round of the average that this peer has.
         is_unproven = self.ending.common is None and self.ending.is_common(released)
         return Round(released if is_unproven else released + 1)
 
@@ -82,7 +91,7 @@ class GroupState:
         """Close the link with the member that an error names, or else with the one at this place."""
         peer = self.plan.roster[place]
         if isinstance(error, WrongKeys) and error.peer is not None:
-            peer = error.peer  # members of older versions pass on such adverts
+            peer = error.peer  # The sender is not at fault: older versions pass on others' wrong keys.
         if error.peer is None:
             error = type(error)(error.reason, peer)
         return self.drop(peer, error)

@@ -1,8 +1,12 @@
 """Gathers what this peer needs to compute the checksums of one chunk, for `check.py`.
 
-`p2pfl.gossip.round.audit` explains the method. There are up to three checksums: of the chunk's result, of this peer's
-own upload, and of the upload of the result's signer. That last one is told by the chunk's *other holder*: of its
-aggregator and its deputy, the one that did not sign. So the signer cannot hide a false sum in its own checksum.
+In a round, each member uploads each *chunk* of its vector to two members, the chunk's *aggregator* and its *deputy*.
+One of them signs the chunk's sum, the *result*. The members whose uploads are in it are the *survivors*. Checksums are
+linear, so those of the survivors' uploads must add up to that of the result; `p2pfl.gossip.round.audit` has the method.
+
+There are up to three checksums: of the chunk's result, of this peer's own upload, and of the upload of the result's
+signer. That last one is published by the chunk's *other holder*: of its aggregator and its deputy, the one that did not
+sign. So the signer cannot hide a false sum in its own checksum.
 """
 
 from collections.abc import Callable
@@ -27,7 +31,7 @@ def checksum_work(
     Args:
         holdings: the session's payloads, with the chunk's result among the unchecked ones.
         chunk: the chunk's number.
-        key: of the random words.
+        key: the seed of the random numbers by which a checksum multiplies the chunk.
         signer: who counts as the signer of the result.
         masked: the own vector under its masks; None unless it is in a masked sum.
         secrets: this peer's secrets; None without masks, or if it only follows the session.
@@ -38,12 +42,12 @@ def checksum_work(
         return _plain_work(holdings, chunk, key, signer)
     layout = Layout(holdings.context.terms.parameters, len(holdings.chunks), ring.bits)
     result = np.asarray(holdings.unchecked[chunk], np.uint8)
-    own = None
-    vouched = None
+    own_upload = None
+    signers_upload = None
     if masked is not None and secrets is not None:
-        own = _own_part(holdings, chunk, signer, masked, secrets)
-        vouched = _signers_part(holdings, chunk, signer, secrets)
-    return partial(multiply, masks.suite, layout, chunk, key, result, own, vouched)
+        own_upload = _own_part(holdings, chunk, signer, masked, secrets)
+        signers_upload = _signers_part(holdings, chunk, signer, secrets)
+    return partial(multiply, masks.suite, layout, chunk, key, result, own_upload, signers_upload)
 
 
 def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Callable[[], Checksums]:
@@ -61,9 +65,10 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
 
 
 def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets) -> OwnUpload | None:
-    """Return this peer's part in a chunk; None if it signed the result and the other holder tells its checksum."""
+    """Return this peer's part in a chunk; None if it signed the result and the other holder publishes its checksum."""
     survivors = holdings.survivors
-    if not is_bound(survivors, signer, holdings.other_holder(chunk, signer)):  # Each survivor tells its own.
+    if not is_bound(survivors, signer, holdings.other_holder(chunk, signer)):
+        # The signer or the other holder is no survivor. So each survivor publishes its own checksum.
         return OwnUpload(masked, kept_masks=(), pad_masks=secrets.shared(survivors))
     if holdings.context.terms.me == signer:
         return None
@@ -72,12 +77,13 @@ def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector,
 
 
 def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
-    """Return the upload of a result's signer, if this peer is the other holder and can tell its checksum."""
+    """Return the upload of a result's signer, if this peer is the other holder and can compute its checksum."""
     certificate = holdings.certificate
     if certificate is None or signer not in certificate.survivors:
         return None
     if holdings.other_holder(chunk, signer) != holdings.context.terms.me or not holdings.is_whole(chunk, signer):
         return None
+    # From the secrets that members revealed for unmasking, get the masks to take off the signer's upload.
     reveals, returned = holdings.context.revealed(certificate)
     masks = secrets.leftover(reveals, returned, of=signer)
     if masks is None:

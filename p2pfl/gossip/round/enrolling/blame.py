@@ -1,7 +1,13 @@
 """Finds out who kept an attempt to enroll from beginning a session.
 
-In an attempt, leaders propose sessions (*enrollments*). A member *joins* one of them: under masks it signs a `Deal`,
-and once it has all deals it signs `Ready`. A session begins only if all its members are ready, so one can block it.
+A *session* is one run of a round's sum among a fixed list of members. In an attempt, some members, the *leaders*,
+propose such lists (*enrollments*). A member *joins* one of them, and is then a *follower* of its leader. If the sum is
+masked, it signs a `Deal`, which hands out shares of its secrets, and once it has all deals it signs `Ready`. A session
+begins only if all its members are ready, so one can block it.
+
+At most `most_liars` members are assumed to lie, so any larger set of members has an honest one. Most conditions below
+rest on that. A group is *strict* if its members refuse an enrollment that leaves out anybody whom they would have
+proposed. A *suspect* is a member that has broken the protocol. Members are numbered by their places in the roster.
 
 Blame follows from what is signed, and not from how things look to this peer, so that all members find the same. It is
 about the *main* session, which most members have joined. There are three findings:
@@ -25,7 +31,8 @@ class Blame:
 
     Attributes:
         failed_by: by member, how many attempts it has kept from beginning a session, as far as nothing excuses it.
-        overdue: by session, whose deals were missing two stages after this peer had joined. `Enroll` notes that.
+        overdue: by session, the members whose deals were still missing two stages' time after this peer had joined.
+            The stage `Enroll` fills it in.
     """
 
     def __init__(self, attendance: Attendance) -> None:
@@ -52,8 +59,8 @@ class Blame:
         for leader, enrollment in proposed.items():
             has_few_followers = len(joined[leader]) <= attendance.most_liars
             leaves_out_some = not set(main.members) <= set(enrollment.members)
-            has_yielded = leader in joined[main_leader]
-            is_excused = attendance.is_strict and (has_yielded or leader in blameless)
+            has_joined_main = leader in joined[main_leader]
+            is_excused = attendance.is_strict and (has_joined_main or leader in blameless)
             if has_few_followers and leaves_out_some and not is_excused:
                 attendance.outvoted.add(leader)
 
@@ -92,7 +99,8 @@ class Blame:
         session = self.context.enrolled(main).id
         # Without a member's deal nobody gets ready, whatever else it signs.
         dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
-        # A late deal excuses the others: they may have given up before it came.
+        # If a few deals were late, their dealers count as unready, and nobody else: the others may have given up before
+        # those deals came.
         overdue = self.overdue.get(session, set())
         unready = overdue if 0 < len(overdue) <= most_liars else self._unready(session, members)
         silent: set[int] = set()
