@@ -1,10 +1,15 @@
 """Scoring under shared leaves, without I/O. The label holder gets the sum of a person's leaves, and no answer.
 
+Two members have trained trees together: the *label holder*, which scores, and a *partner* with other columns about the
+same people. A tree asks one yes-or-no *question* at each level, about a column of either member, and the *answers*
+select a leaf. Each member has only a secret share of each leaf's value. A `Turn` is one member's part of these trees. A
+*stranger* is a person whom the partner does not know.
+
 A partner packs its answers into *entries* of 24 bits, encrypts these (`crypto/homomorphic/entries.py`), and gives each
 person a secret *place*. Its table for scoring (`scoring.py`) holds each person's place and encrypted entries. For each
 row that the label holder has looked up there, the two then run a circuit:
 
-1. The label holder sends a hint for the place, which gives both members shares of the entries.
+1. The label holder sends a *hint*, which encodes the place but hides it. This gives both members shares of the entries.
 2. An adder turns these into shares of the partner's answers.
 3. All answers select the row's leaves, whose shares each member sums.
 4. The sum is multiplied by whether the partner knows the person, and opened to the label holder.
@@ -77,14 +82,14 @@ def holder_sums(
     Raises:
         Malformed: the table names a place that it does not have.
     """
-    is_known = values[:, 0] == 0
+    is_known = values[:, 0] == 0  # The first word is 0 for a person in the table, and random for a stranger.
     records = np.ascontiguousarray(values[:, 1:]).view("<u4")  # As in `EncryptedAnswers`; random words for a stranger.
     # A stranger goes through the same steps, at a random place. At a fixed one, the time would tell of strangers.
     places = np.where(is_known, records[:, 0], records[:, 0] % reader.size)
     encrypted = records[:, 1 : 1 + turn.entries(is_partner=False)]
     if places.max() >= reader.size:
         raise Malformed("its table names a place that does not exist")
-    is_own = turn.is_own
+    is_own = turn.is_own  # bool [trees, levels]: the questions about this member's columns
     sums = []
     for batch in _batches(turn, len(values)):
         hints, entries = reader.read(places[batch], encrypted[batch])
@@ -123,6 +128,7 @@ def _own_answers(turn: Turn, x: Array) -> Array:
 
 def _partner_answers(roles: Roles, entries: Array, questions: int) -> Circuit[Array]:
     """Return shares of the answers, as flags [rows, questions] that xor to them, from shared `entries` [rows, k]."""
+    # A plane has one bit of all entries. The lowest `ERROR_BITS` planes hold the noise of the encryption.
     planes = yield from bits_of(roles, entries, ERROR_BITS + ENTRY_BITS)
     flags = unpack(planes[ERROR_BITS:], entries.size)  # [bit of an entry, rows * k]
     return flags.T.reshape(len(entries), entries.shape[1] * ENTRY_BITS)[:, :questions]
@@ -132,12 +138,13 @@ def _opened_sums(roles: Roles, turn: Turn, answers: Array, is_known: Array) -> C
     """Open the sums of the leaves that shared `answers` [rows, trees, levels] select. Only the holder's flags count."""
     rows, trees, levels = answers.shape
     leaves = np.tile(turn.shares, (rows, 1))  # [rows * trees, leaves that are left]
-    for level in reversed(range(levels)):
+    for level in reversed(range(levels)):  # Each answer keeps one half of the leaves, until one is left.
         if_no, if_yes = np.split(leaves, 2, axis=1)
         change = yield from select(roles, pack(answers[:, :, level].ravel()), if_yes - if_no)
         leaves = if_no + change
     sums = leaves.reshape(rows, trees).sum(axis=1, dtype=np.uint32)
 
-    # A stranger's answers are arbitrary. Its sum would tell about the leaves.
+    # A stranger's answers are arbitrary. Its sum would tell about the leaves, so it is multiplied by 0. The label
+    # holder multiplies its own share by `is_known`, and the gate `Scale` does so with the partner's.
     product = yield from result_of(Scale(HOLDER, PARTNER, is_known.astype(np.uint8), sums[:, None]))
     return (yield from open_words("score", is_known * sums + product[:, 0], readers=(HOLDER,)))

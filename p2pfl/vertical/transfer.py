@@ -1,5 +1,10 @@
 """Transfer: a partner without labels ends with a regression of its own, from one encrypted product.
 
+In a vertical job, members have different columns about partly the same people, the *common* ones. Only the *label
+holder* has the labels; it runs `lead`, and each other member, a *partner*, runs `follow`. The *encrypted product* gives
+a partner X't, for its matrix X and the label holder's vector t, without showing it t. Each entry of X't is called a
+*sum*. Sums tell about the labels, so `label_limits.py` limits how many a partner gets.
+
 A regression on targets t needs of them only the sums X't. A target mixes the label with the prediction of a *teacher*
 that the label holder fits on all its people: with few common people, that takes much of the labels' noise out. The
 partner's regression is the *student*.
@@ -29,8 +34,8 @@ from p2pfl.vertical.terms import Text
 FOLDS = 5
 """Of the cross-validation in which the teacher predicts, as is customary."""
 TEACHER_PEOPLE = 150
-"""The teacher's share of a target is this over the common people, and at most half. It knows nothing of the partner's
-columns, so it shrinks their weights, which helps only while labels are few."""
+"""The teacher's share of a target is this divided by the number of common people, and at most half. The teacher knows
+nothing of the partner's columns, so it shrinks their weights, which helps only while labels are few."""
 STUDENT_L2 = 10.0
 """The penalty on the student's weights: ten times the usual one, because a transfer is for few common people."""
 _Finite = Annotated[float, Field(gt=-MAX_NUMBER, lt=MAX_NUMBER)]
@@ -52,9 +57,10 @@ def lead(side: Side, everybody: Sample, common: Sample, classes: tuple[str, ...]
     sums = (yield from label_limits.share_out_sums(side, common)).sums
     tasks = [partial(_teacher_predictions, everybody, common, fold) for fold in range(FOLDS)]
     has_columns = bool(common.levels)
-    taught = sum((yield Work(tasks, "training the teacher"))) if has_columns else common.y
+    # Each fold's predictions are 0 outside the fold, so their sum has one prediction for each row.
+    predictions = sum((yield Work(tasks, "training the teacher"))) if has_columns else common.y
     teacher_share = min(0.5, TEACHER_PEOPLE / common.people_in(common.training))
-    by_row = common.y + teacher_share * (taught - common.y)
+    by_row = common.y + teacher_share * (predictions - common.y)
     targets = np.bincount(common.id_of_row, by_row) / np.bincount(common.id_of_row)  # Each id's mean.
 
     if classes:
@@ -111,7 +117,8 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
 
     # With fewer sums than inputs, the components stand in for them. With enough sums, they are only a rotation.
     axes, matrix = yield from computed(principal_components, text="preparing the columns")
-    integers = (yield from computed(label_limits.whitened, matrix, common.persons_in(common.training), side)).matrix
+    whitened = yield from computed(label_limits.whitened, matrix, common.persons_in(common.training), side)
+    integers = whitened.matrix  # [sums, common ids]: the X' of the encrypted product
     answerer = ANSWERERS[side.terms.scheme](side, integers)
     yield from answerer.begin()
     products = (yield from answerer.take("learning")) / _scale(common.ids)
@@ -120,7 +127,8 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
         raise Malformed("the decrypted sums are larger than any targets allow")
 
     def student() -> Linear:
-        # Any targets with the same sums give the same regression, so take the shortest.
+        # The partner does not know the targets. But any with the same sums give the same regression, so it takes the
+        # solution of `integers @ y = products` with the least norm. An id whose column is all zeros is in no sum.
         is_summed = integers.any(0)
         y = np.linalg.lstsq(gram(integers), products)[0] @ integers[:, is_summed]
         weights, _ = fit(matrix[:, is_summed], Targets(y, target.classes is not None, np.ones(len(y))), l2=STUDENT_L2)
@@ -132,14 +140,19 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
 
 
 def _agree_on_inputs(side: Side, everybody: Sample, common: Sample) -> Script[tuple[tuple[Input, ...], int]]:
-    """Return a partner's inputs, and the number of sums that it takes."""
-    # The sums are over the common people, so it is they who must fill each level.
+    """Return a partner's inputs, and the number of sums that it takes.
+
+    An *input* is one feature of the regression, such as a standardized number or the flag for one level of a category.
+    """
+    # A sum over few people would show their labels. So a level becomes an input only if enough common people have it.
     min_people = label_limits.min_bin_people(side)
-    safe = yield from computed(inputs_of, common.x, common.levels, min_people, None, common.persons_in(common.training))
-    # Everybody gives the better centers and scales, but may have another level as the reference.
+    persons = common.persons_in(common.training)
+    of_common = yield from computed(inputs_of, common.x, common.levels, min_people, None, persons)
+    # All of the partner's people give better centers and scales, so an input that both lists have is taken from theirs.
+    # The lists can differ, for example in the level that serves as a category's reference.
     of_everybody = yield from computed(inputs_of, everybody.x, common.levels, min_people, None)
     better = {(each.column, each.kind, each.at): each for each in of_everybody}
-    inputs = tuple(better.get((each.column, each.kind, each.at), each) for each in safe)
+    inputs = tuple(better.get((each.column, each.kind, each.at), each) for each in of_common)
     verify_input_count(inputs, everybody.ids)
     fewest = 2 if inputs else 0  # The intercept, and one principal component.
     sums = yield from label_limits.request_sums(side, SumRange(least=fewest, most=len(inputs) + 1))

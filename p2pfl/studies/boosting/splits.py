@@ -1,5 +1,9 @@
 """The best split of a node, by the gain of XGBoost (Chen and Guestrin 2016, equation 7).
 
+A node's *histogram* has three sums for each bin of each column: of its rows' gradients, of their hessians, and of ones,
+which counts the rows. The bins of all columns lie one after the other; `Layout` says where each column starts. A
+column's last bin is for its missing values.
+
 Only + - * / of single numbers decide. They give the same bits on every processor, so all members find the same split.
 """
 
@@ -14,9 +18,13 @@ from p2pfl.studies.boosting.bins import Layout
 
 UNIT = 2**20
 """The integer that stands for a gradient or hessian of 1."""
+GRADIENT, HESSIAN, COUNT = 0, 1, 2
+"""The positions of the three sums on the last axis of a histogram."""
 Bounds = tuple[float, float]
 """The lowest and highest weight that a node may get, so that the model stays monotone."""
 FREE: Bounds = (-math.inf, math.inf)
+_MISSING_GO_LEFT = 1
+"""Each split is tried in up to two *ways*. Missing values go right in way 0, and left in this one."""
 
 
 @dataclass(frozen=True)
@@ -60,12 +68,12 @@ class Split(NamedTuple):
 
 def weight(sums: Array, rules: Rules, bounds: Bounds = FREE) -> Array:
     """Return the best output, before the learning rate, for sums [..., 3] of gradients, hessians and ones."""
-    best = -(sums[..., 0] / rules.unit) / _curvature(sums, rules)
+    best = -(sums[..., GRADIENT] / rules.unit) / _curvature(sums, rules)
     return np.asarray(best if bounds == FREE else np.clip(best, *bounds))
 
 
 def _curvature(sums: Array, rules: Rules) -> Array:
-    return np.abs(sums[..., 1]) / rules.unit + (rules.l2 + 1e-12)
+    return np.abs(sums[..., HESSIAN]) / rules.unit + (rules.l2 + 1e-12)
 
 
 def best_split(
@@ -81,8 +89,8 @@ def best_split(
         allowed: bool [bins], the bins at which a split may be. None for all.
     """
     total, left, right = _sides(layout, sums)
-    fewer_rows = np.minimum(left[..., 2], right[..., 2])
-    lower_hessian = np.minimum(left[..., 1], right[..., 1])
+    fewer_rows = np.minimum(left[..., COUNT], right[..., COUNT])
+    lower_hessian = np.minimum(left[..., HESSIAN], right[..., HESSIAN])
     is_allowed = (fewer_rows >= rules.leaf_rows) & ~layout.is_missing
     is_allowed &= lower_hessian >= rules.leaf_weight * rules.unit
     if allowed is not None:
@@ -91,38 +99,41 @@ def best_split(
         rise = weight(right, rules, bounds) - weight(left, rules, bounds)
         directions = np.repeat(rules.monotone, np.diff(layout.starts))
         # After a column's last bin only its missing values go right, and they have no order.
-        is_allowed &= (directions * rise >= 0) | np.roll(layout.is_missing, -1)
+        is_last_bin_of_values = np.roll(layout.is_missing, -1)
+        is_allowed &= (directions * rise >= 0) | is_last_bin_of_values
     gains = _worth(left, rules, bounds) + _worth(right, rules, bounds) - _worth(total, rules, bounds)
     gains = np.where(is_allowed, gains, 0)
-    # `gains` is [ways, bins], and in the second way missing values go left.
-    missing_left, at = divmod(int(gains.argmax()), len(sums))
-    best = (missing_left, at)
+    way, best_bin = divmod(int(gains.argmax()), len(sums))  # `gains` is [ways, bins]; see `_sides`.
+    best = (way, best_bin)
     if gains[best] <= rules.least_gain:
         return None
 
-    column = int(layout.column_of[at])
+    column = int(layout.column_of[best_bin])
     bins = np.arange(layout.starts[column], layout.starts[column + 1])
-    goes_left = bins != at if layout.is_category[at] else bins <= at
-    goes_left[-1] = missing_left
+    goes_left = bins != best_bin if layout.is_category[best_bin] else bins <= best_bin
+    goes_left[-1] = way == _MISSING_GO_LEFT
     children = _bounds_of_children(left[best], right[best], column, rules, bounds)
-    return Split(float(gains[best]), column, int(at - bins[0]), goes_left, left[best], children)
+    return Split(float(gains[best]), column, int(best_bin - bins[0]), goes_left, left[best], children)
 
 
 def _sides(layout: Layout, sums: Array) -> tuple[Array, Array, Array]:
     """Return the node's total [3], and the sums left and right of a split at each bin, each [ways, bins, 3].
 
-    In the first way, missing values go right. If the node has any, they go left in a second.
+    In the first way, missing values go right. If the node has any, they go left in a second way.
     """
-    by_kind = np.ascontiguousarray(sums.T)  # Each kind of sum in one piece of memory.
+    by_kind = np.ascontiguousarray(sums.T)  # [3, bins], so that each kind of sum is one piece of memory.
     sizes = np.diff(layout.starts)
     firsts = layout.starts[:-1]
     total = by_kind[:, : layout.starts[1]].sum(1)
-    missing = by_kind[:, layout.starts[1:] - 1]
+    missing = by_kind[:, layout.starts[1:] - 1]  # [3, columns]
+    # One running sum goes over all bins. Taking off the earlier columns restarts it at each column.
     left = by_kind.cumsum(1)
     of_earlier_columns = left[:, firsts] - by_kind[:, firsts]
     left -= of_earlier_columns.repeat(sizes, 1)
     if layout.has_categories:  # One level goes right, and all others left.
-        left = np.where(layout.is_category, (total[:, None] - missing).repeat(sizes, 1) - by_kind, left)
+        not_missing = (total[:, None] - missing).repeat(sizes, 1)
+        left = np.where(layout.is_category, not_missing - by_kind, left)
+    # From here on, the sums are [3, ways, bins].
     left = np.stack([left, left + missing.repeat(sizes, 1)], 1) if missing.any() else left[:, None]
     right = total[:, None, None] - left
     return total, left.transpose(1, 2, 0), right.transpose(1, 2, 0)
@@ -130,7 +141,7 @@ def _sides(layout: Layout, sums: Array) -> tuple[Array, Array, Array]:
 
 def _worth(sums: Array, rules: Rules, bounds: Bounds) -> Array:
     """Return twice the amount by which a leaf with these sums [..., 3] lowers the loss."""
-    gradient = sums[..., 0] / rules.unit
+    gradient = sums[..., GRADIENT] / rules.unit
     if bounds == FREE:
         return np.asarray(gradient * gradient / _curvature(sums, rules))
     best = weight(sums, rules, bounds)

@@ -1,4 +1,10 @@
-"""What `p2pfl monitor` shows a member: how far the rows that it scores, or answers from, are from its training."""
+"""What `p2pfl monitor` shows a member: how far the rows that it scores, or answers from, are from its training.
+
+A vertical job leaves each member one piece of a joint model. The label holder has a `Model`, and scores rows with it. A
+partner has a `Part`, and answers the label holder's requests from its own table. Each keeps a `Reference`: bins of its
+columns, with the number of training rows in each. Later rows are counted in the same bins, and compared by the
+population stability index (PSI).
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -52,7 +58,7 @@ def drift_of(job: Job, file: Path | None, days: int) -> Drift:
             f"job {job.id[:8]}: its model is of 0.2.0, which kept no bins of the training; if this member's table is "
             "right as it is now, add --accept, and later rows are compared with it"
         )
-    if isinstance(part, Part):
+    if isinstance(part, Part):  # This member is a partner.
         path = file or _table_of(job)
         rows = read_partner_rows(job, part, path)
         counts = {} if rows.people is None else reference.count(rows.people.x)
@@ -63,7 +69,10 @@ def drift_of(job: Job, file: Path | None, days: int) -> Drift:
 
 
 def accept_table(job: Job) -> None:
-    """Take the member's table for right as it is now: a partner answers from it, and a model of 0.2.0 gets its bins.
+    """Record that the member's table is right as it is now, for `p2pfl monitor --accept`.
+
+    A partner then answers from the table even if it has drifted. A model of release 0.2.0, which stored no reference,
+    gets one from this table.
 
     Raises:
         InvalidConfig: there is nothing to accept, or most of its rows cannot be used.
