@@ -27,9 +27,9 @@ MAX_KEPT = 32 << 20
 LARGE = 1 << 20
 """Blocks from this size on, in bytes, are returned to the system when they are freed. A guess: little else than chunks
 of vectors is larger."""
-BRIEF, FEW_PAGES = 0.02, 32
-"""Local steps with less processor time, in seconds, and fewer new pages leave no memory worth the 0.4 ms that looking
-for it takes. Guesses."""
+TRIM_AFTER_SECONDS, TRIM_AFTER_PAGES = 0.02, 32
+"""`keeping_blocks` ends with `malloc_trim` only if its body took more processor time, or touched more new pages, than
+this. Otherwise too little memory was freed to be worth the 0.4 ms that the call takes. Both are guesses."""
 
 
 def return_large_blocks() -> bool:
@@ -46,8 +46,8 @@ def return_large_blocks() -> bool:
 def keeping_blocks() -> Iterator[None]:
     """Keep freed blocks of up to 32 MiB for reuse while the context lasts; return them to the system at its end.
 
-    For local steps in a process that has called `return_large_blocks`: with this, a step of a small convolutional
-    network took 42 ms instead of 63. It affects all threads.
+    It is for the steps of training, in a process that has called `return_large_blocks`. With it, a step of a small
+    convolutional network took 42 ms instead of 63. It affects all threads.
     """
     if not _set({_M_MMAP_THRESHOLD: MAX_KEPT, _M_TRIM_THRESHOLD: _LARGEST_INT}):
         yield
@@ -60,7 +60,7 @@ def keeping_blocks() -> Iterator[None]:
         after = resource.getrusage(resource.RUSAGE_SELF)
         seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
         new_pages = after.ru_minflt - before.ru_minflt
-        if seconds > BRIEF or new_pages > FEW_PAGES:
+        if seconds > TRIM_AFTER_SECONDS or new_pages > TRIM_AFTER_PAGES:
             _c_library().malloc_trim(0)
 
 

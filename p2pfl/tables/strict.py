@@ -1,5 +1,8 @@
 """The strict reader: the table of a study with noise, in which no line changes how another is read.
 
+A *study with noise* is a statistic with differential privacy. `reading` is the section of a member's settings that says
+how its file is written; here it is `ReadOptions`. A *derived* column is computed from others, its *sources*.
+
 The usual reader looks at the whole file. There, one Latin-1 letter changes all other letters, and one `7,5` turns
 `1.250` into 1250. Noise hides what a person's row adds, and not what it does to other rows. So here all choices come
 from the header and the member's `reading`, and no line or cell is an error. `strict_cells.py` reads the cells.
@@ -104,6 +107,7 @@ def verify_header(path: Path, wanted: Collection[str], options: ReadOptions) -> 
         raise InvalidConfig(f"{path}: there is no column {absent[0]!r}; {hint}")
     sources = sources_of(wanted, options.derive)
     no_cells = dict.fromkeys(sources, _joined([]))
+    # Deriving the columns of a table without rows raises the errors of their formulas.
     derived_by_row(StrictTable(matched_names(names, sources), no_cells, 0, (), options), wanted)
 
 

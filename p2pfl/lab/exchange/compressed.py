@@ -1,7 +1,10 @@
-"""The exchange with compression. It wraps the exchange that averages.
+"""Adds compression to the simulator's *exchange*, the step of a round in which peers average their vectors.
 
-The peers of several seeds lie one after the other, and each seed has its own random numbers. A request has one or more
-vectors for each peer, the model first. Of their P values, m are shared; the others are personal, and never sent.
+The simulator holds the vectors of all n peers as the rows of one array. It can repeat an experiment with several seeds
+at once: the rows of one seed then follow those of another, and each seed has its own random numbers.
+
+An algorithm's `Request` has one or more vectors for each peer, the model first. Of their P values, m are shared; the
+others are personal, and never sent. `rows_of` and `flat_of` convert between the engine's tensors and arrays [n, P].
 """
 
 import dataclasses
@@ -61,45 +64,47 @@ class Compressed:
         self.kept = list[Floats]()
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
-        """See `Exchange`."""
+        """Return the request with its vectors after the exchange. `spare` is only passed on; see `Exchange`."""
         if isinstance(self._compress, RandK):
             return self._rand_k(self._compress, round, request, space, spare)
         return self._by_copies(round, request, space, spare)
 
     def _by_copies(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """Bring the copies closer to the vectors, mix the copies, and move the vectors by the result."""
-        whole = [rows_of(space, vector) for vector in request.vectors]
+        peer_vectors = [rows_of(space, vector) for vector in request.vectors]
         if not self.kept:
-            self.kept = self._first_copies(whole)
-        sends = senders(self._schedule.at(round))
-        for number, rows in enumerate(whole):
-            self._update_copies(round, number, rows[:, self._columns], sends)
-        copies = [self._with_shared(np.zeros_like(rows), shared) for rows, shared in zip(whole, self.kept, strict=True)]
+            self.kept = self._first_copies(peer_vectors)
+        sends = senders(self._schedule.at(round))  # bool [n]: who sends in this round
+        for vector_index, rows in enumerate(peer_vectors):
+            self._update_copies(round, vector_index, rows[:, self._columns], sends)
+        copies = [
+            self._with_shared(np.zeros_like(rows), shared) for rows, shared in zip(peer_vectors, self.kept, strict=True)
+        ]
         sent = dataclasses.replace(request, vectors=tuple(flat_of(space, each) for each in copies))
         reply = self._exchange(round, sent, space, spare)
         vectors = []
-        for rows, copy, vector in zip(whole, copies, reply.vectors, strict=True):
+        for rows, copy, vector in zip(peer_vectors, copies, reply.vectors, strict=True):
             mixed = rows_of(space, vector)
-            # With feedback x + gamma (W p - p). Without, W p; a peer that sent nothing keeps x.
+            # `rows` is x, `copy` is p, and `mixed` is W p. Without feedback, a peer that sent nothing keeps x.
             moved = rows + self._gamma * (mixed - copy) if self._feedback else np.where(sends[:, None], mixed, rows)
             vectors.append(flat_of(space, self._with_shared(rows.copy(), moved[:, self._columns])))
         return dataclasses.replace(reply, vectors=tuple(vectors))
 
-    def _first_copies(self, whole: list[Floats]) -> list[Floats]:
+    def _first_copies(self, peer_vectors: list[Floats]) -> list[Floats]:
         """Return the copies before the first round: the initial models, and zeros for all further vectors."""
-        copies = [np.zeros_like(rows[:, self._columns]) for rows in whole]
+        copies = [np.zeros_like(rows[:, self._columns]) for rows in peer_vectors]
         of_models = copies[0]
         for initial, peers in zip(self._initial, seed_slices(len(of_models), len(self._seeds)), strict=True):
             of_models[peers] = initial
         return copies
 
-    def _update_copies(self, round: int, number: int, rows: Floats, sends: NDArray[np.bool_]) -> None:
+    def _update_copies(self, round: int, vector_index: int, rows: Floats, sends: NDArray[np.bool_]) -> None:
         """Compress the difference between each vector and its copy, and add it to the copy of each peer that sends."""
-        copies = self.kept[number]
-        for seed, part in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
-            random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, number)))
-            sent, _ = self._compress(rows[part] - copies[part], random)
-            copies[part] += np.where(sends[part, None], sent, 0.0)
+        copies = self.kept[vector_index]
+        for seed, peers in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
+            random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, vector_index)))
+            sent, _ = self._compress(rows[peers] - copies[peers], random)
+            copies[peers] += np.where(sends[peers, None], sent, 0.0)
 
     def _rand_k(
         self, compress: RandK, round: int, request: Request, space: Space, spare: list[Tensor]
@@ -107,14 +112,14 @@ class Compressed:
         """Mix the whole vectors, and take the result only at the positions that were drawn."""
         reply = self._exchange(round, request, space, spare)
         vectors = []
-        for number, (mine, vector) in enumerate(zip(request.vectors, reply.vectors, strict=True)):
-            rows = rows_of(space, mine)
+        for vector_index, (unmixed, vector) in enumerate(zip(request.vectors, reply.vectors, strict=True)):
+            rows = rows_of(space, unmixed)
             mixed = rows_of(space, vector)
             shared = np.arange(rows.shape[1])[self._columns]
-            for seed, part in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
-                random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, number)))
+            for seed, peers in zip(self._seeds, seed_slices(len(rows), len(self._seeds)), strict=True):
+                random = np.random.Generator(np.random.PCG64(derived(seed, "compression", round, vector_index)))
                 drawn = shared[compress.places(len(shared), random)]
-                rows[part, drawn] = mixed[part, drawn]
+                rows[peers, drawn] = mixed[peers, drawn]
             vectors.append(flat_of(space, rows))
         return dataclasses.replace(reply, vectors=tuple(vectors))
 

@@ -1,5 +1,8 @@
 """Which averages a member hands out beside the rounds, and to whom. No other model ever leaves it on request.
 
+The *charter* is the members' signed agreement on a training, and an *average* is the model that results from a round.
+A new version of the charter continues from the last average under the earlier one; each version has its own run folder.
+
 Others ask for an average when they begin under a new version of the charter, or have missed the end of a training. With
 the topology `groups` all members have the same average. On a graph each has its own, and shares it with neighbors only.
 """
@@ -30,7 +33,7 @@ class Averages:
         Args:
             name: `START_FILE` for the average with which this charter begins, `PROOF_FILE` for the proof of this
                 member's last average under the earlier charter, `AVERAGE_FILE` for the result.
-            peer: who asks. Attack: somebody who only has an invitation asks for the trained model.
+            peer: who asks. It must be a member, or somebody who only has an invitation could get the trained model.
         """
         if peer not in self._charter.roster():
             return None
@@ -41,18 +44,20 @@ class Averages:
         run = self._home.run_path
         if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
             return run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
-        if name == START_FILE:
-            return run / OFFERED_FILE if peer in self._heirs else None
+        if name == START_FILE:  # It is answered with this member's last average of the earlier charter.
+            return run / OFFERED_FILE if peer in self._receivers_of_start else None
         if name == PROOF_FILE:
-            runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == self._charter.continues]
+            earlier_charter = self._charter.continues
+            runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == earlier_charter]
             return runs[0] / PROOF_FILE if runs else None
         return None
 
     @cached_property
-    def _heirs(self) -> set[PeerId]:
-        """Who gets this member's average of the earlier charter: its neighbors of that time, and new members beside it.
+    def _receivers_of_start(self) -> set[PeerId]:
+        """The peers that may get this member's average of the earlier charter.
 
-        Old members count by the earlier graph. Else a change of the graph could give one member all averages.
+        They are its neighbors under that charter, and those of its present neighbors that have newly joined. An old
+        member that has only now become a neighbor gets nothing, or changing the graph could give it all averages.
         """
         name = self._home.config.name
         present = self._charter
@@ -60,7 +65,8 @@ class Averages:
         newcomers = neighbors(present, name) - {*earlier.roster()}
         if earlier.averaging.topology != "groups" and present.averaging.topology == "groups":
             # A newcomer is now everybody's neighbor. So only as many answer it as its median needs.
-            answering = kept_keys(present, earlier)[: needed_for_median(present)]
+            continuing_members = kept_keys(present, earlier)  # Their names, sorted.
+            answering = continuing_members[: needed_for_median(present)]
             if name not in answering:
                 newcomers = set()
         return neighbors(earlier, name) | newcomers

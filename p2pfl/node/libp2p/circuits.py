@@ -30,6 +30,7 @@ from p2pfl.node.libp2p.yamux import YamuxConnection
 
 HOP = TProtocol("/libp2p/circuit/relay/0.2.0/hop")
 STOP = TProtocol("/libp2p/circuit/relay/0.2.0/stop")
+"""A peer speaks `HOP` to the relay, to reserve or to connect. The relay speaks `STOP` to the target of a connection."""
 
 ANSWER_DEADLINE = 10.0
 """Longest time for a message and its answer, in seconds; libp2p's default for a stream."""
@@ -112,15 +113,19 @@ def widen(stream: NetStream) -> None:
         connection.widen(stream.muxed_stream)
 
 
-def _raw(stream: NetStream, relay: ID, other: ID, *, is_initiator: bool) -> tuple[RawConnection, Multiaddr]:
+def _relayed_connection(
+    stream: NetStream, relay: ID, other: ID, *, is_initiator: bool
+) -> tuple[RawConnection, Multiaddr]:
     """Return a stream through `relay` as a connection to `other`, and that connection's address."""
-    # Identify tells the other end this address, and js-libp2p expects it to begin with the relay's IP address.
-    place = stream.get_remote_address()
-    start = ""
-    if place is not None:
-        ip_version = 6 if ":" in place[0] else 4
-        start = f"/ip{ip_version}/{place[0].partition('%')[0]}/tcp/{place[1]}"
-    address = Multiaddr(f"{start}/p2p/{relay}/p2p-circuit/p2p/{other}")
+    # libp2p's identify protocol sends this address to the other end, and js-libp2p expects the relay's IP in front.
+    relay_address = stream.get_remote_address()
+    prefix = ""
+    if relay_address is not None:
+        ip, port = relay_address[:2]
+        ip_version = 6 if ":" in ip else 4
+        ip_without_zone = ip.partition("%")[0]
+        prefix = f"/ip{ip_version}/{ip_without_zone}/tcp/{port}"
+    address = Multiaddr(f"{prefix}/p2p/{relay}/p2p-circuit/p2p/{other}")
     kind = ConnectionType.RELAYED
     widen(stream)
     return RawConnection(_CircuitStream(stream), is_initiator, connection_type=kind, addresses=[address]), address
@@ -143,7 +148,7 @@ async def open_circuit(host: BasicHost, relay: PeerId, peer: PeerId, needs: Need
     except Unreachable:
         await stream.reset()
         raise
-    connection, _ = _raw(stream, via, target, is_initiator=True)
+    connection, _ = _relayed_connection(stream, via, target, is_initiator=True)
     return connection
 
 
@@ -202,7 +207,7 @@ def expect_circuits(host: BasicHost, is_relay: Callable[[PeerId], bool]) -> None
             await stream.close()
             return
         # The relay's claim about who is there is not trusted; the handshake checks it.
-        raw, address = _raw(stream, relay, ID(message.peer.id), is_initiator=False)
+        raw, address = _relayed_connection(stream, relay, ID(message.peer.id), is_initiator=False)
         await host.get_network().upgrade_inbound_raw_conn(raw, address)
 
     host.set_stream_handler(STOP, handle)
