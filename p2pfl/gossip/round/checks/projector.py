@@ -5,7 +5,7 @@ the base is subtracted once from a member's model, and once for each member from
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from p2pfl.core.machine import Bytes
@@ -29,7 +29,7 @@ class Projector:
 
     suite: Suite
     layout: Layout
-    key: bytes
+    key: bytes = field(repr=False)
     base: MaskedVector
 
     def of_update(self, model: MaskedVector, chunks: Iterable[int]) -> list[Words]:
