@@ -130,7 +130,8 @@ def comparison_figure(runs: Sequence[Results], labels: Sequence[str], metric: st
 def _draw_line_sample(figure: Figure, axes: Axes, y: int, color: str, style: str) -> None:
     """Draw a short piece of a run's line at the right of a panel, as in a legend."""
     # x is in inches from the panel's right edge, so that the sample does not touch the data. y is a row of the panel.
-    inches_from_edge = figure.dpi_scale_trans + ScaledTranslation(1, 0, axes.transAxes)
+    to_right_edge = ScaledTranslation(1, 0, axes.transAxes)  # type: ignore[arg-type]  # It is affine.
+    inches_from_edge = figure.dpi_scale_trans + to_right_edge
     beside = blended_transform_factory(inches_from_edge, axes.transData)
     axes.plot([0.08, 0.42], [y, y], transform=beside, clip_on=False, color=color, linestyle=style, linewidth=1.3)
 

@@ -154,7 +154,8 @@ class CoordinateMedian(Pool):
         # The first values that reach half of the weight, and that exceed it. Usually they are the same.
         low = _first_where(cumulative >= half - TOLERANCE, values, axis=-2)
         high = _first_where(cumulative > half + TOLERANCE, values, axis=-2)
-        return low + (high - low) / 2  # (low + high) / 2 could overflow.
+        median: Floats = low + (high - low) / 2  # (low + high) / 2 could overflow.
+        return median
 
 
 @dataclass(frozen=True)

@@ -19,12 +19,12 @@ from dataclasses import dataclass, replace
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input
 from p2pfl.core.terms import PROTECTION
-from p2pfl.simulation.faults import Fault, Lie, Schedule
+from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.hosts import Host, stream
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import StepEntry
 from p2pfl.simulation.matrix.cases import LAST_WORDS, RECORDS, Kill, Plan, deceived_count, draw_plan
-from p2pfl.simulation.matrix.director import MatrixDirector, leader_rank, stage_of
+from p2pfl.simulation.matrix.director import DueFault, MatrixDirector, leader_rank, stage_of
 from p2pfl.simulation.matrix.judge import PATIENCE, Judge
 from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
 from p2pfl.simulation.matrix.revealing import RevealedOnce
@@ -118,7 +118,7 @@ def _liar_of(plan: Plan, default: int) -> int:
 class _EndsAtEnrollment(MatrixDirector):
     """A director that halts the network as soon as a member proposes who takes part in a sum."""
 
-    def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[tuple[int, Fault]]:
+    def step(self, network: Network, peer: Host, input: Input, effects: Sequence[Effect]) -> list[DueFault]:
         """See `MatrixDirector`."""
         faults = super().step(network, peer, input, effects)
         if self.witness.enrollments:
