@@ -6,6 +6,14 @@ call `unlisted` to find the levels that the proposal lacks for their own tables.
 All members see the levels, and a rare value could identify a person. So a member lists only values that it has in at
 least `min_rows` rows. The exception is an *outcome*, a column that may hold the study's event: all its values are
 listed. Values that are not listed are read as "(other)".
+
+A study names its columns in a `Needs` (`study.py`). `study.needs()` has those of the analysis itself, and
+`study.all_needs()` adds those of the options that all studies share, such as `where` and `by`. Outcomes are the same in
+both, and are named in three ways:
+
+* `outcomes`: the columns that are always read as categories, such as the event of a survival study.
+* `target`: a column to predict, which is a category if it holds text or few different numbers, and else a number.
+* `outcome_names()`: `outcomes` and `target` together. If such a column is a category, its rare values are listed too.
 """
 
 import math

@@ -108,7 +108,11 @@ def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileAnswe
         encoding = usual_encoding(file, options.encoding)
         head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
         text = layout_of(path, head, encoding, options).text
+        # `line_breaks` says whether a quoted cell may go on in the next line. If the member has not said (None), allow
+        # it for this reading, and keep it in the answers only if the file has such a cell.
         text = text.model_copy(update={"line_breaks": options.line_breaks is not False})
+        # Two stray quotes can enclose several rows. So lines that look like rows are joined into one cell only if the
+        # member has set `quotes = true`, which says that every pair of quotes is meant.
         lines = read_lines(file, encoding, text, choose_all, trusts_pairs=bool(options.quotes))
         if options.line_breaks is None:
             text = text.model_copy(update={"line_breaks": lines.has_line_breaks})

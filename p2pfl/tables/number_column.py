@@ -115,17 +115,23 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
         lacks_mark = np.zeros(len(values), np.bool_)
         has_percent = np.zeros(len(values), np.bool_)
 
+    # A result has at most one doubt, so the first one ends the reading.
     numbers = _with_percentages(column, numbers, has_percent, lacks_mark)
     if numbers.doubt is not None:
-        return numbers
+        return numbers  # The notes still hold for the cells that are not in doubt.
     if len(numerals.currencies) > 1:
+        # No notes: the whole column is at fault, and they would say that its first currency is simply left out.
         return Numbers(numbers.values, doubt=_doubt_about_currencies(numerals, lacks_mark))
     if lacks_mark.any():
         doubt = _doubt_about_mark(name, lacks_mark, is_for_scoring=file.is_for_scoring)
-        return Numbers(numbers.values, numbers.notes if file.is_for_scoring else (), doubt)
+        # In scoring, the other rows still get predictions, so the notes on them stay. For training, the member is
+        # asked to name the mark, and the column is then read anew.
+        notes = numbers.notes if file.is_for_scoring else ()
+        return Numbers(numbers.values, notes, doubt)
     if _may_be_flag(numbers.values, span):
         flags = _yes_or_no(numerals.bare.to_pylist())
         if not np.isnan(flags).all():
+            # The column's only numbers are 0 and 1, so the note on yes and no replaces the notes on numbers.
             return Numbers(np.fmax(numbers.values, flags), (YES_NO_NOTE,))  # `fmax` takes the one that is not nan.
     has_notation = options.notation is not None or numbers.notation is not None
     if options.notation == "date" or (is_mostly_text and not has_notation):
@@ -137,7 +143,24 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
 
 
 def _decimal_marks(column: _Column) -> tuple[NDArray[np.str_], list[Note]]:
-    """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`."""
+    """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`.
+
+    A mark that the member gives for this column always decides. Without one, the first of these sources does:
+
+    For training, with one mark for all texts:
+        1. the column's other cells, if they prove exactly one mark;
+        2. the mark that the member declares for the file;
+        3. the usual mark of the file's other columns;
+        4. the span, if exactly one mark puts all ambiguous texts within it.
+
+    For scoring, text by text:
+        1. the mark that the member declares for the file;
+        2. the span, if exactly one mark puts this text within it;
+        3. the column's other cells, or else the file's other columns.
+
+    In scoring, a text gets `NO_MARK` if source 3 contradicts the source that has decided. The file's other columns
+    cannot contradict a declared mark. A text that no source decides gets `NO_MARK` too.
+    """
     numerals = column.numerals
     file = column.file
     is_ambiguous = numerals.is_ambiguous

@@ -14,10 +14,13 @@ A round goes through `_begin_round`, `_exchange`, `_average`, `_on_averaged` and
   longer `in_step`, and is not waited for until its updates come in time again. Its weight in the average goes to the
   peer itself. So a failed neighbor costs at most one deadline.
 * A neighbor that stays unreachable is *bypassed*: other members take its place (`neighborhood.py`).
-* Messages carry their sender's round, which is kept as the neighbor's `claim`. A peer that is far behind these rounds
-  jumps ahead, with the model that it has.
+* Messages carry their sender's round, which is kept as `neighbor.claim`. A peer that is far behind these rounds jumps
+  ahead, with the model that it has.
 * The peer keeps one update per neighbor for the current and the next rounds, and refuses all others before memory is
   allocated for them.
+
+`neighbor.claim` is a round number. It has nothing to do with the class `Claim` of `settle.py`, which says how far apart
+the members' models are. A value of that class is called an `agreement` here.
 """
 
 from enum import Enum, auto
@@ -178,7 +181,9 @@ class PeerMachine:
         self._vector = checkpoint.base
         self._round = checkpoint.round
         self._mixed = checkpoint.mixed
-        # `released` is the last round with an average. The bounds allow for each training round since then.
+        # Only peers that sum in groups set `released`, to the round of their last average (`group/model_state.py`).
+        # This machine's checkpoints leave it at -1. So after a restart, every training round so far counts as missed,
+        # which widens the bounds that depend on `missed`.
         last_trained = min(checkpoint.round, self._plan.rounds) - 1
         self._bounds.missed = max(0, last_trained - checkpoint.released)
         self._bounds.steps.resume(initial, checkpoint)

@@ -40,6 +40,8 @@ class Shares(NamedTuple):
 
 
 ROUGH_STEPS = 4
+"""The shares below are for each step, and add up to 1 only with 4 rough and 3 fine steps:
+4 * (0.045 + 0.022) + 3 * (0.07 + 0.155) + 0.057 = 1. If you change a number of steps, change the shares too."""
 FINE_STEPS = 3
 ROUGH = Shares(0.045, 0.022)
 FINE = Shares(0.07, 0.155)

@@ -12,6 +12,10 @@ it. A single wrong header would make the sum impossible to read. So `summation.p
 3. Everybody unmasks each survivor's headers, accuses those whose headers are impossible, and votes for a sum without
    them (`SecondVote`). The uploads of the others are used as they are.
 
+An unmasked header, or a total of headers, is *possible* if honest members could have sent it: its count is the number
+of its senders, and its weight, loss and number of steps are within their limits (`read_header`). In step 3, a member's
+headers must also be equal for all chunks, and its header keys must differ from each other (`is_possible`).
+
 Members are named by their numbers (`who`). An opened header shows its sender's weight, loss and number of steps. That
 happens once for each liar.
 """
@@ -48,6 +52,12 @@ class HeaderCheck:
         context: this peer's state of the round, with all signed statements that it has received.
         certificate: the survivors that the members have voted for, and the session (`enrolled`) with all its members.
         secrets: this peer's keys, and what recovers those of others from their statements.
+
+    The check reads three sets of parameters:
+
+    * `context.terms`, of the round: the group, this peer's number, the vector's length and the smallest weight.
+    * `_mask_terms`, of the masking: the cryptographic algorithms and the bits of a word.
+    * `secrets.setting`, of the session: its id and members, and how header keys are derived. Nothing in it is secret.
     """
 
     def __init__(self, context: Context, certificate: Certificate, secrets: Secrets) -> None:
@@ -114,10 +124,11 @@ class HeaderCheck:
         survivors = self.certificate.survivors
         if context.terms.me in context.statements.of(SecondVote, session):
             return []
-        # To unmask the sum, each survivor has revealed its seed, or the others have returned their shares of it.
-        reveals, returned = context.revealed(self.certificate)
+        # Both map a signer to its statement. A `Reveal` has the signer's own seed, and its pair keys with the members
+        # that are not in the sum. `ReturnedShares` has the signer's shares of the secrets of members that stay silent.
+        reveals, returned_shares = context.revealed(self.certificate)
         opened = self._opened_pairs()
-        seeds = {who: self._secrets.seed_of(who, reveals, returned) for who in survivors}
+        seeds = {who: self._secrets.seed_of(who, reveals, returned_shares) for who in survivors}
         needed_pairs = {(who, other) for who in survivors for other in self.enrolled.members if other != who}
         if None in seeds.values() or not needed_pairs <= opened.keys():
             return []
@@ -142,10 +153,11 @@ class HeaderCheck:
                     opened[who, other] = opened[other, who] = _OpenedPair(key, digest)
         # Members that are not in the sum may be dead, and open nothing. But their pair keys with the survivors were
         # revealed to unmask the sum, and the header keys follow from these.
-        reveals, returned = context.revealed(self.certificate)
-        pair_keys = self._secrets.dropped_keys(self.certificate.survivors, reveals, returned) or {}
-        for pair, key in pair_keys.items():
-            opened[pair] = _OpenedPair(setting.header_key(key), self._mask_terms.suite.hash(key))
+        reveals, returned_shares = context.revealed(self.certificate)
+        pair_keys = self._secrets.dropped_keys(self.certificate.survivors, reveals, returned_shares) or {}
+        # One order of these pairs is enough: only survivors are judged, and a look-up names the judged member first.
+        for (survivor, dropped), key in pair_keys.items():
+            opened[survivor, dropped] = _OpenedPair(setting.header_key(key), self._mask_terms.suite.hash(key))
         return opened
 
     def _accuse_if_impossible(

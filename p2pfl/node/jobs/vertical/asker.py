@@ -32,6 +32,11 @@ LINGER_SECONDS = 30.0
 KNOCK_SECONDS = 5.0
 """How long `Asker.knock` waits for a partner."""
 
+Failure = str
+"""Why a partner has given no answers, as a line for the user."""
+NO_FAILURE: Failure = ""
+"""In place of a failure: all is well."""
+
 
 @dataclass(frozen=True, eq=False)
 class _Request:
@@ -40,7 +45,7 @@ class _Request:
     ids: Sequence[bytes]
     x: Array
     tell: Callable[[str], None]
-    outcome: Future[Answers | str] = field(default_factory=Future)
+    outcome: Future[Answers | Failure] = field(default_factory=Future)
 
 
 class Asker:
@@ -52,7 +57,7 @@ class Asker:
 
     def look_up(
         self, ids: Sequence[bytes], x: Array, tell: Callable[[str], None], deadline: Deadline | None = None
-    ) -> dict[str, Answers | str]:
+    ) -> dict[str, Answers | Failure]:
         """Return each partner's answers about some rows, or why it gave none.
 
         `x` has the label holder's columns, [columns, rows]. `tell` gets lines on the progress.
@@ -67,24 +72,33 @@ class Asker:
         """
         self.look_up([os.urandom(DUMMY_ID_BYTES)], np.zeros((self._columns, 1)), lambda _: None, deadline)
 
-    def knock(self) -> dict[str, str]:
-        """Return why each partner does not answer; empty if it does. This keeps its answerer awake, at no look-up."""
+    def knock(self) -> dict[str, Failure]:
+        """Return why each partner does not answer, or `NO_FAILURE`. This keeps its answerer awake, at no look-up."""
         return {partner: line.knock() for partner, line in self._lines.items()}
 
 
 class _Line:
-    """The requests to one partner. A thread serves them, and ends when none has come for a while."""
+    """The requests to one partner, and the thread that serves them.
+
+    The thread ends, and closes its stream, when no request waits after an exchange. If the line `_is_used_repeatedly`,
+    the thread first waits `LINGER_SECONDS` for one. A later request starts a new thread.
+    """
 
     def __init__(self, job: OwnJob[VerticalCharter], model: Model, partner: str) -> None:
         self._job = job
         self._partner = partner
         self._asked = Partner(job, model, partner)  # It outlasts each thread and stream.
-        self._exchanges = 0
+        self._exchanges = 0  # How many have ended, failed ones too, in all threads of this line.
         self._progress = ""  # The last line on the progress of the present exchange.
-        self._refusal = ""  # Why the partner has refused the last exchange that reached it, if it has.
+        self._refusal = NO_FAILURE  # Why the partner has refused the last exchange that reached it, if it has.
         self._lock = threading.Condition()  # Guards `_waiting` and `_has_thread`.
         self._waiting: list[_Request] = []
         self._has_thread = False
+
+    @property
+    def _is_used_repeatedly(self) -> bool:
+        """Whether at least two exchanges have ended, so that more requests are likely."""
+        return self._exchanges > 1
 
     def submit(self, request: _Request) -> _Request:
         """Add a request to those that wait, and return it."""
@@ -96,7 +110,7 @@ class _Line:
                 self._has_thread = True
         return request
 
-    def wait(self, request: _Request, deadline: Deadline | None) -> Answers | str:
+    def wait(self, request: _Request, deadline: Deadline | None) -> Answers | Failure:
         """Return a request's outcome. If it is late, and has not been asked yet, it costs no look-up."""
         if deadline is None:
             return request.outcome.result()
@@ -108,8 +122,8 @@ class _Line:
         late = f"{self._partner} has not answered within {deadline.seconds:g} s"
         return f"{late} ({self._progress})" if self._progress else late
 
-    def knock(self) -> str:
-        """Return why the partner does not answer, or why it has refused the last request; else nothing."""
+    def knock(self) -> Failure:
+        """Return why the partner does not answer, or why it has refused the last request; else `NO_FAILURE`."""
 
         async def ping_in_time() -> None:
             with trio.fail_after(KNOCK_SECONDS):
@@ -137,9 +151,9 @@ class _Line:
     def _take_waiting(self) -> list[_Request]:
         """Return all requests that wait. If there are none, the thread must end."""
         with self._lock:
-            # Wait for more requests only from the second exchange on, so that a program that asks once leaves no stream
-            # open. A peer accepts only four streams at a time, and resets the oldest for a fifth.
-            if self._exchanges > 1:
+            # A program that asks only once must leave no stream open: a peer accepts only four streams at a time, and
+            # resets the oldest for a fifth.
+            if self._is_used_repeatedly:
                 self._lock.wait_for(lambda: self._waiting, LINGER_SECONDS)
             requests = self._waiting
             self._waiting = []
@@ -166,24 +180,24 @@ class _Line:
         for request in requests:
             rows = slice(first_row, first_row + len(request.ids))
             first_row = rows.stop
-            if isinstance(answers, str):
+            if isinstance(answers, Failure):
                 request.outcome.set_result(answers)
             else:
                 request.outcome.set_result(Answers(answers.is_known[rows], answers.given[:, rows]))
 
     async def _answers(
         self, connection: Connection, ids: list[bytes], x: Array, tell: Callable[[str], None]
-    ) -> Answers | str:
+    ) -> Answers | Failure:
         try:
             answers = await connection.ask(ids, x, tell)
         except trio.TooSlowError:
             return f"{self._partner} is absent: its peer is connected, but does not answer"
         except P2pflError as error:
             return self._why(error)
-        self._refusal = answers if isinstance(answers, str) else ""
+        self._refusal = answers if isinstance(answers, Failure) else NO_FAILURE
         return answers
 
-    def _why(self, error: P2pflError) -> str:
+    def _why(self, error: P2pflError) -> Failure:
         """Return the note for rows that an error has kept from the partner."""
         if isinstance(error, RemoteError):
             return f"{self._partner} broke the protocol: {error.reason}"
