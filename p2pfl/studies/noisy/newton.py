@@ -1,18 +1,13 @@
 """Fits a logistic regression under differential privacy, by a fixed number of Newton steps on noisy sums.
 
-`regression.py` calls `fit_logistic`. Each sum over all members' rows goes through the `Gate`, which clips each row's
-vector to a bound, adds noise in proportion to that bound, and charges a *share* of the privacy budget.
-
-A step sums two things at the present estimates: the *score*, which is the gradient of the log likelihood, and the
-*information*, which is its negative Hessian. The noise is equally large in every direction, so the rows are first
-*whitened*: they are multiplied by a basis in which the mean information is about the identity. The fit has three parts:
+`regression.py` calls `fit_logistic`. Each step gets a noisy `Slope` from `slope.py`: the *score* (the gradient of the
+log likelihood) and the *information* (its negative Hessian). It costs a *share* of the privacy budget, and its noise
+grows with the `Bounds` on what one row may add. The noise is equally large in every direction, so the rows are
+*whitened*: multiplied by a basis in which the mean information is about the identity. The fit has three parts:
 
 1. Cheap *rough* steps come near the optimum, and find that basis.
 2. More precise *fine* steps keep the basis. Their results are averaged.
 3. One more sum gives the covariance of the estimates, which includes the noise.
-
-Clipping would shorten a row's score only if its outcome is the surprising one, and so bias the fit. Instead, a row gets
-a weight with which its score is within the bound for either outcome (Mallows 1975). Its expected score stays 0.
 
 The factors in the bounds are tuning constants, which trade noise against bias; privacy does not depend on them.
 Members may differ in the last bits of a basis. That does no harm: no share, shape or refusal follows from one.
@@ -26,82 +21,27 @@ import numpy as np
 from p2pfl.core.study import Array, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.noisy.gate import Gate
-
-
-class Shares(NamedTuple):
-    """The shares of the privacy budget that the two sums of one step cost."""
-
-    information: float
-    score: float
-
-    def of(self, budget: float) -> "Shares":
-        """Convert shares of the fit's `budget` into shares of the whole job's budget."""
-        return Shares(self.information * budget, self.score * budget)
-
+from p2pfl.studies.noisy.slope import (
+    Bounds,
+    Sample,
+    Shares,
+    Slope,
+    floored_power,
+    mean_of_slopes,
+    row_terms,
+    shrunk_toward,
+    slope_at,
+)
 
 ROUGH_STEPS = 4
-"""The shares below are for each step, and add up to 1 only with 4 rough and 3 fine steps:
-4 * (0.045 + 0.022) + 3 * (0.07 + 0.155) + 0.057 = 1. If you change a number of steps, change the shares too."""
 FINE_STEPS = 3
 ROUGH = Shares(0.045, 0.022)
 FINE = Shares(0.07, 0.155)
 ERRORS_SHARE = 0.057
-"""The cost of the sum for the covariance. With the costs of all steps, it makes up the fit's budget."""
-_LEAST_EIGENVALUE = 0.02
+"""The shares of the fit's budget for each rough step, each fine step, and the covariance. They must add up to 1:
+4 * (0.045 + 0.022) + 3 * (0.07 + 0.155) + 0.057. If you change a number of steps, change the shares too."""
 _ROUGH_DAMPING = 0.85
 """A rough step goes this part of the way that Newton's method would go."""
-
-
-class Sample(NamedTuple):
-    """The rows of one member, and two noisy figures about the rows of all members.
-
-    Attributes:
-        x: [columns, rows]. The first column is 1, and the others have about the mean 0 and the variance 1.
-        y: [rows], 1 for the event, else 0.
-        rows: the noisy number of all rows.
-        rate: the fraction of events among them.
-    """
-
-    x: Array
-    y: Array
-    rows: float
-    rate: float
-
-    @property
-    def outcome_variance(self) -> float:
-        """The variance of y, which is at most 0.25."""
-        return self.rate * (1 - self.rate)
-
-
-class Bounds(NamedTuple):
-    """How much one whitened row may add to the two sums of a step.
-
-    Attributes:
-        information: a row adds the outer product of a vector with itself. This bounds that vector's squared length.
-        score: bounds the length of the row's score.
-    """
-
-    information: float
-    score: float
-
-
-class Slope(NamedTuple):
-    """The first and second derivatives of the log likelihood, as noisy means over all rows.
-
-    Attributes:
-        information: [columns, columns].
-        score: [columns].
-        information_noise, score_noise: the standard deviation of the noise in each of their values.
-    """
-
-    information: Array
-    score: Array
-    information_noise: float
-    score_noise: float
-
-    def power(self, exponent: float, caution: float = 1) -> Array:
-        """Return a matrix power of the information, such as its inverse for -1; see `_floored_power`."""
-        return _floored_power(self.information, self.information_noise, exponent, caution)
 
 
 class Fit(NamedTuple):
@@ -178,7 +118,7 @@ def fit_logistic(gate: Gate, budget: float, sample: Sample, rarest_share: float,
     fine = yield from _fine_steps(gate, FINE.of(budget), sample, lengths, rough, whitened)
     if not _exceeds_noise(fine.slope):
         return None
-    scores, _, weights = _row_terms(sample, fine.estimates, whitened, fine.score_bound)
+    scores, _, weights = row_terms(sample, fine.estimates, whitened, fine.score_bound)
     score_covariance = yield from _score_covariance(gate, ERRORS_SHARE * budget, sample, lengths, fine, scores)
     covariance = _sandwich(fine, rough.basis, score_covariance / sample.rows)
     return Fit(fine.estimates, covariance, _log_odds_deviation(rough.first_slope, fine.estimates), weights)
@@ -205,7 +145,7 @@ def _rough_steps(gate: Gate, shares: Shares, sample: Sample, lengths: _RowLength
     for _ in range(ROUGH_STEPS):
         slope = yield from slope_at(gate, sample, estimates, times(basis.T, sample.x), shares, bounds)
         slopes.append(slope)
-        shrunk = slope._replace(information=_shrunk(slope.information, identity, slope.information_noise))
+        shrunk = slope._replace(information=shrunk_toward(slope.information, identity, slope.information_noise))
         step = _ROUGH_DAMPING * shrunk.power(-1, caution=2) @ shrunk.score
         # The step is shortened if it would change a typical row's log odds by more than 1.
         log_odds_change = math.sqrt(step @ step / sample.outcome_variance)
@@ -229,7 +169,7 @@ def _fine_steps(
     for _ in range(FINE_STEPS):
         points.append(estimates)
         slopes.append((yield from slope_at(gate, sample, estimates, whitened, shares, bounds)))
-        mean_slope = _mean_of(slopes)
+        mean_slope = mean_of_slopes(slopes)
         step = mean_slope.power(-1) @ mean_slope.score
         estimates = np.mean(points, 0) + rough.basis @ step
     return _FineFit(estimates, mean_slope, step, bounds.score)
@@ -258,8 +198,8 @@ def _score_covariance(
     squared_bound = max(8 * lengths.squared_score, lengths.tail_score**2 / 2, affordable)
     products = yield from gate.squares("errors", share, scores, min(math.sqrt(squared_bound), fine.score_bound))
     # If the model is right, this covariance equals the information, which is therefore the guess to shrink toward.
-    shrunk = _shrunk(products.value / sample.rows, fine.slope.power(1), products.deviation / sample.rows)
-    return _floored_power(shrunk, fine.slope.information_noise, exponent=1)
+    shrunk = shrunk_toward(products.value / sample.rows, fine.slope.power(1), products.deviation / sample.rows)
+    return floored_power(shrunk, fine.slope.information_noise, exponent=1)
 
 
 def _sandwich(fine: _FineFit, basis: Array, mean_score_covariance: Array) -> Array:
@@ -278,55 +218,3 @@ def _log_odds_deviation(first_slope: Slope, estimates: Array) -> float:
     means = moments[0]  # the products with the first column, which is 1
     column_covariance = moments - np.outer(means, means) / moments[0, 0]
     return math.sqrt(max(estimates @ column_covariance @ estimates, 0))
-
-
-def slope_at(
-    gate: Gate, sample: Sample, estimates: Array, whitened: Array, shares: Shares, bounds: Bounds
-) -> Sums[Slope]:
-    """Return the slope at these estimates, in the basis of the `whitened` columns [columns, rows]."""
-    scores, roots, _ = _row_terms(sample, estimates, whitened, bounds.score)
-    information = yield from gate.squares("information", shares.information, roots, math.sqrt(bounds.information))
-    score = yield from gate.vectors("score", shares.score, scores, bounds.score)
-    rows = sample.rows
-    return Slope(information.value / rows, score.value / rows, information.deviation / rows, score.deviation / rows)
-
-
-def _row_terms(sample: Sample, estimates: Array, whitened: Array, bound: float) -> tuple[Array, Array, Array]:
-    """Return what each row adds to the sums of a step.
-
-    Returns:
-        The weighted scores [rows, columns]; the roots [rows, columns], whose outer products add up to the information;
-        and the weights [rows], which keep each score within `bound` for either outcome.
-    """
-    chances = 1 / (1 + np.exp(-times(estimates, sample.x)))
-    lengths = np.sqrt(times(np.ones(len(whitened)), whitened * whitened))
-    weights = np.minimum(1, bound / (lengths * np.maximum(chances, 1 - chances)))
-    scores = whitened * (weights * (sample.y - chances))
-    roots = whitened * np.sqrt(weights * chances * (1 - chances))
-    return scores.T, roots.T, weights
-
-
-def _mean_of(slopes: list[Slope]) -> Slope:
-    count = len(slopes)
-    information, score, information_noise, score_noise = (sum(each) / count for each in zip(*slopes, strict=True))
-    return Slope(information, score, information_noise / math.sqrt(count), score_noise / math.sqrt(count))
-
-
-def _shrunk(noisy: Array, guess: Array, deviation: float) -> Array:
-    """Return a noisy symmetric matrix, moved toward a guess as far as noise explains their distance (James-Stein)."""
-    width = len(noisy)
-    expected_from_noise = deviation**2 * width * (width + 1) / 2
-    squared_distance = ((noisy - guess) ** 2).sum()
-    kept_fraction = 1 - expected_from_noise / max(squared_distance, expected_from_noise)
-    return np.asarray(guess + (noisy - guess) * kept_fraction)
-
-
-def _floored_power(matrix: Array, deviation: float, exponent: float, caution: float = 1) -> Array:
-    """Return a power of a symmetric matrix whose values have noise of this standard deviation.
-
-    Noise can make an eigenvalue tiny or negative. So each is first raised to at least `caution` times the largest
-    eigenvalue that the noise alone would have. With the exponent 1, that only makes the matrix positive definite.
-    """
-    floor = caution * max(_LEAST_EIGENVALUE, deviation * math.sqrt(2 * len(matrix)))
-    values, vectors = np.linalg.eigh(matrix)
-    return np.asarray(vectors * np.maximum(values, floor) ** exponent @ vectors.T)

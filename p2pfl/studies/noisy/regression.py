@@ -29,9 +29,10 @@ from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import STANDS_OUT
 from p2pfl.studies.noisy.gate import Gate, Noisy
 from p2pfl.studies.noisy.needs import TooNoisy, at_least, too_noisy
-from p2pfl.studies.noisy.newton import FINE, Fit, Sample, fit_logistic
+from p2pfl.studies.noisy.newton import FINE, Fit, fit_logistic
 from p2pfl.studies.noisy.regression_design import Design, Inputs, LevelCounts, design_of, inputs_of
 from p2pfl.studies.noisy.regression_limits import Limits, is_beyond_limits, limits_of_columns, with_limits_named
+from p2pfl.studies.noisy.slope import Sample
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, survey
 from p2pfl.studies.rows import Rows, count

@@ -31,8 +31,8 @@ from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import count_note
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import LIST_TEXT, at_least, too_noisy, verify_needs
-from p2pfl.studies.noisy.newton import Bounds, Sample, Shares, slope_at
 from p2pfl.studies.noisy.scorecard_bins import CountedColumn, binning_of, cell_of_row
+from p2pfl.studies.noisy.slope import Bounds, Sample, Shares, slope_at
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, noisy_counts, survey
 from p2pfl.studies.plots import Plot, Series

@@ -1,0 +1,128 @@
+"""Counts the rows of two classes in bands of scores, with noise, and derives the AUC, KS and ROC curve from that.
+
+`evaluate.py` calls this. A *band* is a range of scores; the bands have about equally many rows. Their cuts come from
+the *survey*, a coarse noisy histogram of all members' scores. Only `count_in_bands` reads rows: it sums them through
+the `Gate`, which adds the noise and charges a share of the privacy budget. All else follows from those noisy counts.
+
+KS is the statistic of Kolmogorov and Smirnov: the largest distance between the distributions of the two classes.
+"""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.core.study import Array, Sums
+from p2pfl.studies.answer import Table
+from p2pfl.studies.noisy.errors import estimate_of, rising
+from p2pfl.studies.noisy.gate import Gate
+from p2pfl.studies.noisy.survey import BELOW_ZERO, Cells, Histogram, noisy_counts
+from p2pfl.studies.plots import Plot, Series
+
+_FEWEST_BANDS = 8
+_MANY_BANDS = 32
+"""Beyond so many, the number of bands grows more slowly; see `number_of_bands`."""
+_MOST_BANDS = 200
+MANY_TIES = 0.15
+"""A note warns if the two rows share a band in more than this share of the pairs of an event and another row."""
+
+
+class Bands(NamedTuple):
+    """The bands of scores, from low to high.
+
+    Attributes:
+        cuts: the scores between them, [bands - 1].
+        band_of_row: for each of this member's rows.
+        counts: the noisy rows of all members, [2, bands]: first those without the event, then the events.
+        deviation: of the noise in each count.
+    """
+
+    cuts: Array
+    band_of_row: Array
+    counts: Array
+    deviation: float
+
+    @property
+    def events(self) -> Array:
+        """The noisy number of events in each band."""
+        return np.asarray(self.counts[1])
+
+
+def number_of_bands(rows: float, noise: float) -> int:
+    """Return the number of bands, given the deviation of the noise in a band's count.
+
+    Each further band adds noise to the AUC, and fewer bands bias it by about 1 / bands². Once that bias is small beside
+    the sampling error, it stays so if the bands grow with the fourth root of the rows.
+    """
+    bands = math.sqrt(max(rows, 0) / noise)
+    if bands > _MANY_BANDS:
+        bands = math.sqrt(_MANY_BANDS * bands)
+    return int(np.clip(bands, _FEWEST_BANDS, _MOST_BANDS))
+
+
+def cuts_of_bands(histogram: Histogram, band_count: int) -> Array:
+    """Return the scores between the bands. If many scores are 0, they get a band of their own."""
+    cuts = histogram.cuts(band_count)
+    lowest, _ = histogram.ends()
+    if 0 in cuts and lowest < BELOW_ZERO:  # Else 0 would share its band with -1, as in a count whose sign is reversed.
+        return np.union1d(cuts, [BELOW_ZERO])
+    return cuts
+
+
+def count_in_bands(gate: Gate, share: float, labels: Array, scores: Array, cuts: Array) -> Sums[Bands]:
+    """Count all members' rows by class and band. `labels` (1 for an event, else 0) and `scores` are this member's."""
+    band_count = len(cuts) + 1
+    band_of_row = cuts.searchsorted(scores)
+    flat_table = Cells(of_row=labels * band_count + band_of_row, size=2 * band_count)
+    (flat_counts,), deviation = yield from noisy_counts(gate, "bands", share, [flat_table])
+    return Bands(cuts, band_of_row, flat_counts.reshape(2, band_count), deviation)
+
+
+def auc_of(tables: Array) -> Array:
+    """Return the chance that an event is in a higher band than another row; in the same band it counts half.
+
+    `tables` is [..., 2 classes, bands], so that `estimate_of` can pass many tables of counts at once.
+    """
+    others, events = tables[..., 0, :], tables[..., 1, :]
+    return np.asarray((events * (others.cumsum(-1) - others / 2)).sum(-1) / (others.sum(-1) * events.sum(-1)))
+
+
+def notes_on_ties(counts: Array) -> list[str]:
+    """Return a warning if so many pairs share a band that their order within it would matter."""
+    shares = counts / counts.sum(1, keepdims=True)
+    tied = shares[0] @ shares[1]
+    if not tied > MANY_TIES:
+        return []
+    return [
+        f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {tied / 2:.2f}."
+    ]
+
+
+def ks_with_bounds(counts: Array, deviation: float) -> tuple[float, Table]:
+    """Return KS for `Bands.counts`, and its bounds, which allow for the noise and for the bands."""
+
+    def largest_distance(tables: Array) -> Array:
+        between_classes = np.diff(_shares_up_to(tables), axis=-2)  # [..., 1, bands]
+        return np.asarray(np.abs(between_classes).max((-1, -2)))
+
+    estimate = estimate_of(largest_distance, counts, deviation)
+    low, high = estimate.interval(0, 1)
+    # Within a band, either class may come first. That adds at most the band's share of the rows.
+    bounds = [float(low), min(float(high) + 1 / counts.shape[1], 1)]
+    table = Table("ks", "Bounds of KS", ["at least", "at most"], [bounds], is_shown=False)
+    return float(np.clip(estimate.value, 0, 1)), table
+
+
+def roc_curve(counts: Array) -> tuple[Table, Plot]:
+    """Return the ROC curve for `Bands.counts`, from the highest band down."""
+    rates = rising(_shares_up_to(counts[:, ::-1])).clip(0, 1)  # [2, bands]; noise must not make the curve fall
+    # The curve begins at exactly (0, 0), and its last point is exactly (1, 1).
+    false_rates, true_rates = ([0.0, *of_class[:-1], 1.0] for of_class in rates.tolist())
+    axes = ("false positive rate", "true positive rate")
+    table = Table("roc", "ROC", axes, list(zip(false_rates, true_rates, strict=True)), is_shown=False)
+    return table, Plot("roc", "ROC", "lines", *axes, [Series("", false_rates, true_rates)], has_diagonal=True)
+
+
+def _shares_up_to(tables: Array) -> Array:
+    """Return each class's share in and below each band, for tables [..., 2 classes, bands]."""
+    return np.asarray(tables.cumsum(-1) / tables.sum(-1, keepdims=True))
