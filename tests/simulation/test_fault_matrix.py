@@ -198,7 +198,7 @@ def test_a_second_reveal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_vote_too_many_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.gossip.round.rules.threshold", lambda members: members)
+    monkeypatch.setattr("p2pfl.gossip.round.gates.threshold", lambda members: members)
     dies = Strike("Vote", "before", "anybody", 1, "killed", 0.0, 0.0, silent=False)
     assert "void, and not full" in run_plan(Plan(1, 4, 0, (dies,))).reason
 

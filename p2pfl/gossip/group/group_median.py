@@ -34,7 +34,9 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.source_search import LAST_STAGES, SourceSearch
 from p2pfl.gossip.round.chunks import bounds, digest
-from p2pfl.gossip.round.release import Keyring, Released, verified_release
+from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.release import Released
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session

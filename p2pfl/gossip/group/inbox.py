@@ -29,7 +29,7 @@ from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStateme
 from p2pfl.gossip.group.members import MESSAGE_BURST
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.round.accusations import convict, is_accusation
-from p2pfl.gossip.round.release import verified_release
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.session import Session
 
 HAVE_COST = 10.0

@@ -91,8 +91,9 @@ from p2pfl.gossip.round.accusations import convict
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.elimination import Elimination
+from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Keyring, Released
+from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome, Session
 

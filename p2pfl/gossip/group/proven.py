@@ -13,7 +13,9 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.core.wire import LENGTH_BYTES, Proof, Versions, decode_header, encode_header, header_length
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.release import Keyring, Released, verified_release
+from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.release import Released
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 

@@ -49,7 +49,7 @@ from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
-from p2pfl.gossip.round.release import Keyring
+from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 SETTLING = "settle/"

@@ -21,10 +21,10 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.losses import Losses
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.suspended import Suspended
 
 
 class Suspensions:

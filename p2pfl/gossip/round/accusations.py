@@ -47,8 +47,8 @@ from p2pfl.gossip.round.conviction import (
     witnesses_needed,
 )
 from p2pfl.gossip.round.elimination import SIGNERS, suspects
+from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.masked_accusations import MaskedAccusation
-from p2pfl.gossip.round.release import Keyring
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import content_as

@@ -5,8 +5,8 @@ its deputy. One of them adds the uploads up, and signs that *result*. This *sign
 members whose vectors are in the sum, check it:
 
 1. Each signs a random nonce (`Challenge`). The nonces give the key of a random vector (`challenge_key`).
-2. Each computes its *checksum*, the inner product of its own chunk with that vector (`multiply`), and publishes it
-   (`Products`). It adds a short *pad* for each other survivor, which hides the checksum, and cancels in the sum.
+2. Each computes its *checksum*, the inner product of its own chunk with that vector, and publishes it (`Products`).
+   Random pads hide each checksum, and cancel in their sum; see `masked_checksums.py`.
 3. Inner products are linear, so the checksums must add up to the checksum of the result (`verdict_of`).
 
 A lying signer could fit its own checksum to its false result. So the chunk's other holder acts as a *witness*: it has
@@ -14,20 +14,13 @@ the signer's upload, and publishes the signer's checksum in its place. The signe
 a surviving witness, the signer's own checksum has to do. (If one center sums all chunks, `Certificate.witness` names
 another member as the witness.)
 
-The witness cannot remove the masks that the signer shares with the other survivors. To cancel these, each survivor
-leaves the mask that it shares with the signer on its own chunk, in place of a pad. So it expands only that one mask.
-
 Only pure functions are here; `p2pfl.gossip.round.checks.check` exchanges the signed statements.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import StrEnum
-from functools import partial
 from typing import NamedTuple
 
 from p2pfl.core.canonical import Value, canonical
-from p2pfl.core.machine import Bytes
 from p2pfl.core.statements import (
     Challenge,
     Products,
@@ -37,12 +30,9 @@ from p2pfl.core.statements import (
     SecondProducts,
     SecondRecount,
 )
-from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES, Source, add_up, checksums, pads, unmasked, words_of
-from p2pfl.crypto.masking.layout import Layout
-from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.crypto.masking.masks import Mask
+from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES, add_up
 from p2pfl.crypto.suite import Suite
-from p2pfl.gossip.round.chunks import Checksums
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.plain_sum import add_up_to
 from p2pfl.gossip.round.statement_store import Statements
 
@@ -50,25 +40,6 @@ CHALLENGES: tuple[type[Challenge], ...] = (Challenge, SecondChallenge)
 CHECKSUMS: tuple[type[Products], ...] = (Products, SecondProducts)
 RECOUNTS: tuple[type[Recount], ...] = (Recount, SecondRecount)
 """The kinds of statements in the two runs of the check. The second run is for results that replace refuted ones."""
-
-
-class Verdict(StrEnum):
-    """How the check of a chunk's result ended, from the best verdict to the worst. All but `LOST` accept the result."""
-
-    PASSED = "passed"
-    """The checksums show that the result is the sum."""
-    COMPARED = "compared"
-    """The checksums did not show that, but members have compared the result with the uploads."""
-    UNBOUND = "unbound"
-    """The checksums fit, but the signer had no witness. The result is the sum if the signer's checksum is true."""
-    AGREED = "agreed"
-    """The checksums contradict the result, but another member made the same one, or compared it with the uploads."""
-    SETTLED = "settled"
-    """This peer's own check failed, but enough others have checked and adopted the result."""
-    INCOMPLETE = "incomplete"
-    """A checksum of a survivor other than the signer is missing. The result is used as if there were no check."""
-    LOST = "lost"
-    """No result of the chunk is accepted."""
 
 
 class Finding(NamedTuple):
@@ -81,41 +52,6 @@ class Finding(NamedTuple):
 
     verdict: Verdict
     is_consistent: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Refuted:
-    """A result that is rejected, because it was found to be wrong, or nobody could check it.
-
-    Attributes:
-        signer: who signed it.
-        digest: the hash by which statements name the result.
-        rival: who signed another result of the same chunk; None if nobody did.
-        is_unchecked: whether only the signer's own checksum is missing, so that nobody knows if the result is wrong.
-    """
-
-    signer: int
-    digest: bytes
-    rival: int | None = None
-    is_unchecked: bool = False
-
-    @property
-    def is_proven(self) -> bool:
-        """Whether the signer has certainly lied, because it signed two results."""
-        return self.rival == self.signer
-
-    def is_contradicted_by(self, content: Result, signer: int) -> bool:
-        """Return whether the same member signed another result of the chunk."""
-        return signer == self.signer and content.digest != self.digest
-
-    @property
-    def why(self) -> str:
-        """Why the result does not count, for the log."""
-        if self.is_unchecked:
-            return "nobody else has the signer's own part of it"
-        if self.rival is None:
-            return "the survivors' checksums contradict it"
-        return "it signed another, too" if self.is_proven else "the other that may sign it signed another"
 
 
 def challenge_key(
@@ -168,70 +104,6 @@ def challenge_key(
 def has_digest_of(digests: Sequence[bytes], result: Result) -> bool:
     """Return whether a challenge's digests have this result in its chunk's place."""
     return digests[result.chunk : result.chunk + 1] == (result.digest,)  # a slice, since a liar may send too few
-
-
-@dataclass(frozen=True, slots=True)
-class OwnUpload:
-    """What this peer needs to compute the checksum of its own chunk.
-
-    Attributes:
-        vector: this peer's vector, which can give a chunk with any choice of its masks.
-        kept_masks: the masks that stay on the chunk: the one shared with the signer if that is bound, and else none.
-        pad_masks: the masks shared with all remaining survivors. Each gives one pad.
-    """
-
-    vector: MaskedVector
-    kept_masks: tuple[Mask, ...] = field(repr=False)
-    pad_masks: tuple[Mask, ...] = field(repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class SignersUpload:
-    """What this peer needs, as the witness, to compute the signer's checksum.
-
-    Attributes:
-        upload: the signer's chunk, uint8 [size of the chunk].
-        masks: the masks to take off the upload. Those that the signer shares with other survivors stay on.
-    """
-
-    upload: Bytes
-    masks: tuple[Mask, ...] = field(repr=False)
-
-
-def multiply(
-    suite: Suite,
-    layout: Layout,
-    chunk: int,
-    key: bytes,
-    result: Bytes,
-    own: OwnUpload | None,
-    witnessed: SignersUpload | None,
-) -> Checksums:
-    """Return the checksums that this peer computes for a chunk: of the result, of its own upload, and of the signer's.
-
-    Args:
-        suite: the charter's cryptographic algorithms.
-        layout: how vectors are cut into chunks.
-        chunk: the chunk's number.
-        key: the key of the random vector, from `challenge_key`.
-        result: the signed sum of the chunk, uint8 [size of the chunk].
-        own: None if this peer publishes no checksum of its own.
-        witnessed: None unless this peer is the witness.
-
-    Raises:
-        LocalError: a length is wrong.
-    """
-    # A source gives a chunk block by block, so that one pass over the random vector serves all checksums.
-    sources: dict[str, Source] = {"result": words_of(result)}
-    if own is not None:
-        sources["own"] = partial(own.vector.block_into, chunk, masks=own.kept_masks)
-    if witnessed is not None:
-        sources["signer"] = unmasked(suite, layout, chunk, witnessed.upload, witnessed.masks)
-    computed = checksums(suite, layout, chunk, key, tuple(sources.values()))
-    by_name = dict(zip(sources, computed, strict=True))
-    if own is not None:
-        by_name["own"] = add_up(layout.bits, [by_name["own"], pads(suite, key, own.pad_masks)])
-    return Checksums(**by_name)
 
 
 def is_bound(survivors: Sequence[int], signer: int, witness: int | None) -> bool:

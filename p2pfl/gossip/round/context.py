@@ -9,7 +9,6 @@ These words recur:
     advert       the statement with which a member comes to a round
     base         the last average that a member adopted. A session sums whole models, or changes from a common base.
     chunk        a part of the vector. One member sums it for all, and signs the *result*.
-    survivors    the members whose vectors are in the sum. The votes that fix them are a *certificate*.
     star         a group in which one member, the *center*, sums alone and passes on what the others say
     stage        a step of the protocol, and also the unit of time in which deadlines are given; see `deadlines.py`
     guards       `terms.guards`, the protections that the charter switches on. Older charters have fewer.
@@ -17,22 +16,15 @@ These words recur:
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from enum import StrEnum
+from dataclasses import replace
 from typing import TypeVar
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Effect, Payload, Send, SendBulk, Vector, WorkKey
 from p2pfl.core.privacy import Noise
 from p2pfl.core.statements import (
-    Advert,
     Content,
     Enrollment,
-    ReturnedShares,
-    Reveal,
-    SecondReturnedShares,
-    SecondReveal,
-    SecondVote,
     Statement,
     decode_statement,
     encode_body,
@@ -41,57 +33,22 @@ from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.round.accusations import convict
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS, Timeouts, Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Keyring
-from p2pfl.gossip.round.rules import ANY_BASES, AnonymitySets, Certificate, Enrolled, Terms
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import Statements, content_as
+from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.suspended import NOBODY, Suspended
 from p2pfl.gossip.round.traffic import MIN_RATE, MIN_WORK, Traffic
 
 _Content = TypeVar("_Content", bound=Content)
 
-
-class Step(StrEnum):
-    """The kinds of background work in a round. The answer to each comes back to `Session` under its `WorkKey`."""
-
-    BASE = "base"  # hash the base
-    MASK = "hide"  # prepare the masking of the own vector
-    UPLOADING = "uploading"  # write to disk that the own vector is about to leave this peer
-    CUT = "cut"  # make one chunk of the own vector, to upload it
-    AGAIN = "again"  # mask such a chunk once more, for a member that asks for it
-    UPLOAD = "upload"  # hash a chunk that another member has uploaded
-    FORWARD = "forward"  # hash a chunk that a third member passes on
-    VOTED = "voted"  # write the own vote to disk
-    REDUCE = "reduce"  # sum the uploads of one chunk
-    RESULT = "result"  # hash a result that has arrived
-    DECODE = "decode"  # turn a result into a part of the average
-    MULTIPLY = "multiply/0"  # compute checksums, in the first run of the check
-    MULTIPLY_AGAIN = "multiply/1"  # the same, in the second run
-    RECOUNT = "recount"  # compare a result with the sum of its uploads
-    SUMMANDS = "summands"  # hash the unmasked uploads that a member shows to justify its result
-    SHOWN = "shown"  # hash an upload that the center of a star shows
-    PROJECT = "project"  # compute the random projections that prove the length of an update
-
-
-@dataclass(frozen=True, slots=True)
-class Suspended:
-    """Whom a session leaves out or waits for, because of what happened in earlier rounds.
-
-    Attributes:
-        for_mismatch: members that are left out to find out who lies about the length of its update; see `Elimination`.
-        for_standstill: the member whose turn it is to pause, after several rounds without a sum; see
-            `p2pfl.gossip.group.standstill`.
-        unready: the member that has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
-        follows_failure: whether the last round of this peer gave it no whole average.
-        for_losses: members that may have caused the loss of chunks. This peer does not acknowledge their uploads; see
-            `p2pfl.gossip.round.losses`.
-    """
-
-    for_mismatch: frozenset[int] = frozenset()
-    for_standstill: int | None = None
-    unready: int | None = None
-    follows_failure: bool = False
-    for_losses: tuple[int, ...] = ()
+_RESULT_STAGES = 10
+"""For how many stages a peer waits for the members to begin summing."""
+_MAX_VALUE_BYTES = 8
+"""An upper bound on the bytes that a chunk has for each value of the vector."""
 
 
 class Context:
@@ -123,7 +80,7 @@ class Context:
         now: float,
         masks: MaskTerms | None,
         base: Vector | None,
-        suspended: Suspended = Suspended(),
+        suspended: Suspended = NOBODY,
     ) -> None:
         self.terms = terms
         self.masks = masks
@@ -187,21 +144,6 @@ class Context:
             self._sessions[enrollment] = Enrolled.of(self.terms, self.masks, enrollment)
         return self._sessions[enrollment]
 
-    def anonymity_sets(self, enrolled: Enrolled) -> AnonymitySets:
-        """Return whose updates hide each other in a session that this peer has joined.
-
-        Usually all do (`ANY_BASES`). But where members may stop training, one that has stopped uploads its base, which
-        others know, and so hides nobody. Then only members with the same base count as hiding each other.
-        """
-        if not self.terms.may_stop or not self.terms.guards.ends_together:
-            return ANY_BASES
-        adverts = self.statements.of(Advert, enrolled.attempt)
-        least = self.terms.min_survivors
-        by_base: dict[bytes, set[int]] = {}
-        for who in enrolled.members:
-            by_base.setdefault(adverts[who].base, set()).add(who)
-        return AnonymitySets(tuple(frozenset(each) for each in by_base.values() if len(each) >= least), least)
-
     # Who leads, who is there
 
     def rank(self, about: bytes | int, place: int) -> bytes:
@@ -247,6 +189,8 @@ class Context:
         """The members whose statements reach this peer: in a star the center passes on those of all others."""
         return frozenset(self.terms.group) if self.terms.center in self.linked else self.linked
 
+    # Who has broken the protocol
+
     def suspect(self, error: RemoteError) -> None:
         """Note that the peer that an error names broke the protocol."""
         if error.peer in self.terms.roster:
@@ -273,19 +217,6 @@ class Context:
         """
         return {who for who, each in self.convictions.items() if not each.needs_witnesses}
 
-    def vote_again(self, certificate: Certificate) -> list[Effect]:
-        """Vote for the certified survivors without those that are convicted, unless these are too few for a sum."""
-        session = certificate.enrolled.id
-        remaining = tuple(who for who in certificate.survivors if who not in self.self_convicted)
-        is_anybody_convicted = len(remaining) < len(certificate.survivors)
-        # Without the minimum, liars could get themselves convicted until too few are left to hide each other.
-        if not is_anybody_convicted or len(remaining) < certificate.enrolled.min_survivors:
-            return []
-        are_all_hidden = self.anonymity_sets(certificate.enrolled).hidden(remaining) == remaining
-        if not are_all_hidden or self.terms.me in self.statements.of(SecondVote, session):
-            return []
-        return self.publish(SecondVote(self.terms.round, session, remaining))
-
     # What is signed
 
     def sign(self, content: Content) -> Statement:
@@ -297,20 +228,6 @@ class Context:
         """Return the signed enrollment of a session that this peer has joined or follows."""
         proposed = self.statements.signed(Enrollment, enrolled.attempt).values()
         return next(each for each in proposed if self.enrolled(content_as(Enrollment, each)).id == enrolled.id)
-
-    def revealed(self, certificate: Certificate) -> tuple[Mapping[int, Reveal], Mapping[int, ReturnedShares]]:
-        """Return, by signer, the two kinds of statements that take the masks off the sum of these survivors."""
-        statements = self.statements
-        session = certificate.enrolled.id
-        returned_first = statements.of(ReturnedShares, session)
-        if not certificate.is_second:
-            return statements.of(Reveal, session), returned_first
-        # After a second vote, the shares that were returned after either vote count.
-        returned_again = statements.of(SecondReturnedShares, session)
-        returned = {}
-        for who in {*returned_first, *returned_again}:
-            returned[who] = _joined([each[who] for each in (returned_first, returned_again) if who in each])
-        return statements.of(SecondReveal, session), returned
 
     # Deadlines that depend on the session's size
 
@@ -325,13 +242,13 @@ class Context:
             run: which run of the check it is, from 0.
         """
         work_seconds = len(enrolled.members) * self.terms.parameters / MIN_WORK
-        vector_bytes = 8 * self.terms.parameters  # an upper bound
+        vector_bytes = _MAX_VALUE_BYTES * self.terms.parameters
         transfer_seconds = vectors * (vector_bytes / MIN_RATE)
         self.deadlines.set_for_transfer(wait, seconds + work_seconds, transfer_seconds, run)
 
     def await_results(self, enrolled: Enrolled) -> None:
         """Set the deadline for results, after which those that are missing count as lost."""
-        self.set_for_transfer(Wait.RESULTS, enrolled, 10 * self.deadlines.longest_stage, vectors=2)
+        self.set_for_transfer(Wait.RESULTS, enrolled, _RESULT_STAGES * self.deadlines.longest_stage, vectors=2)
 
     # Sending
 
@@ -371,9 +288,3 @@ class Context:
         self.traffic.sent.add((who, part, chunk))
         message = Chunk(self.terms.charter, self.terms.round, session, part, chunk, payload.nbytes)
         return [SendBulk((self.terms.roster[who],), message, payload)]
-
-
-def _joined(given: Sequence[ReturnedShares]) -> ReturnedShares:
-    """Return the shares of one member's statements as one."""
-    shares = {owner: share for each in given for owner, share in zip(each.owners, each.shares, strict=False)}
-    return ReturnedShares(given[0].round, given[0].session, tuple(shares), tuple(shares.values()))

@@ -14,7 +14,7 @@ Members are named by their index in the *roster*, the list of all members. This 
 `session_secrets.py`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from p2pfl.core.canonical import canonical
@@ -22,6 +22,7 @@ from p2pfl.core.errors import Malformed, RemoteError
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.statements import Deal
 from p2pfl.crypto.masking.envelope import unseal
+from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.session_keys import header_mask_key
 from p2pfl.crypto.masking.shares import SECRET_BYTES, SHARE_BYTES, Share, commit, verify_commitment, verify_share
 from p2pfl.crypto.suite import Suite
@@ -117,6 +118,12 @@ class Setting:
         if self.opens_headers and pair_key not in self._header_keys:
             self._header_keys[pair_key] = header_mask_key(self.suite, pair_key, self.session)
         return self._header_keys.get(pair_key, b"")
+
+    def with_header_keys(self, masks: tuple[Mask, ...], self_keys: Collection[bytes]) -> tuple[Mask, ...]:
+        """Add its header key to each pair mask. A mask whose key is in `self_keys` is a self mask, and gets none."""
+        return tuple(
+            mask if mask.key in self_keys else Mask(mask.key, mask.sign, self.header_key(mask.key)) for mask in masks
+        )
 
     def commit_to_pair(self, one: int, other: int, pair_key: bytes) -> bytes:
         """Return the commitment to the pair key of two members, the same for both."""

@@ -28,11 +28,13 @@ from p2pfl.core.canonical import Value, canonical
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Challenge, Commitments, Headers, Result, Statement
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
-from p2pfl.gossip.round.audit import Refuted, Verdict, has_digest_of
+from p2pfl.gossip.round.audit import has_digest_of
+from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
 from p2pfl.gossip.round.chunks import Hashed, digest, sane_digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.rules import Certificate, Enrolled
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.statement_store import content_as
 
 MAX_COPIES = 4

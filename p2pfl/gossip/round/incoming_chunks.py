@@ -17,8 +17,8 @@ from p2pfl.core.machine import Block, Compute, Effect, Payload
 from p2pfl.core.statements import Result
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.round.chunks import digest, sane_digest
-from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.holdings import MAX_COPIES, STAR_CHUNK, Holdings
+from p2pfl.gossip.round.steps import Step
 
 _FLOAT32_BYTES = 4
 

@@ -3,7 +3,7 @@
 import math
 
 from p2pfl.core.machine import Vector
-from p2pfl.gossip.round.rules import Enrolled
+from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.vectors import squared_distance, weighted_sum
 

@@ -1,114 +1,24 @@
 """Suspends a member from some sums if parts of the average get lost because of it, again and again.
 
-A sum of the members' vectors (a *session*) goes like this:
+Members send their vectors in *chunks* to those that sum them, and vote on the *survivors*, whose vectors count. A chunk
+of the average is *lost* if a survivor withholds its part. All chunks are lost if the vote is *split*, so that no list
+of survivors gets enough votes.
 
-1. Each member cuts its vector into *chunks*, and uploads each to that chunk's *aggregator*, or later to its *deputy*.
-2. Each aggregator *acknowledges*, with its signature, whose uploads it has received.
-3. From the acknowledgements, the members vote on the *survivors*: those whose vectors are in the sum. Enough equal
-   votes make a *certificate*.
-4. Each aggregator sums the survivors' uploads, and signs that *result*.
-
-A member can be a survivor although one aggregator lacks its upload, or else each aggregator could leave out whom it
-likes. If the member then never sends that upload, the chunk is *lost*. All chunks are lost if the votes are *split*, so
-that there is no certificate.
-
-After each round, `group/suspension.py` asks `causes_of_loss` who may be responsible, and hands the answer to `Losses`.
-Silence cannot be proven, and a bad link looks the same, so nobody is accused. Instead, each peer that has blamed a
-member twice *suspends* it: it stops acknowledging that member's uploads for a while. The member still gets the
-averages.
+After each sum, `group/suspension.py` tells `Losses` who may be responsible; `loss_causes.py` finds that out. Silence
+cannot be proven, and a bad link looks the same, so nobody is accused. Instead, each peer that has blamed a member twice
+*suspends* it: for a while, it does not acknowledge that member's chunks, which keeps them out of the sum. The member
+still gets the averages.
 """
 
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
-from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.survivors import acknowledged
-
 LENGTHS = 0, 4, 16, 64
 """For how many sums a member is suspended after its first loss, its second, and so on. A guess. A single accident has
 no consequence, and a member that always withholds its upload can spoil only one round in 65."""
 FORGIVEN = 64
 """After so many sums without a loss or a suspension, a member's losses are forgotten."""
-
-
-def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
-    """Return the members that may have caused the loss of a chunk in a session; none if nothing was lost.
-
-    Args:
-        context: the round's terms, the signed statements, and this peer's links.
-        holdings: the uploads and results that this peer has got in the session.
-    """
-    terms = context.terms
-    lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
-    if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
-        return set()
-    survivors = set(holdings.survivors)
-    # A group can also be a star, in which one member, the center, sums the whole vectors of the others, its leaves.
-    if terms.center == terms.me:
-        return _causes_in_star(context, holdings, survivors - {terms.me})
-    if terms.center is not None:  # A leaf of a star cannot see what the other leaves do.
-        return set()
-    unlinked = set(holdings.enrolled.members) - context.linked
-    if len(unlinked) > 1:  # Two crashed members explain a loss: they may be a chunk's aggregator and deputy.
-        return set()
-    if holdings.certificate is None:
-        return _causes_of_split_votes(context, holdings)
-    return _causes_of_lost_chunks(context, holdings, survivors, lost) - {terms.me}
-
-
-def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
-    """Return who can have split the votes.
-
-    Votes differ on a member whose upload some aggregator has not acknowledged. Then either that member has withheld the
-    upload, or the aggregator denies that it got it.
-    """
-    enrolled = holdings.enrolled
-    voted = [set(vote.survivors) for vote in context.statements.of(Vote, enrolled.id).values()]
-    in_some_vote = {who for who in enrolled.members if any(who in survivors for survivors in voted)}
-    disputed = in_some_vote - in_some_vote.intersection(*voted)
-    causes: set[int] = set()
-    for aggregator, received in acknowledged(context.statements, enrolled.id).items():
-        for uploader in disputed - received:
-            causes.add(uploader)
-            if uploader not in holdings.withholders:  # Unless this peer saw it withhold, either of the two may lie.
-                causes.add(aggregator)
-    return causes
-
-
-def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[int], lost: list[int]) -> set[int]:
-    """Return the survivors whose uploads the aggregator or the deputy of a lost chunk lacked."""
-    enrolled = holdings.enrolled
-    received_by = acknowledged(context.statements, enrolled.id)
-    # Chunk and signer of each result that was signed, whether it counts or was refuted.
-    summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
-    summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
-    causes: set[int] = set()
-    for chunk in lost:
-        aggregator, deputy = enrolled.holders(chunk)
-        # An aggregator that has signed a result must have had all uploads, whatever it acknowledged.
-        if (chunk, aggregator) not in summed and aggregator in received_by:
-            causes |= survivors - received_by[aggregator]
-        # If the aggregator fails, its own upload would go with it. So it must give that to the deputy in advance.
-        if aggregator in survivors and deputy in received_by and aggregator not in received_by[deputy]:
-            causes.add(aggregator)
-    return causes
-
-
-def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> set[int]:
-    """Return the leaves that may have spoiled the sum of this peer, their center, which knows that its sum is right."""
-    if not context.terms.checks_all:
-        # With the older protections, only the leaves' checksums test the sum. If they refuted it, any may be false.
-        was_refuted_by_checksums = any(not each.is_unchecked for each in holdings.refuted.values())
-        return leaves if was_refuted_by_checksums else set()
-    # Each leaf must sign these three statements in this order. Blame the leaves that were the first to fall silent.
-    for kind in (Reveal, Challenge, Products):
-        signers = context.statements.signed(kind, holdings.enrolled.id)
-        if silent := leaves.difference(signers):
-            return silent
-    return set()  # `p2pfl.gossip.group.suspension` finds whose checksums are wrong.
 
 
 class Suspension(NamedTuple):

@@ -44,8 +44,9 @@ from p2pfl.crypto.masking.shares import Share, recover, verified_shares
 from p2pfl.crypto.masking.sum_header import HEADER_WORD, read_header
 from p2pfl.gossip.round.conviction import Conviction, Lie
 from p2pfl.gossip.round.deals import Advertised, Setting, about_attempt
+from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.longest_update import longest_projection
-from p2pfl.gossip.round.rules import Enrolled, Terms, threshold
+from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import content_as
 

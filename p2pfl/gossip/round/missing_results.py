@@ -10,8 +10,9 @@ Waits are counted in *stages*: the time that one step of the protocol takes.
 from p2pfl.core.statements import Result, ReturnedShares, Reveal
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.rules import Certificate, threshold
+from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, is_summable
 
 _STAGES_FOR_LOST_LINKS = 10

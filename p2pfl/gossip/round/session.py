@@ -55,20 +55,24 @@ from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics, Totals
 from p2pfl.gossip.round import incoming_chunks
-from p2pfl.gossip.round.audit import Refuted, Verdict
+from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.chunks import Checksums, Hashed
-from p2pfl.gossip.round.context import Context, Step, Suspended
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Began, Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.intake import convict_equivocator, suspect_equivocator, verify_belongs
-from p2pfl.gossip.round.losses import causes_of_loss
+from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.loss_causes import causes_of_loss
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Keyring, Released, adopters, proof_of
+from p2pfl.gossip.round.release import Released, adopters
+from p2pfl.gossip.round.release_proof import proof_of
 from p2pfl.gossip.round.resend import Resend
-from p2pfl.gossip.round.rules import Began, Certificate, Enrolled, Terms
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.common_base import CommonBase
@@ -77,8 +81,10 @@ from p2pfl.gossip.round.stages.forward import Forward, say_withheld
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.upload import Upload
+from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.summation import Summation
 from p2pfl.gossip.round.survivors import absent
+from p2pfl.gossip.round.suspended import NOBODY, Suspended
 from p2pfl.gossip.round.traffic import MIN_RATE, Transfer
 
 NO_SESSION = bytes(SESSION_BYTES)
@@ -122,7 +128,7 @@ class Session:
         masks: MaskTerms | None = None,
         weight: int = WEIGHT_ONE,
         base: Vector | None = None,
-        suspended: Suspended = Suspended(),  # noqa: B008 - frozen
+        suspended: Suspended = NOBODY,
     ) -> None:
         """Begin a round.
 

@@ -31,8 +31,8 @@ from p2pfl.gossip.round.checks.lengths import Lengths, are_measured
 from p2pfl.gossip.round.checks.recount import Recount
 from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import STAR_CHUNK, Holdings
-from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.unmask import Unmask

@@ -16,8 +16,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pfl.core.statements import Acknowledged, Advert, Commitments, Ready
+from p2pfl.gossip.round.anonymity_sets import ANY_BASES, AnonymitySets
 from p2pfl.gossip.round.chunks import pair
-from p2pfl.gossip.round.rules import ANY_BASES, AnonymitySets, Enrolled, threshold
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.statement_store import Statements
 
 

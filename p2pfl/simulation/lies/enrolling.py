@@ -19,7 +19,7 @@ from typing import Any
 from p2pfl.core.machine import Effect, Send, SendBulk
 from p2pfl.core.statements import Advert, Content, Deal, Enrollment, ReturnedShares, Reveal
 from p2pfl.core.wire import Have, Proof, StatementMessage
-from p2pfl.gossip.round.rules import Enrolled
+from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.enroll import Enroll

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.machine import Effect, Vector, WorkKey
-from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.steps import Step
 from p2pfl.simulation.lies.liar import Liar
 
 UNMASKED = 1e6

@@ -12,7 +12,7 @@ from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
-from p2pfl.gossip.round.release import verified_release
+from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.session import NO_SESSION, Outcome
 from p2pfl.simulation.soak import Case, run_case
 from tests.pump import FastKeyring, GroupPump, Node

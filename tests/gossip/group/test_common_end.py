@@ -10,9 +10,9 @@ from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.feasibility import topology_faults
 from p2pfl.gossip.group.suspension import Suspensions
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.context import Suspended
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.upload import Upload
+from p2pfl.gossip.round.suspended import Suspended
 from p2pfl.learning.trainers.shared_losses import CAN_LEAVE, VETO
 from tests.gossip.group.test_group_machine import chain, says
 from tests.gossip.round.test_blame import LIAR, send_wrong_header

@@ -21,8 +21,10 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, StatementMessage, encode_header
-from p2pfl.gossip.round.release import proof_of, results_digest, verified_release
-from p2pfl.gossip.round.rules import Certificate, Enrolled, session_id
+from p2pfl.gossip.round.enrolled import Enrolled, session_id
+from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.release import results_digest
+from p2pfl.gossip.round.release_proof import proof_of, verified_release
 from p2pfl.gossip.round.session import Outcome, Session
 from p2pfl.gossip.round.statement_store import Statements
 from tests.gossip.group.test_group_machine import die_at

@@ -38,7 +38,7 @@ from p2pfl.crypto.masking.session_keys import pair_mask_key
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.conviction import Lie
-from p2pfl.gossip.round.rules import session_id
+from p2pfl.gossip.round.enrolled import session_id
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -153,7 +153,7 @@ def test_no_pair_of_liars_stops_the_check_of_headers(monkeypatch: pytest.MonkeyP
             if self._me not in other:
                 return right(self, *arguments)
             kept, suite, roster = self._pair_keys, self.setting.suite, self.setting.roster
-            shared = suite.agreement.shared_secret(secrets[1]._mask_key.private, self._adverts[0].mask_key)
+            shared = suite.agreement.shared_secret(secrets[1]._mask_key.private, self._shares.adverts[0].mask_key)
             key = pair_mask_key(suite, shared, self.setting.session, roster[1], roster[0])
             self._pair_keys = {**kept, other[self._me]: key}
             try:

@@ -7,7 +7,8 @@ import pytest
 
 from p2pfl.core.statements import Challenge, Products, Result
 from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
-from p2pfl.gossip.round.audit import Verdict, is_own_part_missing
+from p2pfl.gossip.round.audit import is_own_part_missing
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.check import Check, Doubt
 from p2pfl.gossip.round.checks.recount import Recount
 from tests.gossip.round.dealt import MEMBERS, OTHER, ROUND, Dealt, changed, signed

@@ -10,8 +10,9 @@ from p2pfl.core.statements import Adopted, FalseSum, Projection, Ready, Result, 
 from p2pfl.crypto.masking.sum_header import Metrics
 from p2pfl.gossip.round.accusations import convict
 from p2pfl.gossip.round.conviction import Lie
-from p2pfl.gossip.round.release import NO_RESULTS, proof_of, results_digest, verified_release
-from p2pfl.gossip.round.rules import Enrolled
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.release import NO_RESULTS, results_digest
+from p2pfl.gossip.round.release_proof import proof_of, verified_release
 from tests.gossip.round.dealt import MEMBERS, OTHER, OUTSIDER, ROUND, TERMS, Dealt, changed, signed
 from tests.pump import FastKeyring
 

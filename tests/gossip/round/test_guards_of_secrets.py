@@ -46,8 +46,8 @@ def test_a_false_reveal_counts_as_silence(false):
     dealt = Dealt()
     dealt.certify(WITHOUT_3)
     reveals = {who: dealt.secrets[who].reveal() for who in WITHOUT_3}
-    assert dealt.secrets[0].silent(reveals) == []
-    assert dealt.secrets[0].silent(reveals | {1: replace(reveals[1], **false)}) == [1]
+    assert dealt.secrets[0].recovery.silent(reveals) == []
+    assert dealt.secrets[0].recovery.silent(reveals | {1: replace(reveals[1], **false)}) == [1]
 
 
 def test_masks_stay_on_while_shares_of_a_dropped_member_s_key_are_missing():
@@ -55,9 +55,9 @@ def test_masks_stay_on_while_shares_of_a_dropped_member_s_key_are_missing():
     dealt.certify(WITHOUT_3)
     reveals = {who: dealt.secrets[who].reveal() for who in (0, 1)}
     returned = {who: dealt.secrets[who].give_back([2]) for who in (1, 2)}
-    assert dealt.secrets[0].leftover(reveals, returned) is not None
+    assert dealt.secrets[0].recovery.leftover(reveals, returned) is not None
     only_seed = replace(returned[2], owners=(2,), shares=returned[2].shares[:1])
-    assert dealt.secrets[0].leftover(reveals, returned | {2: only_seed}) is None
+    assert dealt.secrets[0].recovery.leftover(reveals, returned | {2: only_seed}) is None
 
 
 @pytest.mark.parametrize("part", ["of_seed", "of_key", "pairs", "sealed"])

@@ -22,14 +22,15 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Have, Part
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
-from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
 from p2pfl.gossip.round.incoming_chunks import receive, refusal
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.second_vote import vote_again
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.pull import Pull
@@ -115,9 +116,9 @@ def test_a_member_votes_once(dealt):
 
 def test_a_member_casts_one_second_vote(dealt):
     dealt.context.accuse([signed(3, Vote(ROUND, dealt.id, survivors)) for survivors in (MEMBERS, (1, 2, 3))])
-    sent = dealt.context.vote_again(dealt.certificate())
+    sent = vote_again(dealt.context, dealt.certificate())
     assert {each.message.statement.content for each in sent} == {SecondVote(ROUND, dealt.id, (0, 1, 2))}
-    assert dealt.context.vote_again(dealt.certificate()) == []
+    assert vote_again(dealt.context, dealt.certificate()) == []
 
 
 def test_no_certificate_is_made_for_a_session_that_bears_too_few_colluders(dealt):
@@ -185,7 +186,7 @@ def test_no_summands_are_named_while_a_survivor_s_commitments_are_missing(dealt)
 @pytest.mark.parametrize("count", [4, 3])
 def test_a_survivor_with_too_few_headers_holds_up_the_sum(dealt, count):
     dealt.certify(MEMBERS)
-    masks = dealt.secrets[0].leftover({who: dealt.secrets[who].reveal() for who in MEMBERS}, {})
+    masks = dealt.secrets[0].recovery.leftover({who: dealt.secrets[who].reveal() for who in MEMBERS}, {})
     check = HeaderCheck(dealt.context, dealt.certificate(), dealt.secrets[0])
     dealt.hold(*map(dealt.headers, (0, 1, 2)))
     assert (check.advance(masks), check.are_right) == ([], False), "the last ones are still missing"

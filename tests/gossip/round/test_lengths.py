@@ -33,7 +33,6 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.accusations import convict
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.context import Step
 from p2pfl.gossip.round.conviction import Lie as Found
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.longest_update import shortened
@@ -42,6 +41,7 @@ from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
+from p2pfl.gossip.round.steps import Step
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import OfFew

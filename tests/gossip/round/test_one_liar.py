@@ -30,7 +30,9 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms, threshold
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -381,4 +383,4 @@ def test_a_key_of_two_liars_that_no_cipher_takes_is_left_out() -> None:
         member.certify(Certificate(enrolled, (0, 1, 3), votes))
     reveals = {who: members[who].reveal() for who in (0, 1, 3)}
     assert reveals[1].pairs == (b"short",)
-    assert members[0].leftover(reveals, {}) is None
+    assert members[0].recovery.leftover(reveals, {}) is None

@@ -19,9 +19,11 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, encode_header
+from p2pfl.gossip.round.enrolled import Enrolled, session_id
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import proof_of, verified_release
-from p2pfl.gossip.round.rules import Certificate, Enrolled, Terms, session_id
+from p2pfl.gossip.round.release_proof import proof_of, verified_release
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import NO_SESSION, Session
 from p2pfl.gossip.round.statement_store import Statements
 from tests.pump import FastKeyring, GroupPump

@@ -8,7 +8,9 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Proposal, Ready, Vote
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.round.rules import Began, Certificate, Enrolled, Terms
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets

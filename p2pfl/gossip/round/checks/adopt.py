@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Result
-from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS, Verdict
+from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait

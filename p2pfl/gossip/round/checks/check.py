@@ -48,21 +48,21 @@ from p2pfl.gossip.round.audit import (
     CHECKSUMS,
     RECOUNTS,
     Finding,
-    Refuted,
-    Verdict,
     challenge_key,
     has_digest_of,
     is_bound,
     is_own_part_missing,
     verdict_of,
 )
+from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
 from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums, Hashed
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.steps import Step
 
 MULTIPLY = Step.MULTIPLY, Step.MULTIPLY_AGAIN
 """The computations of the two runs."""

@@ -17,9 +17,11 @@ import numpy as np
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
-from p2pfl.gossip.round.audit import OwnUpload, SignersUpload, is_bound, multiply
+from p2pfl.gossip.round.audit import is_bound
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
+from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.session_secrets import Secrets
 
 
@@ -84,8 +86,8 @@ def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets)
     if holdings.other_holder(chunk, signer) != holdings.context.terms.me or not holdings.is_whole(chunk, signer):
         return None
     # From the secrets that members revealed for unmasking, get the masks to take off the signer's upload.
-    reveals, returned = holdings.context.revealed(certificate)
-    masks = secrets.leftover(reveals, returned, of=signer)
+    reveals, returned = unmasking_statements(holdings.context.statements, certificate)
+    masks = secrets.recovery.leftover(reveals, returned, of=signer)
     if masks is None:
         return None
     return SignersUpload(np.asarray(holdings.uploads[chunk, signer].payload, np.uint8), masks)

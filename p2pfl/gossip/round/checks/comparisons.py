@@ -21,13 +21,14 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.checks.check import Check
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.plain_sum import is_result
-from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.steps import Step
 
 
 class State(Enum):

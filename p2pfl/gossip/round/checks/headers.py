@@ -33,8 +33,9 @@ from p2pfl.crypto.masking.masker import Masker
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD, read_header
 from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.masked_accusations import is_possible, opened_keys
-from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.second_vote import unmasking_statements, vote_again
 from p2pfl.gossip.round.session_secrets import Secrets
 
 
@@ -126,16 +127,16 @@ class HeaderCheck:
             return []
         # Both map a signer to its statement. A `Reveal` has the signer's own seed, and its pair keys with the members
         # that are not in the sum. `ReturnedShares` has the signer's shares of the secrets of members that stay silent.
-        reveals, returned_shares = context.revealed(self.certificate)
+        reveals, returned_shares = unmasking_statements(context.statements, self.certificate)
         opened = self._opened_pairs()
-        seeds = {who: self._secrets.seed_of(who, reveals, returned_shares) for who in survivors}
+        seeds = {who: self._secrets.recovery.seed_of(who, reveals, returned_shares) for who in survivors}
         needed_pairs = {(who, other) for who in survivors for other in self.enrolled.members if other != who}
         if None in seeds.values() or not needed_pairs <= opened.keys():
             return []
         for who, seed in seeds.items():
             if seed is not None:
                 self._accuse_if_impossible(who, headers[who], seed, opened)
-        return context.vote_again(self.certificate)
+        return vote_again(context, self.certificate)
 
     def _opened_pairs(self) -> dict[tuple[int, int], _OpenedPair]:
         """Return the header masks that are known, by pair of members."""
@@ -153,8 +154,8 @@ class HeaderCheck:
                     opened[who, other] = opened[other, who] = _OpenedPair(key, digest)
         # Members that are not in the sum may be dead, and open nothing. But their pair keys with the survivors were
         # revealed to unmask the sum, and the header keys follow from these.
-        reveals, returned_shares = context.revealed(self.certificate)
-        pair_keys = self._secrets.dropped_keys(self.certificate.survivors, reveals, returned_shares) or {}
+        reveals, returned_shares = unmasking_statements(context.statements, self.certificate)
+        pair_keys = self._secrets.recovery.dropped_keys(self.certificate.survivors, reveals, returned_shares) or {}
         # One order of these pairs is enough: only survivors are judged, and a look-up names the judged member first.
         for (survivor, dropped), key in pair_keys.items():
             opened[survivor, dropped] = _OpenedPair(setting.header_key(key), self._mask_terms.suite.hash(key))

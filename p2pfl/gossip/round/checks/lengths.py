@@ -34,16 +34,19 @@ from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.projections import Words, add_up, length
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.projector import Projector
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.longest_update import longest_projection
 from p2pfl.gossip.round.release import results_digest
-from p2pfl.gossip.round.rules import Certificate, Enrolled
+from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.steps import Step
 
 
 def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:
@@ -166,8 +169,8 @@ class Lengths:
         masks = self._masks
         suite = masks.suite
         members = self.enrolled.members
-        revealed = self.context.revealed(self._certificate)
-        seeds = [secrets.seed_of(who, *revealed) or b"" for who in self.survivors]
+        revealed = unmasking_statements(self.context.statements, self._certificate)
+        seeds = [secrets.recovery.seed_of(who, *revealed) or b"" for who in self.survivors]
         common_seed = suite.hash(canonical([list(self.survivors), *seeds]))
         key = suite.hkdf(common_seed, self.enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
         layout = Layout(self.context.terms.parameters, len(self.holdings.chunks), masks.bits)

@@ -25,14 +25,15 @@ from typing import NamedTuple
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import DIGEST_BYTES, FalseSum, Result, Statement
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Verdict, has_digest_of
+from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.check import FIRST_RUN, Check
 from p2pfl.gossip.round.checks.comparisons import Comparisons, State, witnesses_against
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.statement_store import content_as
 
 COMPARE_STAGES = 4

@@ -25,15 +25,16 @@ from p2pfl.core.statements import Adopted, Challenge, Commitments, FalseSum, Pro
 from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.check import FIRST_RUN, Check
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
-from p2pfl.gossip.round.rules import Certificate
 from p2pfl.gossip.round.secure_sum import is_sum
+from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import usual_seconds
 
 CHUNK = 0

@@ -26,10 +26,13 @@ from functools import partial
 from p2pfl.core.machine import Effect, Persist
 from p2pfl.core.statements import Acknowledged, Commitments, Headers, Proposal, Vote
 from p2pfl.core.upload_log import Voted
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.anonymity_sets import AnonymitySets
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Began
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.rules import Began, threshold
+from p2pfl.gossip.round.rules import threshold
+from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
@@ -53,7 +56,7 @@ class Agree:
         self.holdings = holdings
         self.enrolled = began.enrolled
         self.voted: Survivors | None = None
-        self._anonymity_sets = context.anonymity_sets(began.enrolled)
+        self._anonymity_sets = AnonymitySets.of(began.enrolled, context.statements)
         self._compared: set[int] = set()
         """The members to which `compare` has sent this peer's statements already."""
 

@@ -31,16 +31,18 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Compute, Effect
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Commitments, Deal, Enrollment, Ready, Statement
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import Lie
 from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
 from p2pfl.gossip.round.deals import WrongKeys, about_attempt, verify_keys
+from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.enrolling.attendance import Attendance
 from p2pfl.gossip.round.enrolling.blame import Blame
 from p2pfl.gossip.round.enrolling.judge import Judge
-from p2pfl.gossip.round.rules import Began, Enrolled
+from p2pfl.gossip.round.gates import Began
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import content_as
+from p2pfl.gossip.round.steps import Step
 
 _NO_DEALS = bytes(32)
 """What `Ready` has in place of the digest of all deals, if vectors are not masked."""

@@ -19,9 +19,10 @@ from p2pfl.core.machine import Block, Compute, Effect, Payload, Send, SendBulk
 from p2pfl.core.statements import Commitments, Headers
 from p2pfl.core.wire import Chunk, Part, Want, Withheld
 from p2pfl.gossip.round.chunks import Hashed
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, forwarding_seconds, usual_seconds
 
 

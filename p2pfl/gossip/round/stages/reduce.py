@@ -29,15 +29,17 @@ from p2pfl.core.wire import Part
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import Totals
-from p2pfl.gossip.round.audit import Verdict
+from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.chunks import Format, Hashed, bounds, digest
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.missing_results import is_hopeless
 from p2pfl.gossip.round.plain_sum import combined
-from p2pfl.gossip.round.rules import Certificate, Contribution
 from p2pfl.gossip.round.secure_sum import sum_chunk
+from p2pfl.gossip.round.steps import Step
 
 
 class Reduce:

@@ -26,7 +26,8 @@ from p2pfl.core.wire import fits_proof
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.rules import Certificate
+from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.second_vote import unmasking_statements, vote_again
 from p2pfl.gossip.round.session_secrets import Secrets
 
 
@@ -73,7 +74,7 @@ class Unmask:
         if has_voted_for_others and not certificate.is_second:
             return []
         effects: list[Effect] = []
-        reveals, _ = context.revealed(certificate)
+        reveals, _ = unmasking_statements(context.statements, certificate)
         witness = certificate.witness
         # Leaves reveal nothing until the center has committed to its own vector. If it saw the sum first, it could
         # choose that vector so as to get any result.
@@ -94,7 +95,7 @@ class Unmask:
         """Return this peer's shares of the secrets of survivors that have not revealed them; once."""
         if self._has_returned:
             return []
-        silent = self._secrets.silent(reveals)
+        silent = self._secrets.recovery.silent(reveals)
         if not silent:
             return []
         self._has_returned = True
@@ -104,13 +105,13 @@ class Unmask:
         """Try to compute the masks, if more was revealed or returned since the last try."""
         if self.context.deadlines.is_due(Wait.REVEALS):
             self._forget_false()
-        reveals, returned = self.context.revealed(self.certificate)
+        reveals, returned = unmasking_statements(self.context.statements, self.certificate)
         # Shares are counted, and not their statements: after a second vote the same members return more.
         counts = _Counts(len(reveals), sum(len(each.shares) for each in returned.values()))
         if counts == self._tried_with:
             return []
         self._tried_with = counts
-        self.masks = self._secrets.leftover(reveals, returned)
+        self.masks = self._secrets.recovery.leftover(reveals, returned)
         return self._accuse_dealers()
 
     def _forget_false(self) -> None:
@@ -118,8 +119,8 @@ class Unmask:
 
         Other members may have received the true reveal. They then return no shares, so waiting would not help.
         """
-        reveals, _ = self.context.revealed(self.certificate)
-        for who in reveals.keys() & self._secrets.silent(reveals):
+        reveals, _ = unmasking_statements(self.context.statements, self.certificate)
+        for who in reveals.keys() & self._secrets.recovery.silent(reveals):
             self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
             self._tried_with = _Counts()
 
@@ -141,4 +142,4 @@ class Unmask:
             with suppress(RemoteError):  # too few of the shares are signed yet
                 context.accuse(proof)
         is_in_sum = not self._secrets.false_dealers.isdisjoint(self.certificate.survivors)
-        return context.vote_again(self.certificate) if is_in_sum else []
+        return vote_again(context, self.certificate) if is_in_sum else []

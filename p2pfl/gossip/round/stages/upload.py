@@ -27,13 +27,16 @@ from p2pfl.core.wire import Part
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, Metrics
 from p2pfl.gossip.round.chunks import Hashed, cut, digest
-from p2pfl.gossip.round.context import Context, Step
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Began
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.longest_update import shortened
-from p2pfl.gossip.round.rules import Began, Contribution, Enrolled
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.steps import Step
 
 
 class Upload:

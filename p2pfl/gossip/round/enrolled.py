@@ -1,0 +1,128 @@
+"""Describes one session: who takes part in it, who sums which chunk, and how chunks are encoded.
+
+A *session* is one attempt of a group to sum its members' vectors. A leader proposes its members in a signed
+`Enrollment`. Every peer derives the same `Enrolled` from that, and the stages of the round read it.
+
+Vectors are cut into *chunks*. Each chunk is summed by one member, its *aggregator*. If that one fails, the next
+aggregator does it, its *deputy*. The members whose vectors end up in the sum are the *survivors*. A session sums either
+whole models, or their changes from a *base*, which is the last average that the members adopted.
+"""
+
+import hashlib
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from p2pfl.core.canonical import Value, canonical
+from p2pfl.core.errors import Malformed
+from p2pfl.core.statements import (
+    Enrollment,
+)
+from p2pfl.gossip.round.chunks import Format, pair
+from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.secure_sum import MaskTerms
+
+
+def session_id(terms: Terms, enrollment: Enrollment) -> bytes:
+    """Return the 32 bytes by which all later statements name the session of an enrollment."""
+    values: list[Value] = [
+        "p2pfl/session/1",
+        terms.charter,
+        terms.round,
+        enrollment.attempt,
+        terms.colluders,
+        terms.min_survivors,
+        terms.center,
+        terms.parameters,
+        list(enrollment.members),
+        list(enrollment.adverts),
+        enrollment.base,
+    ]
+    return hashlib.sha256(canonical(values)).digest()
+
+
+@dataclass(frozen=True)
+class Enrolled:
+    """A session as its enrollment describes it: who takes part, and what they sum.
+
+    Attributes:
+        terms: of this peer's group.
+        masks: how vectors are masked; None if they are summed in the clear.
+        attempt: the number of the attempt to enroll.
+        id: the session's 32 bytes.
+        members: who takes part, ascending.
+        base: the digest of the base, if members sum the changes from it; empty if they sum whole models.
+    """
+
+    terms: Terms
+    masks: MaskTerms | None = field(repr=False)
+    attempt: int
+    id: bytes
+    members: tuple[int, ...]
+    base: bytes
+
+    @classmethod
+    def of(cls, terms: Terms, masks: MaskTerms | None, enrollment: Enrollment) -> "Enrolled":
+        """Return the session of an enrollment."""
+        identity = session_id(terms, enrollment)
+        return cls(terms, masks, enrollment.attempt, identity, enrollment.members, enrollment.base)
+
+    @cached_property
+    def min_survivors(self) -> int:
+        """The fewest survivors of a sum that this peer votes for, unmasks or adopts.
+
+        In a session of its own, it demands three quarters of the members, so that nobody can single out a few updates.
+        In other sessions it accepts the charter's minimum, because peers of older versions may have certified that few.
+        """
+        is_member = self.terms.me in self.members
+        return max(self.terms.min_survivors, threshold(len(self.members)) if is_member else 0)
+
+    @cached_property
+    def aggregators(self) -> tuple[int, ...]:
+        """Who sums the chunks, in their order."""
+        return self.terms.aggregators(self.members)
+
+    @cached_property
+    def format(self) -> Format:
+        """How the chunks and their sums are encoded as bytes.
+
+        Raises:
+            Malformed: the members want to sum changes, and the charter allows whole models only.
+        """
+        terms = self.terms
+        chunks = len(self.aggregators)
+        if self.masks is None:
+            if self.base:
+                raise Malformed("a session that averages changes, but the charter averages whole models")
+            return Format(terms.parameters, chunks, ring=None, min_weight=terms.min_weight)
+        return Format(
+            terms.parameters,
+            chunks,
+            ring=self.masks.of(self.base).ring(len(self.members)),
+            min_weight=terms.min_weight,
+            base=self.base,
+            ranges=self.masks.ranges if self.base else 0,  # Only changes are scaled by ranges.
+            # If false sums can be proven, values out of range are clipped, so that the check can find their sender.
+            cuts_off=terms.guards.proves_false_sums and self.masks.audit,
+        )
+
+    def holders(self, chunk: int) -> tuple[int, int]:
+        """Return a chunk's aggregator and its deputy, who may both sign its result."""
+        return pair(self.aggregators, chunk)
+
+    def other_holder(self, chunk: int, who: int) -> int | None:
+        """Return the aggregator's deputy, or the deputy's aggregator; None if `who` is neither, or both."""
+        aggregator, deputy = self.holders(chunk)
+        if who not in (aggregator, deputy) or aggregator == deputy:
+            return None
+        return deputy if who == aggregator else aggregator
+
+    @cached_property
+    def own_chunks(self) -> tuple[int, ...]:
+        """The chunk that this peer sums, and then the one that it is the deputy for; none if it sums nothing."""
+        if self.terms.me not in self.aggregators:
+            return ()
+        chunk = self.aggregators.index(self.terms.me)
+        if len(self.aggregators) == 1:  # A single aggregator is nobody's deputy.
+            return (chunk,)
+        previous_chunk = (chunk - 1) % len(self.aggregators)
+        return chunk, previous_chunk

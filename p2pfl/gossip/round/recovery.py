@@ -1,0 +1,129 @@
+"""Works out which masks are left in a sum, from what the members have published, so that they can be taken off.
+
+Each member puts its vector under a *self mask*, made from its secret *seed*, and under one mask for each other member,
+made from the *pair key* of the two. The members then vote on the *survivors*, whose vectors are summed. The others are
+*dropped*. Masks between two survivors cancel. The sum still has the survivors' self masks, and their masks with dropped
+members.
+
+So each survivor publishes a `Reveal`: its seed, and its pair keys with the dropped members. A survivor is *silent* if
+it reveals nothing, or something false. Then the others publish `ReturnedShares`, from which its seed is recovered, and
+the private *mask keys* of the dropped members, which give the missing pair keys.
+
+`Secrets.certify` makes a `Recovery` once the vote is over. Nothing here publishes anything. Members are named by their
+index in the roster, and `reveals` and `returned` always map a member to what it has published.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from p2pfl.core.errors import RemoteError
+from p2pfl.core.ids import PeerId
+from p2pfl.core.statements import (
+    ReturnedShares,
+    Reveal,
+)
+from p2pfl.crypto.masking.masks import Mask, leftover_masks
+from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
+from p2pfl.crypto.masking.shares import (
+    SECRET_BYTES,
+)
+from p2pfl.gossip.round.deals import Setting
+from p2pfl.gossip.round.held_shares import HeldShares, Secret
+
+
+class Recovery:
+    """Finds the keys of the masks in one certified sum.
+
+    Attributes:
+        survivors: the members whose vectors are in the sum.
+        dropped: the session's other members.
+    """
+
+    def __init__(
+        self, setting: Setting, shares: HeldShares, survivors: tuple[int, ...], me: int, own_reveal: Reveal
+    ) -> None:
+        self._setting = setting
+        self._shares = shares
+        self._me = me
+        self._own_reveal = own_reveal
+        self.survivors = survivors
+        self.dropped = tuple(who for who in setting.members if who not in survivors)
+
+    def silent(self, reveals: Mapping[int, Reveal]) -> list[int]:
+        """Return the survivors that revealed nothing, or not what they had committed to."""
+        return [who for who in self.survivors if self._valid_reveal(who, reveals) is None]
+
+    def leftover(
+        self, reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares], of: int | None = None
+    ) -> tuple[Mask, ...] | None:
+        """Return the masks to add to the survivors' sum to take all masks off it; None while too little is known.
+
+        If `of` names a survivor, return the masks to add to its vector alone. The masks that it shares with other
+        survivors then stay on.
+        """
+        setting = self._setting
+        roster = setting.roster
+        survivors = self.survivors if of is None else (of,)
+        self_keys: dict[PeerId, bytes] = {}
+        for who in survivors:
+            seed = self.seed_of(who, reveals, returned)
+            if seed is None:
+                return None
+            self_keys[roster[who]] = self_mask_key(setting.suite, seed, setting.session)
+        keys = self.dropped_keys(survivors, reveals, returned)
+        if keys is None:
+            return None
+        pair_keys = {(roster[who], roster[dropped]): key for (who, dropped), key in keys.items()}
+        masks = leftover_masks(self_keys, [roster[who] for who in self.dropped], pair_keys)
+        return setting.with_header_keys(masks, self_keys=set(self_keys.values()))
+
+    def seed_of(self, who: int, reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]) -> bytes | None:
+        """Return the seed of a survivor's self mask: as it revealed it, or else from shares; None if neither works."""
+        reveal = self._valid_reveal(who, reveals)
+        return reveal.seed if reveal is not None else self._shares.recover(who, Secret.SEED, returned)
+
+    def dropped_keys(
+        self, survivors: Sequence[int], reveals: Mapping[int, Reveal], returned: Mapping[int, ReturnedShares]
+    ) -> dict[tuple[int, int], bytes] | None:
+        """Return the pair key for each (survivor, dropped member); None if one is missing."""
+        mask_keys: dict[int, bytes] = {}  # by dropped member, as far as they had to be recovered
+        pair_keys: dict[tuple[int, int], bytes] = {}
+        for who in survivors:
+            reveal = self._valid_reveal(who, reveals)
+            for index, dropped in enumerate(self.dropped):
+                if reveal is not None:
+                    pair_keys[who, dropped] = reveal.pairs[index]
+                    continue
+                mask_key = mask_keys.get(dropped) or self._shares.recover(dropped, Secret.MASK_KEY, returned)
+                if mask_key is None:
+                    return None
+                mask_keys[dropped] = mask_key
+                pair_keys[who, dropped] = self._pair_key(who, dropped, mask_key)
+        return pair_keys
+
+    def _pair_key(self, survivor: int, dropped: int, mask_key: bytes) -> bytes:
+        """Return the pair key of a silent survivor and a dropped member, from the latter's private mask key."""
+        setting = self._setting
+        shared = setting.suite.agreement.shared_secret(mask_key, self._shares.adverts[survivor].mask_key)
+        return pair_mask_key(setting.suite, shared, setting.session, setting.roster[survivor], setting.roster[dropped])
+
+    def _valid_reveal(self, who: int, reveals: Mapping[int, Reveal]) -> Reveal | None:
+        """Return what a survivor revealed, if that is what it had committed to before the sum."""
+        if who == self._me:
+            return self._own_reveal
+        setting = self._setting
+        reveal = reveals.get(who)
+        # A wrong seed or pair key would leave a mask in the sum.
+        if reveal is None or len(reveal.pairs) != len(self.dropped) or len(reveal.seed) != SECRET_BYTES:
+            return None
+        try:
+            setting.verify_seed(who, reveal.seed, self._shares.adverts[who].commitment)
+        except RemoteError:
+            return None
+        commitments = self._shares.deals[who].pairs  # to its pair key with each member
+        for other, key in zip(self.dropped, reveal.pairs, strict=True):
+            # Two liars can commit to a pair key of a wrong length, so matching the commitment is not enough.
+            is_key = len(key) == setting.suite.key_bytes
+            commitment = commitments[setting.members.index(other)]
+            if not is_key or commitment != setting.commit_to_pair(who, other, key):
+                return None
+        return reveal

@@ -1,0 +1,132 @@
+"""Proves that a group has made an average, so that members can pass it on without being trusted.
+
+A sender collects the proof with `proof_of`, and a member that catches up checks it with `verified_release`. The proof
+is a list of signed statements of one *session*, which is one group's attempt to average in a round:
+
+1. the `Enrollment`, which lists the session's members;
+2. equal `Vote`s of three quarters of them on the *survivors*, whose vectors are in the sum;
+3. for each chunk of the vector a `Result`, the hash of its sum, signed by one of the two members that may sum it;
+4. with `averaging.protection`, `Adopted` of more members than may collude: they have taken these results as the model.
+
+After training, members may all have the same last average already, a common *base*. Then nothing is summed, and the
+whole proof is `Adopted` of three quarters of the group.
+
+A comment above a check names the attack that it prevents.
+"""
+
+from collections.abc import Sequence
+
+from p2pfl.core.errors import Malformed
+from p2pfl.core.statements import Adopted, Enrollment, Result, SecondVote, Statement, Vote
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.release import NO_RESULTS, Released, adopters, released_base, results_digest
+from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.statement_store import Statements, content_as
+
+
+def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statement, ...]:
+    """Return the statements that prove a session's average: just enough for `verified_release`.
+
+    Returns:
+        Nothing while too few members have signed that they adopted the average.
+    """
+    enrolled = certificate.enrolled
+    members = enrolled.members
+    terms = enrolled.terms
+    votes = statements.signed(SecondVote if certificate.is_second else Vote, enrolled.id)
+    enrollments = statements.signed(Enrollment, enrolled.attempt).values()
+    # One attempt can have rival enrollments. The proof needs one that describes this very session.
+    of_session = [
+        each
+        for each in enrollments
+        if Enrolled.of(enrolled.terms, None, content_as(Enrollment, each)).id == enrolled.id
+    ]
+    equal_votes = [
+        votes[who]
+        for who in members
+        if who in votes and content_as(Vote, votes[who]).survivors == certificate.survivors
+    ]
+    results = statements.signed(Result, enrolled.id)
+    proof = (*of_session[:1], *equal_votes[: threshold(len(members))], *results.values())
+    if not terms.guards.signs_adoption:
+        return proof
+    digests = [content_as(Result, results[chunk]).digest for chunk in sorted(results)]
+    signed = adopters(statements, enrolled.id, results_digest(digests))
+    adopted = [each for each in signed if each.signer in members][: terms.colluders + 1]
+    return (*proof, *adopted) if len(adopted) > terms.colluders else ()
+
+
+def verified_release(
+    sessions: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], masks: MaskTerms | None = None
+) -> Released:
+    """Return the average that these statements prove. Without such a proof, no peer accepts an average from another.
+
+    Args:
+        sessions: the terms of all groups or stars in the round of the proof.
+        keyring: checks the signatures.
+        statements: the result of `Session.proof` at the peer that sent them. An enrollment comes first, unless nothing
+            was summed.
+        masks: how vectors are masked in that round; None if they are summed in the clear.
+
+    Raises:
+        RemoteError: the statements do not prove an average.
+    """
+    first = statements[0].content if statements else None
+    if isinstance(first, Adopted) and first.results == NO_RESULTS:
+        return _verified_base(sessions, keyring, statements, first)
+    if not isinstance(first, Enrollment):
+        raise Malformed("sent an average without its enrollment")
+    members = first.members
+    terms = next((each for each in sessions if set(members) <= set(each.group) and each.allows(members)), None)
+    # Forged average: colluders make up a group of their own, or replay another round.
+    if terms is None or first.round != terms.round:
+        raise Malformed("sent an average of members that are not a group of its round")
+    enrolled = Enrolled.of(terms, masks, first)
+    votes: dict[int, Vote] = {}
+    digests: dict[int, bytes] = {}
+    adopted: dict[int, bytes] = {}
+    for statement in statements[1:]:
+        content = statement.content
+        signer = statement.signer
+        # Splicing: votes or results of another session, or of strangers.
+        if not isinstance(content, Vote | Result | Adopted) or content.session != enrolled.id or signer not in members:
+            raise Malformed("sent an average with a statement that does not belong to it")
+        keyring.verify(signer, statement.body, statement.signature)
+        if isinstance(content, Vote):
+            votes[signer] = content
+        elif isinstance(content, Adopted):
+            adopted[signer] = content.results
+        elif content.chunk < len(enrolled.aggregators) and signer in enrolled.holders(content.chunk):
+            digests[content.chunk] = content.digest
+    certificate = Certificate.find(enrolled, votes)
+    # Forged average: too few votes, or a chunk that none of its holders has signed.
+    if certificate is None or len(digests) != len(enrolled.aggregators):
+        raise Malformed("sent an average that is not certified")
+    in_order = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
+    adoptions = list(adopted.values()).count(results_digest(in_order))
+    # False sum: an aggregator signs another result for a member that catches up, and cannot check it.
+    if terms.guards.signs_adoption and adoptions <= terms.colluders:
+        raise Malformed("sent an average that too few members have adopted")
+    if terms.guards.signs_adoption and NO_RESULTS in in_order:  # That is what members sign for a lost chunk.
+        raise Malformed("sent an average of which a chunk is lost")
+    proof = tuple(statements)
+    return Released(first.round, enrolled.id, members, certificate.survivors, in_order, enrolled.format, proof)
+
+
+def _verified_base(
+    sessions: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
+) -> Released:
+    signers = {statement.signer for statement in statements}
+    terms = next((each for each in sessions if each.after_training and signers <= set(each.group)), None)
+    # False last model: colluders alone vouch for a base.
+    if terms is None or len(signers) < threshold(len(terms.group)):
+        raise Malformed("sent a base that too few members have adopted")
+    for statement in statements:
+        # Splicing: signatures for another base or round.
+        if statement.content != adopted or adopted.round != terms.round:
+            raise Malformed("sent a base with a statement that does not belong to it")
+        keyring.verify(statement.signer, statement.body, statement.signature)
+    return released_base(terms, adopted.session, signers, statements)

@@ -1,0 +1,32 @@
+"""Names the slow work of a round, which runs in the background: computations, and writes to the disk.
+
+A stage of the round asks for such work under a `WorkKey`, which has one of these steps. The answer comes back under the
+same key, and `Session` hands it to that stage.
+
+Members cut their vectors into *chunks*, and *upload* each to the member that sums it. The sum of a chunk is its
+*result*. The *base* is the last average that this peer adopted.
+"""
+
+from enum import StrEnum
+
+
+class Step(StrEnum):
+    """The kinds of background work, in the order in which a round usually meets them."""
+
+    BASE = "base"  # hash the base
+    MASK = "hide"  # prepare the masking of the own vector
+    UPLOADING = "uploading"  # write to disk that the own vector is about to leave this peer
+    CUT = "cut"  # make one chunk of the own vector, to upload it
+    AGAIN = "again"  # mask such a chunk once more, for a member that asks for it
+    UPLOAD = "upload"  # hash a chunk that another member has uploaded
+    FORWARD = "forward"  # hash a chunk that a third member passes on
+    VOTED = "voted"  # write the own vote to disk
+    REDUCE = "reduce"  # sum the uploads of one chunk
+    RESULT = "result"  # hash a result that has arrived
+    DECODE = "decode"  # turn a result into a part of the average
+    MULTIPLY = "multiply/0"  # compute checksums, in the first run of the check
+    MULTIPLY_AGAIN = "multiply/1"  # the same, in the second run
+    RECOUNT = "recount"  # compare a result with the sum of its uploads
+    SUMMANDS = "summands"  # hash the unmasked uploads that a member shows to justify its result
+    SHOWN = "shown"  # hash an upload that the center of a star shows
+    PROJECT = "project"  # compute the random projections that prove the length of an update

@@ -1,0 +1,32 @@
+"""Tells a round which members to leave out of its sum, because of what happened in earlier rounds.
+
+A round remembers nothing of earlier ones. `p2pfl.gossip.group.suspension` does, and gives each new round a `Suspended`.
+Members are named by their index in the roster. A *session* is one attempt of a group to sum its members' vectors.
+"""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Suspended:
+    """Whom a session leaves out or waits for, because of what happened in earlier rounds.
+
+    Attributes:
+        for_mismatch: members that are left out to find out who lies about the length of its update; see `Elimination`.
+        for_standstill: the member whose turn it is to pause, after several rounds without a sum; see
+            `p2pfl.gossip.group.standstill`.
+        unready: the member that has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
+        follows_failure: whether the last round of this peer gave it no whole average.
+        for_losses: members that may have caused the loss of chunks. This peer does not acknowledge their uploads; see
+            `p2pfl.gossip.round.losses`.
+    """
+
+    for_mismatch: frozenset[int] = frozenset()
+    for_standstill: int | None = None
+    unready: int | None = None
+    follows_failure: bool = False
+    for_losses: tuple[int, ...] = ()
+
+
+NOBODY = Suspended()
+"""For a round that leaves nobody out."""
