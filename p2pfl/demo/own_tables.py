@@ -11,9 +11,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.partition import dirichlet
 from p2pfl.tables.check import check_table
-from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_table
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_column, target_column
 
 TEST_FRACTION = 0.2

@@ -29,13 +29,14 @@ from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema, listing, united
 from p2pfl.studies.rows import NUMBER, OTHER, numeral
 from p2pfl.studies.study import MAX_LEVELS, Study
-from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.limits import are_limits
 from p2pfl.tables.matching import folded, plain_text
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import MAX_CLASSES, MAX_FOREIGN, ColumnSummary, describe_table
 from p2pfl.tables.table import read_column
 

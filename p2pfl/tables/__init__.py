@@ -2,7 +2,7 @@
 
 A file is read in one of two ways:
 
-* As a whole (`columns.py`, `table.py`, `check.py`): all its cells together decide how it is written, and what does not
+* As a whole (`reader.py`, `table.py`, `check.py`): all its cells together decide how it is written, and what does not
   fit the terms is a fault.
 * Each row by itself (`translate.py`), as noise for each row needs it: how the file is written is guessed once
   (`guess.py`), and the member keeps these *answers* (`answers.py`).

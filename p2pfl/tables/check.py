@@ -9,12 +9,13 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
-from p2pfl.tables.columns import Columns, read_columns
+from p2pfl.tables.columns import Columns
 from p2pfl.tables.faults import Fault
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.notes import Note
 from p2pfl.tables.profile import ColumnProfile, profile_of
 from p2pfl.tables.read_options import ReadOptions, current_options, remember_file
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import Column, ReadColumn, notes_of, read_each, shape_faults, target_column
 
 __all__ = ["CheckedTable", "InputLayout", "check_table"]

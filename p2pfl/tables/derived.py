@@ -4,127 +4,40 @@ An example is `ifelse(weight / height^2 > 30, "obese", "not obese")`. The syntax
 missing values are those of the language R. `expressions.py` parses an expression into a tree of `Call`, `Constant` and
 `Reference` (the name of a column), and this file evaluates the tree on all rows at once.
 
-A value is either `Numbers` or `Texts`. True and false are the numbers 1 and 0, and a missing number is nan. A column of
-the file is read as text where it is compared with or chosen beside a text, and else as numbers.
+A value is either `Numbers` (`derived_numbers.py`) or `Texts` (`derived_texts.py`). True and false are the numbers 1 and
+0. A missing number is nan, and a missing text has a negative code. A column of the file is read as text where it is
+compared with or chosen beside a text, and else as numbers (`derived_sources.py`).
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from functools import reduce
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.derived_numbers import ARITHMETIC, COMPARE, Numbers, chosen, truth
+from p2pfl.tables.derived_sources import File, SingleCells, WholeColumns, source_texts
+from p2pfl.tables.derived_texts import (
+    NO_CODE,
+    Texts,
+    as_texts,
+    constants_in,
+    cut,
+    folded_texts,
+    for_each_row,
+    text_of,
+    verify_no_marks,
+    with_common_codes,
+)
 from p2pfl.tables.expressions import COMPARISONS, Call, Constant, Expression, Reference, declarations_for
 from p2pfl.tables.matching import folded
-from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.units import Doubt
 
-Numbers = NDArray[np.float64]
-
-_WORDS = frozenset({"none", "nil", "无"})
-"""Words that mark a missing value among numbers, but are real values in a column of text, as in pain = "none"."""
 _CHOICES = ("ifelse", "coalesce")
 """The functions that return one of their arguments, and so give text if one of these does."""
-_NO_CODE = -1
-"""The code of a missing text in `Texts`."""
-_FALSE, _TRUE = Constant(0.0), Constant(1.0)
-
-
-def _truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
-    """Return truth values as numbers: 1, 0, or nan where missing."""
-    return np.where(is_missing, math.nan, is_true)
-
-
-def _not(x: Numbers) -> Numbers:
-    return _truth(x == 0, np.isnan(x))
-
-
-def _and(x: Numbers, y: Numbers) -> Numbers:
-    """Return `x & y`. It is false if one side is false, even if the other is missing."""
-    one_is_false = (x == 0) | (y == 0)
-    return np.where(one_is_false, 0.0, _truth(True, np.isnan(x) | np.isnan(y)))
-
-
-def _or(x: Numbers, y: Numbers) -> Numbers:
-    """Return `x | y`. It is true if one side is true, even if the other is missing."""
-    one_is_true = (np.abs(x) > 0) | (np.abs(y) > 0)  # `!= 0` would hold for nan, too
-    return np.where(one_is_true, 1.0, _truth(False, np.isnan(x) | np.isnan(y)))
-
-
-_ARITHMETIC: dict[str, Callable[..., Any]] = {
-    "+": np.add,
-    "-": np.subtract,
-    "*": np.multiply,
-    "/": np.divide,
-    "^": np.power,
-    "%%": np.mod,
-    "%/%": np.floor_divide,
-    "abs": np.abs,
-    "sqrt": np.sqrt,
-    "exp": np.exp,
-    "log": lambda x, base: np.log(x) / np.log(base),
-    "log1p": np.log1p,
-    "log2": np.log2,
-    "log10": np.log10,
-    "floor": np.floor,
-    "ceiling": np.ceil,
-    "round": lambda x, digits: np.round(x * 10**digits) / 10**digits,
-    "as.numeric": np.positive,
-    "as.integer": np.trunc,
-    "pmin": lambda *columns: reduce(np.minimum, columns),
-    "pmax": lambda *columns: reduce(np.maximum, columns),
-    "!": _not,
-    "&": _and,
-    "|": _or,
-}
-_COMPARE = dict(
-    zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
-)
-
-
-class File(Protocol):
-    """The table on which expressions are evaluated. `Columns` in `columns.py` implements this."""
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of all its columns."""
-
-    @property
-    def options(self) -> ReadOptions:
-        """The member's settings for reading the file, which include the expressions."""
-
-    def __len__(self) -> int:
-        """Return the number of rows."""
-
-    def text(self, name: str) -> Any:
-        """Return a column as a `TextColumn`: its different `values`, and each row's index into them, `codes`."""
-
-    def numbers(self, name: str) -> Any:
-        """Return a column as a `NumberColumn`. Its `values` are nan where a cell is `empty` or holds text."""
-
-    def where(self, rows: NDArray[np.bool_]) -> str:
-        """Return the numbers of the rows that a mask selects, as text for a message."""
-
-    def problem_of(self, doubt: Doubt) -> str:
-        """Return, for a message, why the numbers of a column cannot be read with certainty."""
-
-
-class Texts(NamedTuple):
-    """A column of text. Row i holds `values[codes[i]]`, or is missing if its code is `_NO_CODE`."""
-
-    values: tuple[str, ...]
-    codes: NDArray[np.int64]
-
-
-def _for_each_row(codes: NDArray[Any], by_value: Iterable[Any], if_missing: Any, dtype: type) -> NDArray[Any]:
-    """Spread one result for each different text over the rows with that text. Missing rows get `if_missing`."""
-    table: NDArray[Any] = np.array([*by_value, if_missing], dtype)
-    return np.asarray(table[codes])  # `_NO_CODE` is -1, and so selects the last entry.
 
 
 def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], list[Note]]:
@@ -133,7 +46,9 @@ def derived_cells(file: File, names: Collection[str]) -> tuple[dict[str, Any], l
     Raises:
         InvalidConfig: the file lacks a source, or its cells do not fit the expression.
     """
-    return _evaluated(_Evaluation(file), names, file.options)
+    notes: list[Note] = []
+    cells = _Evaluation(file, WholeColumns(file, notes), notes).cells(names)
+    return cells, list(dict.fromkeys(notes))
 
 
 def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
@@ -144,20 +59,7 @@ def derived_by_row(table: Any, names: Collection[str]) -> dict[str, Any]:
     Raises:
         InvalidConfig: an expression does not fit the header. The content of a cell never causes an error.
     """
-    cells, _ = _evaluated(_EvaluationByRow(table), names, table.options)
-    return cells
-
-
-def _evaluated(
-    evaluation: "_Evaluation", names: Collection[str], options: ReadOptions
-) -> tuple[dict[str, Any], list[Note]]:
-    for name, expression in declarations_for(names, options.derive).items():
-        try:
-            evaluation.add(name, expression)
-        except InvalidConfig as error:
-            raise InvalidConfig(f"the derived column {name!r} {error}") from error
-    cells = {name: _arrow(column) for name, column in evaluation.derived.items() if name in names}
-    return cells, list(dict.fromkeys(evaluation.notes))
+    return _Evaluation(table, SingleCells(table), notes=[]).cells(names)
 
 
 class _Evaluation:
@@ -166,57 +68,51 @@ class _Evaluation:
     An expression gives numbers or texts; `_is_text` says which. `_numbers` and `_texts` evaluate it, and call each
     other for its arguments. Only a column of the file can be read as either, so there the place of its use decides.
 
-    Attributes:
-        derived: the columns computed so far, by name. Later expressions may refer to them.
-        notes: how the file's columns were read.
+    Args:
+        file: the table.
+        sources: reads its columns as numbers.
+        notes: gets a note for each text in an expression that may be misspelled.
     """
 
-    def __init__(self, file: File) -> None:
+    def __init__(self, file: File, sources: WholeColumns | SingleCells, notes: list[Note]) -> None:
         self._file = file
-        self._numbers_read: dict[str, Numbers] = {}
-        self.derived: dict[str, Numbers | Texts] = {}
-        self.notes: list[Note] = []
+        self._sources = sources
+        self._notes = notes
+        self._derived: dict[str, Numbers | Texts] = {}
+        """The columns computed so far, by name. Later expressions may refer to them."""
 
-    def add(self, name: str, expression: Expression) -> None:
-        """Compute a derived column. The derived columns that it refers to must have been added."""
+    def cells(self, names: Collection[str]) -> dict[str, Any]:
+        """Return the derived columns among `names` as Arrow arrays."""
+        for name, expression in declarations_for(names, self._file.options.derive).items():
+            try:
+                with np.errstate(all="ignore"):  # As in R, 1 / 0 is infinite, and log(-1) is missing.
+                    self._derived[name] = self._column(name, expression)
+            except InvalidConfig as error:
+                raise InvalidConfig(f"the derived column {name!r} {error}") from error
+        return {name: _arrow(column) for name, column in self._derived.items() if name in names}
+
+    def _column(self, name: str, expression: Expression) -> Numbers | Texts:
         if name in self._file.names:
             raise InvalidConfig("has the name of a column of the table; give it a new name")
         if self._is_text(expression) or self._is_text_in_file(expression):
-            self.derived[name] = self._texts(expression)
-            return
-        with np.errstate(all="ignore"):
-            self.derived[name] = self._finite(self._numbers(expression))
-
-    def _finite(self, numbers: Numbers) -> Numbers:
-        if np.isinf(numbers).any():
-            rows = self._file.where(np.isinf(numbers))
-            raise InvalidConfig(f"is infinite in {rows}; give these rows another value, as ifelse(x > 0, log(x), NA)")
-        return numbers
+            return self._texts(expression)
+        return self._sources.finite(self._numbers(expression))
 
     def _is_text(self, expression: Expression) -> bool:
         """Return whether an expression gives text. This follows from the expressions alone, without any cell."""
         if isinstance(expression, Constant):
             return isinstance(expression.value, str)
         if isinstance(expression, Reference):
-            return isinstance(self.derived.get(expression.name), Texts)
+            return isinstance(self._derived.get(expression.name), Texts)
         if expression.function in _CHOICES:
             return any(self._is_text(each) for each in _alternatives(expression))
         return expression.function in ("cut", "as.character")
 
     def _is_text_in_file(self, expression: Expression) -> bool:
-        """Return whether an expression is just the name of a column of the file in which some cell holds text."""
-        if not isinstance(expression, Reference) or expression.name in self.derived:
+        """Return whether an expression is just the name of a column of the file that holds text."""
+        if not isinstance(expression, Reference) or expression.name in self._derived:
             return False
-        column = self._file.numbers(self._source(expression.name))
-        return bool((np.isnan(column.values) & ~column.empty).any())
-
-    def _source(self, name: str) -> str:
-        """Return the name, after checking that the file has exactly one such column."""
-        if name not in self._file.names:
-            raise InvalidConfig(f"needs a column {name!r}, which the table lacks; correct it, or put a text in quotes")
-        if self._file.names.count(name) > 1:
-            raise InvalidConfig(f"needs the column {name!r}, which occurs twice; rename one")
-        return name
+        return self._sources.holds_text(expression.name)
 
     def _numbers(self, expression: Expression) -> Numbers:
         """Evaluate an expression as numbers, nan where missing. One that gives text is refused."""
@@ -225,7 +121,8 @@ class _Evaluation:
         if isinstance(expression, Constant):
             return np.full(len(self._file), math.nan if expression.value is None else expression.value)
         if isinstance(expression, Reference):
-            return self._column_numbers(expression.name)
+            name = expression.name
+            return np.asarray(self._derived[name]) if name in self._derived else self._sources.numbers(name)
         function = expression.function
         arguments = expression.arguments
         if function in COMPARISONS:
@@ -236,69 +133,40 @@ class _Evaluation:
             return self._is_missing(*arguments).astype(float)
         if function == "ifelse":
             test, yes, no = map(self._numbers, arguments)
-            return _chosen(test, yes, no, math.nan)
+            return chosen(test, yes, no, math.nan)
         if function == "coalesce":
             return reduce(lambda first, then: np.where(np.isnan(first), then, first), map(self._numbers, arguments))
         if function == "c":
             raise InvalidConfig("can have c() only after %in%, and in cut()")
-        return np.asarray(_ARITHMETIC[function](*map(self._numbers, arguments)), float)
-
-    def _column_numbers(self, name: str) -> Numbers:
-        if name in self.derived:
-            return np.asarray(self.derived[name])
-        if name not in self._numbers_read:
-            column = self._file.numbers(self._source(name))
-            if column.doubt is not None:
-                raise InvalidConfig(f"needs {name!r}: {self._file.problem_of(column.doubt)}; {column.doubt.advice}")
-            if (is_foreign := np.isnan(column.values) & ~column.empty).any():
-                raise InvalidConfig(
-                    f"needs numbers in {name!r}, which has text in {self._file.where(is_foreign)}; "
-                    f"correct that, or write as.character({name}) for a column of text"
-                )
-            self.notes += [note.about(name) for note in column.notes]
-            self._numbers_read[name] = column.values
-        return self._numbers_read[name]
+        return np.asarray(ARITHMETIC[function](*map(self._numbers, arguments)), float)
 
     def _texts(self, expression: Expression) -> Texts:
         """Evaluate an expression as texts. One that gives numbers is written out, as by R's `as.character`."""
-        if isinstance(expression, Reference) and expression.name not in self.derived:
-            return self._column_texts(expression.name)
+        if isinstance(expression, Reference) and expression.name not in self._derived:
+            return source_texts(self._file, expression.name)
         if not self._is_text(expression):
-            with np.errstate(all="ignore"):
-                return _as_texts(self._numbers(expression))
+            return as_texts(self._numbers(expression))
         if isinstance(expression, Constant):
             return Texts((str(expression.value),), np.zeros(len(self._file), np.int64))
         if isinstance(expression, Reference):
-            return Texts(*self.derived[expression.name])  # a derived column of text
+            return Texts(*self._derived[expression.name])  # a derived column of text
         if expression.function == "as.character":
             return self._texts(*expression.arguments)
-        with np.errstate(all="ignore"):
-            if expression.function == "cut":
-                column, *settings = expression.arguments
-                return _cut(self._numbers(column), *settings)
-            return self._chosen_texts(expression)
+        if expression.function == "cut":
+            column, *settings = expression.arguments
+            return cut(self._numbers(column), *settings)
+        return self._chosen_texts(expression)
 
     def _chosen_texts(self, choice: Call) -> Texts:
         """Evaluate `ifelse` or `coalesce` with texts. The alternatives get common codes, and a code is chosen."""
         alternatives = _alternatives(choice)
-        _verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
-        values, codes = _with_common_codes([self._texts(each) for each in alternatives])
+        verify_no_marks(each.value for each in alternatives if isinstance(each, Constant))
+        values, codes = with_common_codes([self._texts(each) for each in alternatives])
         if choice.function == "ifelse":
             test, _, _ = choice.arguments
             yes, no = codes
-            return Texts(values, _chosen(self._numbers(test), yes, no, _NO_CODE))
+            return Texts(values, chosen(self._numbers(test), yes, no, NO_CODE))
         return Texts(values, reduce(lambda first, then: np.where(first < 0, then, first), codes))
-
-    def _column_texts(self, name: str) -> Texts:
-        """Return a column of the file as texts. Marks such as "n/a" and the member's own codes become missing."""
-        text = self._file.text(self._source(name))
-        options = self._file.options.of(name)
-        usual_marks = {mark for mark in ALL_MISSING if mark.casefold() not in _WORDS}
-        marks = usual_marks - set(options.values)  # The member may declare that a mark is a real value.
-        missing_codes = {folded(code) for code in options.missing}
-        means_missing = [value in marks or folded(value) in missing_codes for value in text.values]
-        is_missing = _for_each_row(text.codes, means_missing, if_missing=True, dtype=bool)
-        return Texts(text.values, np.where(is_missing, _NO_CODE, text.codes))
 
     def _is_missing(self, expression: Expression) -> NDArray[np.bool_]:
         if self._is_text(expression) or self._is_text_in_file(expression):
@@ -309,26 +177,26 @@ class _Evaluation:
         if not self._is_text(left) and not self._is_text(right):
             x = self._numbers(left)
             y = self._numbers(right)
-            return _truth(_COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
+            return truth(COMPARE[sign](x, y), np.isnan(x) | np.isnan(y))
         if sign not in ("==", "!="):
             raise InvalidConfig(f"cannot compare texts by {sign}; use ==, != or %in%")
         left_texts = self._texts(left)
         right_texts = self._texts(right)
         self._note_absent(left, left_texts, [right])
-        _, (left_codes, right_codes) = _with_common_codes([_folded(left_texts), _folded(right_texts)])
-        return _truth(_COMPARE[sign](left_codes, right_codes), (left_codes < 0) | (right_codes < 0))
+        _, (left_codes, right_codes) = with_common_codes([folded_texts(left_texts), folded_texts(right_texts)])
+        return truth(COMPARE[sign](left_codes, right_codes), (left_codes < 0) | (right_codes < 0))
 
     def _is_among(self, left: Expression, right: Expression) -> Numbers:
         """Return `left %in% right`. As in R it is never missing: for a missing value, it is whether NA is listed."""
-        items = _constants(right, "constants after %in%, such as c('a', 'b')")
+        items = constants_in(right, "constants after %in%, such as c('a', 'b')")
         has_na = None in items
         listed = [item for item in items if item is not None]
         if self._is_text(left) or any(isinstance(item, str) for item in listed):
             texts = self._texts(left)
             self._note_absent(left, texts, [Constant(item) for item in listed])
-            wanted = {folded(_text_of(item)) for item in listed}
+            wanted = {folded(text_of(item)) for item in listed}
             is_wanted = [folded(value) in wanted for value in texts.values]
-            return _for_each_row(texts.codes, is_wanted, if_missing=has_na, dtype=float)
+            return for_each_row(texts.codes, is_wanted, if_missing=has_na, dtype=float)
         numbers = self._numbers(left)
         return np.where(np.isnan(numbers), has_na, np.isin(numbers, listed)).astype(float)
 
@@ -336,118 +204,16 @@ class _Evaluation:
         """Add a note if a column is compared with a constant text that it never holds. That may be misspelled."""
         if not isinstance(column, Reference):
             return
-        present = set(_folded(texts).values)
+        present = set(folded_texts(texts).values)
         for other in others:
             if isinstance(other, Constant) and isinstance(other.value, str) and folded(other.value) not in present:
                 text = f"no row has the value {other.value!r}, which a derived column asks for"
-                self.notes.append(Note("suspect", text, column.name))
-
-
-class _EvaluationByRow(_Evaluation):
-    """The evaluation for `derived_by_row`, in which no cell causes an error or changes how other rows are read.
-
-    An infinite result becomes missing, and so does text where a number is needed. A column that is only copied is
-    always text, whatever its cells hold.
-    """
-
-    def _finite(self, numbers: Numbers) -> Numbers:
-        return np.where(np.isinf(numbers), np.nan, numbers)
-
-    def _is_text_in_file(self, expression: Expression) -> bool:
-        return isinstance(expression, Reference) and expression.name not in self.derived
-
-    def _column_numbers(self, name: str) -> Numbers:
-        return np.asarray(self.derived[name] if name in self.derived else self._file.numbers(self._source(name)))
-
-
-def _chosen(test: Numbers, yes: NDArray[Any], no: NDArray[Any], missing: float) -> NDArray[Any]:
-    """Return `ifelse(test, yes, no)`, with the value `missing` where the test is missing."""
-    return np.where(np.isnan(test), missing, np.where(test != 0, yes, no))
+                self._notes.append(Note("suspect", text, column.name))
 
 
 def _alternatives(choice: Call) -> tuple[Expression, ...]:
     """Return the arguments of which `ifelse` or `coalesce` returns one: all but the test of `ifelse`."""
     return choice.arguments[1:] if choice.function == "ifelse" else choice.arguments
-
-
-def _text_of(value: float | str) -> str:
-    return value if isinstance(value, str) else f"{value:.15g}".replace("inf", "Inf")
-
-
-def _as_texts(numbers: Numbers) -> Texts:
-    distinct, codes = np.unique(numbers + 0.0, return_inverse=True)  # Adding 0 turns -0 into 0.
-    return Texts(tuple(map(_text_of, distinct.tolist())), np.where(np.isnan(numbers), _NO_CODE, codes))
-
-
-def _folded(texts: Texts) -> Texts:
-    """Return texts in the normal form in which they are compared."""
-    return Texts(tuple(map(folded, texts.values)), texts.codes)
-
-
-def _with_common_codes(columns: Sequence[Texts]) -> tuple[tuple[str, ...], list[NDArray[np.int64]]]:
-    """Return the values of all columns, each once, and each column's codes into that list.
-
-    Equal texts then have equal codes in all columns.
-    """
-    values = tuple(dict.fromkeys(value for column in columns for value in column.values))
-    common_code = {value: code for code, value in enumerate(values)}
-    recoded = []
-    for column in columns:
-        new_codes = [common_code[value] for value in column.values]
-        recoded.append(_for_each_row(column.codes, new_codes, if_missing=_NO_CODE, dtype=np.int64))
-    return values, recoded
-
-
-def _constants(expression: Expression, description: str) -> list[float | str | None]:
-    """Return the values in `c(...)`, or that of a single constant. Else the error says "needs `description`"."""
-    items = expression.arguments if isinstance(expression, Call) and expression.function == "c" else (expression,)
-    constants = [item.value for item in items if isinstance(item, Constant)]
-    if len(constants) < len(items):
-        raise InvalidConfig(f"needs {description}")
-    return constants
-
-
-def _cut(numbers: Numbers, breaks: Expression, labels: Expression, lowest: Expression, right: Expression) -> Texts:
-    """Return the interval of each number, as R's `cut` does. A number outside all intervals becomes missing.
-
-    With `right`, intervals are (a,b], and else [a,b). With `lowest`, the one open outer end is closed, too.
-    """
-    description = "two or more ascending breaks in cut(), such as cut(age, c(0, 40, 60, Inf))"
-    given = _constants(breaks, description)
-    ends = [end for end in given if isinstance(end, float)]
-    if len(ends) < 2 or given != sorted(set(ends)):
-        raise InvalidConfig(f"needs {description}")
-    if not {lowest, right} <= {_FALSE, _TRUE}:
-        raise InvalidConfig("needs TRUE or FALSE for right and include.lowest in cut()")
-    is_right_closed = right == _TRUE
-    intervals = len(ends) - 1
-    codes = np.searchsorted(ends, numbers, "left" if is_right_closed else "right") - 1
-    openings = ["(" if is_right_closed else "["] * intervals
-    closings = ["]" if is_right_closed else ")"] * intervals
-    if lowest == _TRUE and is_right_closed:
-        codes[numbers == ends[0]] = 0
-        openings[0] = "["
-    elif lowest == _TRUE:
-        codes[numbers == ends[-1]] = intervals - 1
-        closings[-1] = "]"
-    codes[codes >= intervals] = _NO_CODE  # Above the last break, or nan. Below the first, it is -1 already.
-
-    if labels == Constant(None):
-        end_texts = [_text_of(end) for end in ends]
-        spans = [f"{openings[at]}{end_texts[at]},{end_texts[at + 1]}{closings[at]}" for at in range(intervals)]
-        return Texts(tuple(spans), codes)
-    description = f"{intervals} labels in cut(), one for each interval"
-    names = [_text_of(label) for label in _constants(labels, description) if label is not None]
-    if len(names) != intervals:
-        raise InvalidConfig(f"needs {description}")
-    _verify_no_marks(names)
-    return Texts(tuple(names), codes)
-
-
-def _verify_no_marks(results: Iterable[float | str | None]) -> None:
-    """Refuse a resulting text such as "n/a", which would later be read as a missing value."""
-    if marks := [result for result in results if result in ALL_MISSING]:
-        raise InvalidConfig(f"gives {marks[0]!r}, which tables have for a missing value; write NA, or another word")
 
 
 def _arrow(column: Numbers | Texts) -> Any:

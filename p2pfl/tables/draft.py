@@ -21,11 +21,11 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings, merged, validate
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.common_terms import Member, input_terms, target_terms
 from p2pfl.tables.input_layout import InputLayout
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import MIN_COUNT, Described, describe_table
 from p2pfl.tables.table import Column, read_each, target_column
 

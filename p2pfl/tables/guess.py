@@ -20,7 +20,6 @@ from p2pfl.tables.arrow import is_numeric, matches
 from p2pfl.tables.columns import Columns, columns_of, columns_of_named
 from p2pfl.tables.database import QUERY
 from p2pfl.tables.dates import read_dates
-from p2pfl.tables.delimited import layout_of, read_head
 from p2pfl.tables.encoding import usual_encoding
 from p2pfl.tables.formats import Source, opened, verify_width
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts, columns_of_lines, json_rows, read_source, shown_texts
@@ -32,6 +31,7 @@ from p2pfl.tables.numerals import ANSWERS, NO, YES, Numerals, read_numerals
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.spreadsheet import read_sheet
 from p2pfl.tables.statistics_files import READERS, read_statistics
+from p2pfl.tables.text_layout import layout_of, read_head
 from p2pfl.tables.values import STORED
 
 SAMPLE_ROWS = 20_000

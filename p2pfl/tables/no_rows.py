@@ -1,6 +1,6 @@
 """Finds the lines of a table that hold no data: empty ones, repeated headers, units, totals and remarks.
 
-Exports of spreadsheets often have such lines, and the reader (`columns.py`) leaves them out. For example:
+Exports of spreadsheets often have such lines, and the reader (`reader.py`) leaves them out. For example:
 
     name    town    weight  income
                     kg      EUR       <- units

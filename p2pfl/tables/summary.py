@@ -33,7 +33,7 @@ from p2pfl.tables.column_summary import (
     hint,
     unused,
 )
-from p2pfl.tables.columns import Columns, NoText, TextColumn, read_columns
+from p2pfl.tables.columns import Columns, NoText, TextColumn
 from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.header import looks_like_data
 from p2pfl.tables.identifiers import is_key, names_codes
@@ -43,6 +43,7 @@ from p2pfl.tables.notes import Note
 from p2pfl.tables.number_reader import NumberColumn
 from p2pfl.tables.number_summary import summarize_numbers
 from p2pfl.tables.read_options import NO_OPTIONS, ColumnOptions, ReadOptions
+from p2pfl.tables.reader import read_columns
 
 __all__ = ["MAX_CLASSES", "MAX_FOREIGN", "MIN_COUNT", "ColumnSummary", "Described", "TableSummary", "describe_table"]
 

@@ -1,6 +1,6 @@
 """A member's table as numbers and category codes, checked against the terms that all members share.
 
-A column's *terms* say whether it holds numbers or a category, and give its range or its values. `columns.py` reads a
+A column's *terms* say whether it holds numbers or a category, and give its range or its values. `reader.py` reads a
 file's raw cells (`Columns`), and `read_table` converts them by the terms. It has two modes:
 
 - Ordinarily, any row that does not fit is an error.
@@ -25,13 +25,14 @@ from numpy.typing import NDArray
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
 from p2pfl.tables.categories import read_codes
-from p2pfl.tables.columns import Columns, given_columns, read_columns, with_derived_columns
+from p2pfl.tables.columns import Columns
 from p2pfl.tables.compact_list import CompactList, compact_texts
 from p2pfl.tables.faults import Fault, quoted, rows_text
 from p2pfl.tables.given_rows import Records, arrow_table_of
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.ranges import number_faults
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.reader import given_columns, read_columns, with_derived_columns
 
 THREADS = 2
 """Columns that are read at once. Each takes memory for a few copies of itself."""

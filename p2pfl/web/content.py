@@ -120,8 +120,8 @@ def derived_columns_of(consortium: Consortium, dataset: str) -> tuple[str, ...]:
 @lru_cache(maxsize=32)
 def _columns(path: Path, options: str, _changed_at: int) -> tuple[str, ...]:
     """Return a table's column names. `_changed_at` only keeps the cache from answering for an older file."""
-    from p2pfl.tables.columns import read_columns  # noqa: PLC0415
     from p2pfl.tables.read_options import ReadOptions  # noqa: PLC0415
+    from p2pfl.tables.reader import read_columns  # noqa: PLC0415
 
     return read_columns(path, None, ReadOptions.model_validate_json(options)).names
 

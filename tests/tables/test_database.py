@@ -9,8 +9,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.tables.check import check_table
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.database import VARIABLE
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.translate import translate_table
 
 TERMS = TableTerms(

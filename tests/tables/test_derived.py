@@ -4,8 +4,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.read_options import NO_OPTIONS, options_of, with_answers, with_derived
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
 
 TABLE = "x,y,s\n-2,1,a\n0,,b\n1,0,\n2.5,2,c\n40,3,a\nNA,0,none\n"

@@ -21,8 +21,8 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables import formats
 from p2pfl.tables.categories import code_patterns
 from p2pfl.tables.check import check_table
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
 from tests.tables.test_reading import PLAIN, TERMS, same_as_plain

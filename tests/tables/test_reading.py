@@ -15,11 +15,11 @@ from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
 from p2pfl.learning.task import read_data
 from p2pfl.learning.tasks.tabular_2 import Tabular2
 from p2pfl.tables.check import CheckedTable, check_table
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.draft import TableDraft, draft_table
 from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.number_reader import NumberColumn
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
 
 TERMS = TableTerms(

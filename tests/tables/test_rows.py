@@ -6,8 +6,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.tables.check import check_table
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
 from tests.tables.test_reading import PLAIN, TERMS, same_as_plain, written
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.reader import read_columns
 
 PAGE, UTF_8, LATIN_1 = 1024, 20, 29
 MAGIC = bytes(12) + bytes.fromhex("c2ea8160b31411cfbd92080009c7318c181f1011")

@@ -9,9 +9,9 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.guess import guess_answers
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
+from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
 from p2pfl.tables.translate import translate_table

@@ -21,9 +21,9 @@ from p2pfl.gossip.vertical.script import Progress
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
 from p2pfl.node.jobs.vertical.files import keep, write_for_people
-from p2pfl.tables.columns import read_columns
 from p2pfl.tables.matching import folded
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
+from p2pfl.tables.reader import read_columns
 from p2pfl.vertical.card import card_of
 from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.models import Model

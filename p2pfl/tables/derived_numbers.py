@@ -1,0 +1,74 @@
+"""The operators and functions on numbers that a derived column may use, with the results that they have in R.
+
+A *derived* column is computed from other columns by an expression; `derived.py` evaluates it, and looks each operator
+up here. All work on whole columns. True and false are the numbers 1 and 0, and a missing number is nan.
+"""
+
+import math
+from collections.abc import Callable
+from functools import reduce
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.expressions import COMPARISONS
+
+Numbers = NDArray[np.float64]
+
+
+def truth(is_true: Any, is_missing: NDArray[np.bool_]) -> Numbers:
+    """Return truth values as numbers: 1, 0, or nan where missing."""
+    return np.where(is_missing, math.nan, is_true)
+
+
+def chosen(test: Numbers, yes: NDArray[Any], no: NDArray[Any], missing: float) -> NDArray[Any]:
+    """Return `ifelse(test, yes, no)`, with the value `missing` where the test is missing."""
+    return np.where(np.isnan(test), missing, np.where(test != 0, yes, no))
+
+
+def _not(x: Numbers) -> Numbers:
+    return truth(x == 0, np.isnan(x))
+
+
+def _and(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x & y`. It is false if one side is false, even if the other is missing."""
+    one_is_false = (x == 0) | (y == 0)
+    return np.where(one_is_false, 0.0, truth(True, np.isnan(x) | np.isnan(y)))
+
+
+def _or(x: Numbers, y: Numbers) -> Numbers:
+    """Return `x | y`. It is true if one side is true, even if the other is missing."""
+    one_is_true = (np.abs(x) > 0) | (np.abs(y) > 0)  # `!= 0` would hold for nan, too
+    return np.where(one_is_true, 1.0, truth(False, np.isnan(x) | np.isnan(y)))
+
+
+ARITHMETIC: dict[str, Callable[..., Any]] = {
+    "+": np.add,
+    "-": np.subtract,
+    "*": np.multiply,
+    "/": np.divide,
+    "^": np.power,
+    "%%": np.mod,
+    "%/%": np.floor_divide,
+    "abs": np.abs,
+    "sqrt": np.sqrt,
+    "exp": np.exp,
+    "log": lambda x, base: np.log(x) / np.log(base),
+    "log1p": np.log1p,
+    "log2": np.log2,
+    "log10": np.log10,
+    "floor": np.floor,
+    "ceiling": np.ceil,
+    "round": lambda x, digits: np.round(x * 10**digits) / 10**digits,
+    "as.numeric": np.positive,
+    "as.integer": np.trunc,
+    "pmin": lambda *columns: reduce(np.minimum, columns),
+    "pmax": lambda *columns: reduce(np.maximum, columns),
+    "!": _not,
+    "&": _and,
+    "|": _or,
+}
+COMPARE = dict(
+    zip(COMPARISONS, (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal), strict=True)
+)

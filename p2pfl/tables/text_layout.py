@@ -1,0 +1,175 @@
+"""Finds where the table is in a CSV file: its encoding, its separator and its header. It reads only the file's start.
+
+`delimited.py` then reads the cells by this `Layout`. Real files are untidy in two ways that matter here. Titles or
+comments may stand above the header. And the header may have one cell more or less than the rows: some programs end
+one or the other with a *spare* separator ("a,b,"), and R begins each row with a name that has no column.
+"""
+
+import codecs
+import re
+from collections import Counter
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.tables.answers import NO_SPARE, ONLY_HEADER, ONLY_ROWS, TextAnswers
+from p2pfl.tables.encoding import encoding_of, open_bytes
+from p2pfl.tables.header import header_of, name_of
+from p2pfl.tables.notes import Note
+from p2pfl.tables.numerals import decimal_mark
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.separator import Row, first_rows, guessed_delimiter
+
+SAMPLE_BYTES = 1 << 22
+"""What is looked at to find the header: enough for the longest header that a charter allows, 10,000 names."""
+SAMPLE_CELLS = 20_000
+"""So many cells below the header are looked at to find the decimal mark."""
+_COMMENTS = re.compile(r"\A(?:#.*\n\s*)+")
+
+
+@dataclass(frozen=True)
+class Layout:
+    """Where the table is in the text.
+
+    Attributes:
+        encoding: as Python names it.
+        text: the delimiter, and the lines of the header.
+        names: the names of the columns.
+        decimal: the decimal mark of the file's numbers, if the first rows leave no doubt.
+        notes: what a reader of the file should know.
+    """
+
+    encoding: str
+    text: TextAnswers
+    names: tuple[str, ...]
+    decimal: str | None
+    notes: tuple[Note, ...]
+
+    @property
+    def width(self) -> int:
+        """The number of cells in a row, with the empty one after a spare separator."""
+        return self.text.cells_in_row(len(self.names))
+
+
+class _Columns(NamedTuple):
+    """The names of a table's columns, and why its header has another length than its rows; see `TextAnswers`."""
+
+    names: tuple[str, ...]
+    spare: int = NO_SPARE
+    has_row_names: bool = False
+
+
+def read_layout(path: Path, options: ReadOptions, whole_file: tuple[str, list[Note]] | None = None) -> Layout:
+    """Find the encoding, the separator and the header of a file.
+
+    Args:
+        path: the file.
+        options: what the member has set about reading its files.
+        whole_file: what `encoding_of` returned, if the whole file was looked at already.
+
+    Raises:
+        InvalidConfig: the file is empty, or its encoding is unclear.
+    """
+    head = read_head(path)
+    encoding, notes = whole_file or _encoding(path, head, options)
+    layout = layout_of(path, codecs.getincrementaldecoder(encoding)().decode(head), encoding, options)
+    return replace(layout, notes=(*notes, *layout.notes))
+
+
+def read_head(path: Path) -> bytes:
+    """Return the start of a file, which shows its layout."""
+    with open_bytes(path) as file:
+        return bytes(file.read(SAMPLE_BYTES))
+
+
+def _encoding(path: Path, head: bytes, options: ReadOptions) -> tuple[str, list[Note]]:
+    """Return UTF-8 if the file's start is valid UTF-8; otherwise examine the whole file."""
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeDecodeError:
+        return encoding_of(path, options.encoding)
+    has_zero_bytes = b"\0" in head  # UTF-16 text has them, and may pass as UTF-8.
+    return encoding_of(path, options.encoding) if has_zero_bytes else ("utf-8", [])
+
+
+def layout_of(path: Path, head: str, encoding: str, options: ReadOptions) -> Layout:
+    """Find the separator and the header in the start of a file.
+
+    Raises:
+        InvalidConfig: the file is empty.
+    """
+    text, skipped_lines, named_delimiter = _cut_above_header(head.removeprefix("\ufeff"), options)
+    quotes = options.quotes is not False
+    without_comments = _COMMENTS.sub("", text, 1) or text
+    delimiter = options.delimiter or named_delimiter or guessed_delimiter(without_comments)
+    rows = first_rows(text, delimiter, quotes)
+    if not rows:
+        raise InvalidConfig(f"{path}: is empty; it needs a header and rows")
+
+    titles = 0 if options.header else header_of([row.cells for row in rows])  # the rows above the header
+    header = rows[titles]
+    header_line = skipped_lines + header.last_line
+    lines_above = skipped_lines
+    notes = []
+    if titles:
+        notes.append(Note("layout", f"the header is in line {header_line}; the lines above it are skipped"))
+        lines_above += rows[titles - 1].last_line
+
+    below = [row.cells for row in rows[titles + 1 :]]
+    names, spare, row_names = _match_header_to_rows(header, below, text, delimiter)
+    if row_names:
+        notes.append(Note("layout", "the first cell of each row has no column, and is its name, as R writes"))
+    answers = TextAnswers(
+        delimiter=delimiter, header=header_line, above=lines_above, quotes=quotes, row_names=row_names, spare=spare
+    )
+    decimal = decimal_mark([cell for row in below for cell in row][:SAMPLE_CELLS])
+    return Layout(encoding, answers, names, decimal, tuple(notes))
+
+
+def _cut_above_header(text: str, options: ReadOptions) -> tuple[str, int, str | None]:
+    """Cut off a first line such as `sep=;`, and the lines above the header that the member has named.
+
+    Returns:
+        The rest of the text, how many lines were cut off, and the separator after `sep=` if there is one.
+    """
+    skipped = 0
+    delimiter = None
+    first, _, rest = text.partition("\n")
+    first = first.strip().strip('"')
+    if first.lower().startswith("sep=") and len(first) == len("sep=;"):  # written by and for Excel
+        text = rest
+        skipped = 1
+        delimiter = first[-1]
+    if options.header is not None and (more := options.header - 1 - skipped) > 0:
+        one_line = r"[^\r\n]*(?:\r\n|\r|\n)"
+        text = re.sub(rf"\A(?:{one_line}){{0,{more}}}", "", text)  # Remove up to `more` lines.
+        skipped += more
+    return text, skipped, delimiter
+
+
+def _match_header_to_rows(header: Row, below: list[list[str]], text: str, delimiter: str) -> _Columns:
+    """Return the columns of a table, and explain it if the rows `below` the header have one cell more or less."""
+    names = tuple(map(name_of, header.cells))
+    if not below:
+        return _Columns(names)
+    ((usual_width, _),) = Counter(map(len, below)).most_common(1)
+    if usual_width == len(names) - 1 and not names[-1]:
+        return _Columns(names[:-1], spare=ONLY_HEADER)
+    if usual_width == len(names) + 1:
+        is_last_cell_empty = not any(row[-1].strip() for row in below if len(row) == usual_width)
+        if is_last_cell_empty:
+            return _Columns(names, spare=ONLY_ROWS)
+        if _has_row_names(text, header.last_line, delimiter, below):
+            return _Columns(("", *names), has_row_names=True)
+    return _Columns(names)
+
+
+def _has_row_names(text: str, header_lines: int, delimiter: str, rows: list[list[str]]) -> bool:
+    """Return whether rows that are one cell longer than the header begin with a unique name, as R writes them."""
+    lines_through_first_row = text.splitlines()[: header_lines + 1]
+    header_and_first_row = lines_through_first_row[-2:]
+    # In a file with commas, an unquoted decimal comma would add a cell as well. But R puts quotes around names.
+    rules_out_decimal_commas = delimiter != "," or all(line.startswith('"') for line in header_and_first_row)
+    first_cells = {row[0] for row in rows}
+    return rules_out_decimal_commas and len(first_cells) == len(rows)
