@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.training.run import Ended
+    from p2pfl.node.jobs.training.driving import Ended
     from p2pfl.node.jobs.training.setup import Peer
     from p2pfl.node.monitoring.member_status import Status
     from p2pfl.node.upkeep.overview import Overview

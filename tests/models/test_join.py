@@ -26,7 +26,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE
-from p2pfl.node.jobs.training.run import _Run
+from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.script_channel import Channel, connect, listen
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status import status_of
@@ -188,7 +188,7 @@ def test_a_script_is_warned_of_an_average_that_was_moved_back(tmp_path, act):
     model = network()
 
     def one_round(peer):
-        _Run.record(Mock(peer=peer), moved_back(0))
+        Recorder.record(Mock(peer=peer), moved_back(0))
         peer.trainer.train(peer.initial.take(), 1)
 
     act(one_round)

@@ -59,7 +59,7 @@ class Crash(Exception):
 def begin(peer, monkeypatch):
     """Run a peer up to the moment when it would first use the network."""
 
-    async def crash(_):
+    async def crash(*_):
         raise Crash
 
     monkeypatch.setattr(run._Run, "_take_part", crash)

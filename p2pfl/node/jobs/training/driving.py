@@ -1,0 +1,132 @@
+"""Runs the protocol of a training peer on the network, together with the peer's background tasks.
+
+The protocol is a state machine without I/O, the *machine*. A `Driver` connects it to the network and to the *worker*,
+which does the local training. `run.py` prepares these, and calls `drive`. The *charter* is the settings that all
+members have signed; they may sign a next one while they train.
+"""
+
+import time
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.machine import WorkFailed
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.node.attendant import Attendant
+from p2pfl.node.disk.warnings_file import add_warning
+from p2pfl.node.driver import Driver, Hooks, Worker
+from p2pfl.node.jobs.training.awaited_neighbors import begin_without_dropouts, report_missing_neighbors
+from p2pfl.node.jobs.training.recorder import Recorder
+from p2pfl.node.jobs.training.run_metrics import metrics_publisher
+from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
+from p2pfl.node.jobs.training.script_task import same_of, warn_script
+from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
+from p2pfl.node.jobs.training.stop_signals import stop_on_signal
+from p2pfl.node.network.discovery import address_signer
+
+
+class Ended(NamedTuple):
+    """How a run ended.
+
+    Attributes:
+        is_training: whether a thread still makes local steps, because the peer was stopped in the middle of them. The
+            caller should end the process rather than wait for it.
+        has_next_charter: whether the peer was stopped to go on under the next charter.
+        absent: the names of the members who were offline when the next charter took over.
+    """
+
+    is_training: bool
+    has_next_charter: bool
+    absent: frozenset[str]
+
+
+async def drive(
+    peer: Peer,
+    machine: TrainingMachine,
+    worker: Worker,
+    hooks: Hooks,
+    recorder: Recorder,
+    *,
+    first_round: Round,
+    dropped_out: Callable[[], set[str]],
+) -> Ended:
+    """Run the machine until it ends, a signal stops it, or the next charter takes over.
+
+    `hooks` take the machine's events, models and checkpoints. `dropped_out` returns the members that will never come.
+    """
+    charter = peer.federation.charter
+    config = peer.home.config
+    addresses = peer.chartered_addresses()
+    neighbors = _neighbors_of(peer)
+    # A user's script may name values that must be the same at all members, such as the order of the classes.
+    # Their hashes are compared before the first local steps.
+    comparison = None
+    if digests := same_of(peer.federation.task.task):
+        comparison = SameValues(digests, charter, peer.transport)
+        worker = ComparingWorker(worker, comparison, partial(_warn_operator_and_script, peer))
+    driver = Driver(
+        machine,
+        peer.transport,
+        addresses,
+        peer.plan.charter,
+        worker,
+        hooks,
+        neighbors,
+        # If this peer's addresses differ from those in the charter, it sends them signed. The latest record wins.
+        moved=address_signer(charter, peer.signer.identity, config.announce),
+        sequence=int(time.time()),
+    )
+    # The attendant answers diagnostic requests, and stops the driver when the members have signed a next charter.
+    attendant = None
+    if not peer.is_served:  # Otherwise `p2pfl serve` does both.
+        attendant = Attendant(
+            peer.home, charter, peer.signer, peer.transport, neighbors, driver.stop, recorder.record_text
+        )
+    failure: Exception | None = None
+    stop_asked = trio.Event()
+    publish_metrics = await metrics_publisher(peer, recorder.metrics)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stop_on_signal, driver, config.stop_seconds, stop_asked)
+        if publish_metrics is not None:
+            nursery.start_soon(publish_metrics)
+
+        def on_listening(bound: Sequence[str]) -> None:
+            """Start the tasks that need the network. `bound` are the addresses at which the peer listens."""
+            recorder.status.listens(tuple(bound))
+            nursery.start_soon(recorder.status.keep)
+            nursery.start_soon(report_missing_neighbors, peer, recorder, first_round)
+            if isinstance(peer.plan, GroupPlan):
+                nursery.start_soon(begin_without_dropouts, peer, recorder.status, driver, dropped_out)
+            if comparison is not None:
+                comparison.serve(end=lambda error: driver.feed(WorkFailed(error)))
+            if attendant is not None:
+                attendant.start(nursery, bound, driver.hint)
+
+        try:
+            await driver.run(config.listen, on_listening)
+        except Exception as error:  # noqa: BLE001 - raised below: the nursery would wrap it in an exception group
+            failure = error
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+    if attendant is None:
+        return Ended(driver.is_training, has_next_charter=False, absent=frozenset())
+    has_next_charter = attendant.watcher.has_next_charter and not stop_asked.is_set()
+    return Ended(driver.is_training, has_next_charter, attendant.watcher.absent)
+
+
+def _warn_operator_and_script(peer: Peer, warning: str) -> None:
+    add_warning(peer.home.run_path, warning)
+    warn_script(peer.federation.task.task, warning)
+
+
+def _neighbors_of(peer: Peer) -> Collection[PeerId]:
+    """Return the members to which a peer keeps links from the start."""
+    plan = peer.plan
+    if isinstance(plan, Plan):  # Averaging over a graph: the plan has a weight for each neighbor.
+        return plan.weights
+    return {plan.roster[place] for place in plan.neighbors}

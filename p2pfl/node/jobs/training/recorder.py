@@ -1,0 +1,78 @@
+"""Passes each event of a training peer to all that record it.
+
+These are the *trace*, which is the file of all events; the status file, which `p2pfl status` reads; the metrics; and
+the log. `run.py` creates one `Recorder` for each run of the peer.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from p2pfl.core.ids import Round
+from p2pfl.core.trace import Event, Note, PeerFinished, RoundEnded
+from p2pfl.gossip.group.events import MovedBack
+from p2pfl.learning.vector import notes
+from p2pfl.node.disk.tracefile import TraceWriter
+from p2pfl.node.disk.warnings_file import add_warning
+from p2pfl.node.jobs.training.contributors import Contributors
+from p2pfl.node.jobs.training.script_task import MOVED_BACK, warn_script
+from p2pfl.node.jobs.training.setup import Peer
+from p2pfl.node.monitoring.logs import log_event
+from p2pfl.node.monitoring.metrics import Metrics
+from p2pfl.node.monitoring.status_file import StatusWriter
+from p2pfl.tables.notes import Note as TableNote
+
+
+@dataclass
+class Recorder:
+    """Records the events of one run.
+
+    Attributes:
+        peer: the peer that runs.
+        trace: the trace file.
+        status: the status file.
+        metrics: the values for monitoring.
+        contributors: records which members' updates have gone into the model.
+        watch: is also called with each event.
+    """
+
+    peer: Peer
+    trace: TraceWriter
+    status: StatusWriter
+    metrics: Metrics
+    contributors: Contributors
+    watch: Callable[[Event], None]
+
+    def record(self, event: Event) -> None:
+        """Add an event to the trace and the log, and update the status file and the metrics.
+
+        Raises:
+            StoreFailed: the trace cannot be written.
+        """
+        self.trace.write(event)
+        self.status.note(event)
+        self.metrics.note(event, time.time())
+        log_event(event)
+        if isinstance(event, RoundEnded):
+            self.contributors.note(event)
+        if isinstance(event, MovedBack):  # A user's training script, if there is one, gets this as a warning.
+            warn_script(self.peer.federation.task.task, MOVED_BACK)
+        self.watch(event)
+        if isinstance(event, PeerFinished):
+            self.status.write()
+
+    def record_text(self, text: str) -> None:
+        """Record a line for the operator."""
+        self.record(Note(text))
+
+    def record_start(self, first_round: Round, remarks: Sequence[str]) -> None:
+        """Record that the peer has started, what it has noticed about its data and model, and further `remarks`."""
+        peer = self.peer
+        self.record(replace(peer.started, resumed_at=first_round))
+        about_data = [f"read: {line}" for line in peer.notes]
+        about_model = notes(peer.trainer.model)
+        for text in (*about_data, *about_model, *remarks):
+            self.record_text(text)
+        for note in peer.notes:
+            if isinstance(note, TableNote) and note.is_warning:
+                add_warning(peer.home.run_path, note)
