@@ -22,8 +22,8 @@ from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder, own_job
 from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind import EarlierJob
-from p2pfl.node.jobs.vertical.job import STEPS, _before_scores, _count_steps
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
+from p2pfl.node.jobs.vertical.score_limits import STEPS, _count_steps, before_scores
 from p2pfl.vertical import scoring
 from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.protocol import script
@@ -165,27 +165,27 @@ def test_trees_that_release_0_2_has_proposed_are_refused_and_described_as_it_ran
 
 def test_trees_count_as_one_score_unless_a_partner_consents_to_open_leaves(unlinked):
     job, first = as_partner(unlinked, model="trees")
-    _before_scores(first)
+    before_scores(first)
     earlier = EarlierJob(first.id, "vertical", {"shop": "people"}, True, first.folder)
     scorecard = replace(as_partner(unlinked)[1], earlier=lambda: (earlier,))
     with pytest.raises(InvalidConfig, match=r"5 scores for each person \(1 from earlier jobs\)"):
         job.implementation.check(scorecard)
 
-    _before_scores(with_consent(scorecard, "more-steps"))
+    before_scores(with_consent(scorecard, "more-steps"))
     earlier = replace(earlier, id=scorecard.id, folder=scorecard.folder)
     second = replace(as_partner(unlinked, model="trees", seed=1)[1], earlier=lambda: (earlier,))
     with pytest.raises(InvalidConfig, match=r"5 scores for each person \(4 from earlier jobs\)"):
         job.implementation.check(second)
-    _before_scores(with_consent(second, "trees"))
+    before_scores(with_consent(second, "trees"))
     assert not (second.folder / STEPS).exists()
 
 
 def test_trees_start_four_times_at_most(unlinked):
     _, own = as_partner(unlinked, model="trees")
     for _ in range(4):
-        _before_scores(own)
+        before_scores(own)
     with pytest.raises(RoundFailed, match="have started 4 times"):
-        _before_scores(own)
+        before_scores(own)
 
 
 def test_a_partner_counts_scores_over_all_jobs(unlinked):

@@ -10,7 +10,7 @@ from p2pfl.commands.text.ledger import audit_lines
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.vertical.job import STARTS
+from p2pfl.node.jobs.vertical.score_limits import STARTS
 from p2pfl.vertical.ids import uniform_hashes
 from p2pfl.vertical.report import metrics_of
 from tests.living import Living, make_consortium

@@ -14,8 +14,7 @@ from p2pfl.gossip.consortium.rules import DAY
 from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs import study, study_history
-from p2pfl.node.jobs.vertical import answerer, files
-from p2pfl.node.jobs.vertical import job as vertical
+from p2pfl.node.jobs.vertical import answerer, files, score_limits
 from p2pfl.node.upkeep import caretaker
 from p2pfl.node.upkeep.caretaker import Caretaker
 from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers
@@ -30,7 +29,7 @@ GOES = {
     "problem.txt", "files/model.safetensors", ".common.csv.tmp", "result.json", "cause.txt", ".lock",
 }  # fmt: skip
 STAYS = {
-    study_history.ROWS_FILE, study_history.SKETCH_FILE, study_history.LOST_FILE, vertical.STEPS, answerer.LOOKUPS,
+    study_history.ROWS_FILE, study_history.SKETCH_FILE, study_history.LOST_FILE, score_limits.STEPS, answerer.LOOKUPS,
     "failed-check.txt", "contributions/basis.json", "files/task.py", "of-a-later-release",
 }  # fmt: skip
 
