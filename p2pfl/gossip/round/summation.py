@@ -90,7 +90,7 @@ class Summation:
 
     def _accept_vouched_results(self) -> None:
         if self.context.terms.guards.signs_adoption:
-            self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check)
+            self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check.rulings)
             self.adoption.settle()
 
     def _start_length_check(self, certificate: Certificate) -> None:
@@ -157,7 +157,7 @@ class Summation:
         is_in_sum = upload.is_sent and self.context.terms.me in reduce.certificate.survivors
         masked = upload.masked if is_in_sum else None
         effects = list(check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum))
-        if check.doubts:
+        if check.rulings.doubts:
             effects += self._recount(reduce.certificate, masks, is_in_sum=is_in_sum)
         if self.lengths is not None and self.lengths.is_open:
             effects += self._check_lengths(self.lengths, reduce, masked, are_unmasked=masks is not None)
@@ -170,7 +170,7 @@ class Summation:
         context = self.context
         if self.recount is None:
             kind = Recount if context.terms.center is None else StarRecount
-            self.recount = kind(context, self.holdings, certificate, self.check)
+            self.recount = kind(context, self.holdings, certificate, self.check.rulings)
         to_take_off: tuple[Mask, ...] | None
         if not is_in_sum:  # This peer compares nothing, and goes by the others' word.
             to_take_off = None
@@ -194,7 +194,7 @@ class Summation:
 
     def _is_checking(self) -> bool:
         """Return whether some result still waits for the verdict of the checksums or of a recount."""
-        return bool(self.check.pending or self.check.doubts)
+        return bool(self.check.rulings.pending or self.check.rulings.doubts)
 
     def may_bring_more(self) -> bool:
         """Return whether it is worth waiting: a result is still being checked, or may still arrive."""

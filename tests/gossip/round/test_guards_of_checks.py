@@ -9,7 +9,7 @@ from p2pfl.core.statements import Challenge, Products, Result
 from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
 from p2pfl.gossip.round.audit import is_own_part_missing
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.check import Check, Doubt
+from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.recount import Recount
 from tests.gossip.round.dealt import MEMBERS, OTHER, ROUND, Dealt, changed, signed
 
@@ -27,8 +27,8 @@ def holding_result(signer=AGGREGATOR, **terms):
 
 def recounting():
     dealt, check, _ = holding_result()
-    check.doubts[CHUNK] = Doubt(AGGREGATOR, 0)
-    return dealt, Recount(dealt.context, dealt.holdings, dealt.certificate(), check)
+    check.rulings.doubt(CHUNK, AGGREGATOR)
+    return dealt, Recount(dealt.context, dealt.holdings, dealt.certificate(), check.rulings)
 
 
 def challenge(dealt, who, digest=OTHER):
@@ -63,16 +63,16 @@ def test_a_silent_member_does_not_make_others_give_a_result_up_early(linked, hea
 def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_still_in_its_first_check():
     dealt, check, result = holding_result()
     rival = replace(result.content, digest=FALSE)
-    assert check.contradicts(rival, AGGREGATOR)
-    assert not check.contradicts(result.content, AGGREGATOR)
-    assert not check.contradicts(replace(rival, chunk=2), 2)
+    assert check.rivals.contradicts(rival, AGGREGATOR)
+    assert not check.rivals.contradicts(result.content, AGGREGATOR)
+    assert not check.rivals.contradicts(replace(rival, chunk=2), 2)
 
     dealt.holdings.verdicts[CHUNK] = Verdict.PASSED
-    assert not check.contradicts(rival, AGGREGATOR)
+    assert not check.rivals.contradicts(rival, AGGREGATOR)
 
     dealt.holdings.verdicts.clear()
     check._end_run()
-    assert not check.contradicts(rival, AGGREGATOR)
+    assert not check.rivals.contradicts(rival, AGGREGATOR)
 
 
 @pytest.mark.parametrize(
@@ -81,8 +81,8 @@ def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_sti
 )
 def test_an_aggregator_cannot_push_out_its_deputys_result_with_a_late_one(first, second, stays):
     dealt, check, result = holding_result(first, protection=None)
-    check.add_rival(changed(signed(second, result.content), digest=FALSE))
-    check._take_rivals()
+    check.rivals.add(changed(signed(second, result.content), digest=FALSE))
+    check.rivals.advance()
     assert (dealt.context.statements.of(Result, dealt.id).get(CHUNK) == result.content) == stays
     assert dealt.holdings.refuted[CHUNK].digest == (FALSE if stays else OTHER)
 

@@ -172,7 +172,7 @@ def test_a_member_cannot_contradict_the_result_of_a_chunk_that_it_does_not_hold(
     result = signed(1, Result(ROUND, dealt.id, 1, OTHER))
     dealt.hold(result)
     check, rival = Check(dealt.context, dealt.holdings, dealt.secrets[0]), replace(result.content, digest=bytes(32))
-    assert [who for who in MEMBERS if check.contradicts(rival, who)] == [1, 2]
+    assert [who for who in MEMBERS if check.rivals.contradicts(rival, who)] == [1, 2]
 
 
 def test_no_summands_are_named_while_a_survivor_s_commitments_are_missing(dealt):

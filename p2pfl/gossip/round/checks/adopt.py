@@ -19,7 +19,7 @@ from p2pfl.core.machine import Effect
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Result
 from p2pfl.gossip.round.audit import CHALLENGES, RECOUNTS
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.holdings import Holdings
@@ -44,19 +44,19 @@ class Adoption:
     Args:
         context: the round's terms, signed statements and deadlines.
         holdings: the results that this peer has, and how far each one is checked.
-        check: the stage before this one, which checks results against checksums.
+        rulings: what the check of the results by checksums has decided.
 
     Attributes:
         enrolled: the session, with its id and its members.
         is_signed: whether `sign` has been called.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, check: Check) -> None:
+    def __init__(self, context: Context, holdings: Holdings, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = holdings.enrolled
         self.is_signed = False
-        self._check = check
+        self._rulings = rulings
 
     # What others adopted
 
@@ -73,7 +73,7 @@ class Adoption:
             are_enough = count > context.terms.colluders
             # Ask again, because another digest of this chunk may have been settled in this loop.
             if are_enough and chunk in chunks and self._needs_settling(chunk):
-                self._check.settle(chunk, digest)
+                self._rulings.settle(chunk, digest)
 
     def _needs_settling(self, chunk: int) -> bool:
         """Return whether this peer would take the result of a chunk for which others vouch.
@@ -89,10 +89,10 @@ class Adoption:
             return holdings.is_lost(chunk)
         # Two members may sign a result of a chunk. `spare` has a second signature while the payload is awaited.
         is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
-        is_disputed = chunk in holdings.refuted or chunk in self._check.doubts
+        is_disputed = chunk in holdings.refuted or chunk in self._rulings.doubts
         # The check begins with a random challenge from each member. A false one, sent to this peer alone, would hold it
         # up until the others are rounds ahead.
-        return self.is_signed or is_overdue or is_disputed or self._check.lacks_challenges(chunk)
+        return self.is_signed or is_overdue or is_disputed or self._rulings.lacks_challenges(chunk)
 
     def _vouchers(self, chunks: list[int]) -> set[_Voucher]:
         """Return who vouches for which result. The set is complete for these chunks."""
@@ -128,9 +128,9 @@ class Adoption:
         These are the signers of its results, and those who have *recounted* one: they have summed the uploads again,
         because the checksums left the result in doubt.
         """
-        for each in self._check.results_of(chunk):
+        for each in self._rulings.results_of(chunk):
             yield _Voucher(each.signer, chunk, content_as(Result, each).digest)
-        doubt = self._check.doubts.get(chunk)
+        doubt = self._rulings.doubts.get(chunk)
         local_digest = self.holdings.result_digests()[chunk]
         for run, kind in enumerate(RECOUNTS):  # Each of the check's two runs has its own kind of statement.
             for who, recount in self.context.statements.of(kind, self.enrolled.id).items():

@@ -1,4 +1,4 @@
-"""Gathers what this peer needs to compute the checksums of one chunk, for `check.py`.
+"""Gathers what this peer needs to compute the checksums of one chunk, for `exchange.py`.
 
 In a round, each member uploads each *chunk* of its vector to two members, the chunk's *aggregator* and its *deputy*.
 One of them signs the chunk's sum, the *result*. The members whose uploads are in it are the *survivors*. Checksums are

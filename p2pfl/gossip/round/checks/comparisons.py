@@ -20,7 +20,7 @@ from p2pfl.core.statements import Adopted, Commitments, FalseSum, Result, Statem
 from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.checks.check import Check
+from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
@@ -55,12 +55,12 @@ def witnesses_against(context: Context, result: Statement) -> list[Statement]:
 class Comparisons:
     """The comparisons that this peer makes in one session. The arguments are those of `recount.Recount`."""
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
+    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
-        self._check = check
+        self._rulings = rulings
         self._states: dict[tuple[int, int], State] = {}
         """By chunk and run."""
         self._waits_since: dict[tuple[int, int], float] = {}
@@ -125,7 +125,7 @@ class Comparisons:
             return []
         committed = context.statements.of(Commitments, enrolled.id)
         if len(missing) > 1 or not missing <= committed.keys():  # Only one upload can be inferred from the others.
-            signer = self._check.doubts[chunk].signer
+            signer = self._rulings.doubts[chunk].signer
             self.end(chunk, run, State.LACKS_SIGNER if signer in missing else State.LACKS_OTHERS)
             return []
         commitment = b""  # to the upload that is missing, if one is

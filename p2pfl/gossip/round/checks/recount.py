@@ -27,8 +27,9 @@ from p2pfl.core.statements import DIGEST_BYTES, FalseSum, Result, Statement
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.check import FIRST_RUN, Check
 from p2pfl.gossip.round.checks.comparisons import Comparisons, State, witnesses_against
+from p2pfl.gossip.round.checks.exchange import FIRST_RUN
+from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
@@ -56,17 +57,17 @@ class Recount:
         context: the round's terms, deadlines and signed statements.
         holdings: the uploads and results that this peer has received.
         certificate: the agreed list of the survivors.
-        check: the check by checksums, which is told each decision. Its `doubts` are the chunks to decide on. Those that
+        rulings: carries out each decision. Its `doubts` are the chunks to decide on. Those that
             checksums or witnesses have disagreed with are also in its set `contradicted`.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
+    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
-        self._check = check
-        self._comparisons = Comparisons(context, holdings, certificate, check)
+        self._rulings = rulings
+        self._comparisons = Comparisons(context, holdings, certificate, rulings)
 
     def advance(self, masks: tuple[Mask, ...] | None, own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the results that are this peer's part, and decide on all as far as possible.
@@ -77,8 +78,8 @@ class Recount:
         """
         effects: list[Effect] = []
         for run in range(len(RECOUNTS)):
-            chunks = [chunk for chunk, doubt in self._check.doubts.items() if doubt.run == run]
-            if not chunks or not self._check.is_judged(run):
+            chunks = [chunk for chunk, doubt in self._rulings.doubts.items() if doubt.run == run]
+            if not chunks or not self._rulings.is_judged(run):
                 continue
             self._set_deadlines(run)
             effects += self._show_checksums()
@@ -86,7 +87,7 @@ class Recount:
                 effects += self._do_own_part(chunks, run, masks, own_chunk)
             for chunk in chunks:
                 effects += self._decide(chunk, run)
-        self.holdings.recounting &= self._check.doubts.keys()  # Decided chunks need no more uploads.
+        self.holdings.recounting &= self._rulings.doubts.keys()  # Decided chunks need no more uploads.
         return effects
 
     def _set_deadlines(self, run: int) -> None:
@@ -104,7 +105,7 @@ class Recount:
         """Pass on all signed checksums, once a stage. If a liar has signed different ones, the two convict it."""
         context = self.context
         deadlines = context.deadlines
-        if not self._check.contradicted:
+        if not self._rulings.contradicted:
             return []
         if not context.traffic.may_answer((context.terms.me, "checksums"), deadlines.now, deadlines.stage):
             return []
@@ -159,7 +160,7 @@ class Recount:
         """Return the survivors that took no part in the check of a result; never its signer."""
         statements = self.context.statements
         session = self.enrolled.id
-        signer = self._check.doubts[chunk].signer
+        signer = self._rulings.doubts[chunk].signer
         result = statements.of(Result, session)[chunk]
         with_checksums = statements.of(CHECKSUMS[run], session)
         # A survivor's challenge names the results that it has checked, by their digests.
@@ -232,22 +233,27 @@ class Recount:
         witnesses = self._witnesses(chunk)
         # More witnesses are needed than may collude, so that liars cannot frame an honest signer.
         if len(witnesses) >= witnesses_needed(self.context.terms):
-            return self._convict_signer(chunk, witnesses)
+            self._convict_signer(chunk, witnesses)
+            return []
         if self._comparisons.state(chunk, run) is State.FALSE:
-            return [] if self._may_others_need_upload(chunk, run) else self._check.give_up(chunk)
+            if not self._may_others_need_upload(chunk, run):
+                self._rulings.give_up(chunk)
+            return []
         answers = self._answers(chunk, run)
         if len(answers.confirming) >= self._needed:
             return self._adopt(chunk, run, answers.confirming)
-        if chunk not in self._check.contradicted and self._check.passes_late(chunk):
-            self._check.close(chunk, Verdict.PASSED)
+        if chunk not in self._rulings.contradicted and self._rulings.passes_late(chunk):
+            self._rulings.close(chunk, Verdict.PASSED)
             return []
         is_over = self.context.deadlines.is_over(Wait.RECOUNTED, run)
-        return self._check.give_up(chunk) if is_over or self._can_nobody_compare(chunk, run, answers) else []
+        if is_over or self._can_nobody_compare(chunk, run, answers):
+            self._rulings.give_up(chunk)
+        return []
 
-    def _convict_signer(self, chunk: int, witnesses: list[Statement]) -> list[Effect]:
+    def _convict_signer(self, chunk: int, witnesses: list[Statement]) -> None:
         self.context.accuse((self._signed(chunk), *witnesses))
-        self._check.contradicted.add(chunk)
-        return self._check.give_up(chunk)
+        self._rulings.contradicted.add(chunk)
+        self._rulings.give_up(chunk)
 
     def _may_others_need_upload(self, chunk: int, run: int) -> bool:
         """Return whether others may still be comparing a result. With a witness against it, all survivors do."""
@@ -272,8 +278,8 @@ class Recount:
         """Let a result count that these members have found right. If checksums contradicted it, the verdict says so."""
         context = self.context
         replaces_refuted_result = chunk in self.holdings.refuted
-        overrules_checksums = chunk in self._check.contradicted and not replaces_refuted_result
-        self._check.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
+        overrules_checksums = chunk in self._rulings.contradicted and not replaces_refuted_result
+        self._rulings.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
         # This peer compares no more. So the others need these signatures, which a liar may have sent only here.
         signed = context.statements.signed(RECOUNTS[run], self.enrolled.id)
         return context.pass_on([signed[who] for who in sorted(confirming - {context.terms.me})], self.survivors)
@@ -286,7 +292,7 @@ class Recount:
         """
         have_enough_tried = len(answers.confirming | answers.unable) >= self._needed
         # `withheld` has the chunks whose check lacks a part that the signer itself may have kept back.
-        is_signer_suspect = run > FIRST_RUN or chunk in self._check.contradicted | self._check.withheld
+        is_signer_suspect = run > FIRST_RUN or chunk in self._rulings.contradicted | self._rulings.withheld
         is_disputed = is_signer_suspect or bool(self._witnesses(chunk))
         return have_enough_tried and not is_disputed and self._are_two_dead(chunk, run)
 

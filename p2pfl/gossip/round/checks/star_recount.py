@@ -26,7 +26,8 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.check import FIRST_RUN, Check
+from p2pfl.gossip.round.checks.exchange import FIRST_RUN
+from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
@@ -57,16 +58,16 @@ class StarRecount:
         context: the round's terms, deadlines and signed statements.
         holdings: the vectors that this peer has received, and what it has requested.
         certificate: the agreed list of the survivors.
-        check: the check by checksums, which is told the decision. The chunk is in its set `contradicted` once
+        rulings: carries out the decision. The chunk is in its set `contradicted` once
             checksums or a witness have disagreed with the result, which means that somebody has lied.
     """
 
-    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, check: Check) -> None:
+    def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
         self.holdings = holdings
         self.certificate = certificate
         self.enrolled = certificate.enrolled
-        self._check = check
+        self._rulings = rulings
         self._center = self.enrolled.aggregators[CHUNK]
         self._others = [who for who in certificate.survivors if who != context.terms.me]
         self._has_seen_uploads = False
@@ -82,7 +83,9 @@ class StarRecount:
         effects: list[Effect] = []
         if masks is not None and not self._is_center and not self._has_seen_uploads:
             effects += self._compare(masks)
-        return effects + self._sign_finding() + self._show_checksums() + self._decide()
+        effects += self._sign_finding() + self._show_checksums()
+        self._decide()
+        return effects
 
     @property
     def _is_center(self) -> bool:
@@ -162,7 +165,7 @@ class StarRecount:
         if self.certificate.is_second:
             # The members have voted on the survivors twice. An honest center may have summed those of the first vote.
             return []
-        self._check.contradicted.add(CHUNK)
+        self._rulings.contradicted.add(CHUNK)
         return context.publish(self._false_sum)
 
     def _show_checksums(self) -> list[Effect]:
@@ -175,39 +178,41 @@ class StarRecount:
 
     # Deciding
 
-    def _decide(self) -> list[Effect]:
+    def _decide(self) -> None:
         """Convict the center, let its result count, wait, or give the result up. The first rule that applies decides.
 
         1. Enough leaves have found the result false: convict the center.
         2. Enough have found it right, or late checksums show that it is: it counts.
         3. Nobody is left to wait for: give it up.
         """
-        check = self._check
+        rulings = self._rulings
         witnesses = self._witnesses()
         # More witnesses are needed than may collude, so that liars cannot frame an honest center.
         if len(witnesses) >= witnesses_needed(self.context.terms):
             self.context.accuse((self._signed_result, *witnesses))
-            check.contradicted.add(CHUNK)
-            return check.give_up(CHUNK)
+            rulings.contradicted.add(CHUNK)
+            rulings.give_up(CHUNK)
+            return
         agreeing = self._agreeing()
         if self._are_enough(agreeing):
-            return self._accept(agreeing)
-        if CHUNK not in check.contradicted and check.passes_late(CHUNK):
+            self._accept(agreeing)
+            return
+        if CHUNK not in rulings.contradicted and rulings.passes_late(CHUNK):
             # This must suffice: a center that got all checksums in time has ended its check, and shows no uploads.
-            check.close(CHUNK, Verdict.PASSED)
-            return []
+            rulings.close(CHUNK, Verdict.PASSED)
+            return
         is_waiting = self._awaits_leaves(agreeing) if self._is_center else self._awaits_center()
-        return [] if is_waiting else check.give_up(CHUNK)
+        if not is_waiting:
+            rulings.give_up(CHUNK)
 
-    def _accept(self, agreeing: set[int]) -> list[Effect]:
+    def _accept(self, agreeing: set[int]) -> None:
         """Let the result count, which the `agreeing` members have found right. The center may have to wait first."""
         # Accepting frees the uploads. But a liar may have sent its signature only to the center, so that honest leaves
         # still need the uploads. Once enough members have adopted the result, `adopt.py` ends this wait.
         if self._is_center and self._awaits_leaves(agreeing):
-            return []
-        overrules_checksums = CHUNK in self._check.contradicted
-        self._check.close(CHUNK, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
-        return []
+            return
+        overrules_checksums = CHUNK in self._rulings.contradicted
+        self._rulings.close(CHUNK, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
 
     def _witnesses(self) -> list[Statement]:
         """Return the statements of the leaves that have found the result false."""
