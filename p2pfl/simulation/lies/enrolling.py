@@ -123,16 +123,16 @@ class _Omits(_ProposesFew):
 class _NeverReady(Enroll):
     """Sends its advert and its deal, but acts as if the others' deals never came, and so never gets ready."""
 
-    def _take_deals(self, enrolled: Enrolled) -> bytes | None:
-        del enrolled
+    def _take_deals(self, enrolled: Enrolled, secrets: Secrets | None) -> bytes | None:
+        del enrolled, secrets
         return None
 
 
 class _ReadyWithOthers(Enroll):
     """Says that it is ready, but with a false digest of the deals: all zeros."""
 
-    def _take_deals(self, enrolled: Enrolled) -> bytes | None:
-        digest = super()._take_deals(enrolled)
+    def _take_deals(self, enrolled: Enrolled, secrets: Secrets | None) -> bytes | None:
+        digest = super()._take_deals(enrolled, secrets)
         return None if digest is None else bytes(len(digest))
 
 

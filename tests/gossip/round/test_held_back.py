@@ -25,8 +25,8 @@ CHOSEN = 2, 3
 
 
 class ReadyLater(Enroll):
-    def _take_deals(self, enrolled):
-        return super()._take_deals(enrolled) if enrolled.attempt else None
+    def _take_deals(self, enrolled, secrets):
+        return super()._take_deals(enrolled, secrets) if enrolled.attempt else None
 
 
 class FeignsUpload(Session):

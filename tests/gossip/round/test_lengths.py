@@ -139,7 +139,7 @@ class EnrollsAll(Enroll):
 
     def advertise(self) -> list[Effect]:
         signed, terms = self.context.statements.signed, self.context.terms
-        if self.attempt == 0 and self._is_hashing and len(signed(Advert, 0)) < len(terms.group) - 1:
+        if self.attempt == 0 and self._adverts.is_hashing and len(signed(Advert, 0)) < len(terms.group) - 1:
             return []
         had_adverted, effects = self.attendance.has_adverted, super().advertise()
         adverts = signed(Advert, self.attempt)
@@ -336,7 +336,7 @@ def test_a_leader_cannot_turn_the_check_off(attempt: int, seconds: float) -> Non
             if self._context.base_digest and (attempt == 0 or self._enroll.enrolled is not None):
                 self._context.base_digest = b"x" * 32
             if self.attempt < attempt:
-                self._enroll._take_deals = lambda enrolled: None
+                self._enroll._take_deals = lambda *_: None
             else:
                 vars(self._enroll).pop("_take_deals", None)
             return super().advance(now, expected - {slow}, *more)

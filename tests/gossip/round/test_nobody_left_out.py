@@ -96,8 +96,8 @@ def leaving_out(victims, kind, attempt=0, joins=True):
         def _may_be_refused(self, enrollment):
             return not joins and Enroll._may_be_refused(self, enrollment)
 
-        def _take_deals(self, enrolled):
-            return super()._take_deals(enrolled) if enrolled.attempt >= attempt else None
+        def _take_deals(self, enrolled, secrets):
+            return super()._take_deals(enrolled, secrets) if enrolled.attempt >= attempt else None
 
     return Lying
 
@@ -256,8 +256,8 @@ def test_a_refused_leader_waits_with_the_others_and_joins_them(members, colluder
 @masked_or_plain
 def test_a_refused_leader_is_not_outvoted_if_the_attempt_fails(masked):
     class NotReadyAtFirst(Enroll):
-        def _take_deals(self, enrolled):
-            return super()._take_deals(enrolled) if enrolled.attempt else None
+        def _take_deals(self, enrolled, secrets):
+            return super()._take_deals(enrolled, secrets) if enrolled.attempt else None
 
     pump = Group(5, masked, {VICTIM: 5.0}, rounds=1)
     pump.let(0, overlooking(VICTIM))

@@ -1,1 +1,1 @@
-"""What the stage `stages/enroll.py` asks about the members. Nothing here signs or sends anything."""
+"""The parts of `stages/enroll.py`, the stage in which members agree who takes part in a sum."""

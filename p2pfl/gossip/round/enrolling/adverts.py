@@ -1,0 +1,104 @@
+"""Makes this peer's advert, and exposes members whose adverts are wrong.
+
+A member says that it takes part in a round by signing an *advert*. It has the time for which the member still trains,
+its public keys for masking, and the hash of its *base*, the last average that it adopted. A leader then proposes who
+sums together, in an *enrollment* that names each member's advert by its digest. If that fails, all advert again in the
+next *attempt*. `stages/enroll.py` makes these steps, and calls this file.
+
+A *suspect* is a member that has broken the protocol in this round. Deadlines are counted in the *stage*, the measured
+time for one step of the protocol, and the *patience*, the seconds that the charter lets members wait for each other.
+"""
+
+from p2pfl.core.machine import Compute, Effect
+from p2pfl.core.statements import Advert, Enrollment, Statement
+from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
+from p2pfl.gossip.round.deals import WrongKeys, verify_keys
+from p2pfl.gossip.round.steps import Step
+
+
+class Adverts:
+    """The adverts of one round, at one peer.
+
+    Attributes:
+        is_hashing: whether this peer has begun to hash its base.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self.is_hashing = False
+        self._shown: set[tuple[int, int]] = set()
+        """Attempt and signer of the adverts that this peer has passed on."""
+
+    # This peer's advert
+
+    def hash_base(self) -> list[Effect]:
+        """Start to hash the base in the background, once. The hash becomes `context.base_digest`."""
+        base = self.context.last_average
+        if base is None or self.is_hashing:
+            return []
+        self.is_hashing = True
+        return [Compute(self.context.key(Step.BASE), lambda: digest(base), base.nbytes)]
+
+    def publish(self, attempt: int, training_ends: float, keys: bytes, base_digest: bytes) -> list[Effect]:
+        """Sign and send this peer's advert, and begin to wait for the others. `keys` is empty without masks."""
+        context = self.context
+        seconds = min(max(0.0, training_ends - context.deadlines.now), context.terms.patience)
+        effects = context.publish(Advert(context.terms.round, attempt, float(seconds), keys, base_digest))
+        self._await_others(attempt)
+        return effects
+
+    def _await_others(self, attempt: int) -> None:
+        """Set the deadlines that begin with this peer's advert."""
+        terms = self.context.terms
+        deadlines = self.context.deadlines
+        suspended = self.context.suspended
+        deadlines.set(Wait.REPEAT, deadlines.patience.seconds)
+        if attempt > 0:
+            # The others stay in the attempt before for up to five stages, as they measure them.
+            lag = 5 * deadlines.longest_stage if terms.guards.keeps_step else 0.0
+            deadlines.set(Wait.ALONE, 4 * deadlines.stage + lag)
+            return
+        deadlines.set(Wait.ALONE, max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage))
+        # After a failed round, a liar may still keep honest members busy in it. They are awaited for longer.
+        have_rounds_failed = suspended.for_standstill is not None or suspended.follows_failure
+        if have_rounds_failed:
+            deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
+
+    # The others' adverts
+
+    def verify_keys(self, statement: Statement) -> None:
+        """Check the keys of another member's advert, while that member can still be left out.
+
+        Raises:
+            WrongKeys: they are not valid public keys. The signer then is a suspect.
+        """
+        signer = statement.signer
+        content = statement.content
+        masks = self.context.masks
+        if isinstance(content, Advert) and masks is not None:
+            try:
+                verify_keys(masks.suite, content.keys, self.context.terms.roster[signer])
+            except WrongKeys:
+                if signer not in self.context.suspects:
+                    self.context.grounds.append(statement)  # the evidence, which `Enroll.show_suspects` passes on
+                self.context.suspects.add(signer)
+                raise
+
+    def newly_disputed(self, attempt: int) -> list[Statement]:
+        """Return the adverts for whose signer an enrollment names another one. Each is returned only once.
+
+        A member that sends different adverts to different members would keep them from agreeing on any enrollment. If
+        these are passed on, all see two of them, and go on without that member. This is no proof of a lie, because a
+        member that restarts also signs a second advert.
+        """
+        adverts = self.context.statements.signed(Advert, attempt)
+        disputed: set[int] = set()
+        for enrollment in self.context.statements.of(Enrollment, attempt).values():
+            for who, advert_digest in zip(enrollment.members, enrollment.adverts, strict=False):
+                if who in adverts and adverts[who].digest() != advert_digest:
+                    disputed.add(who)
+        new = [who for who in sorted(disputed) if (attempt, who) not in self._shown]
+        self._shown.update((attempt, who) for who in new)
+        return [adverts[who] for who in new]
