@@ -20,10 +20,12 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.data_digests import has_changed_since
 from p2pfl.node.disk.store import write_atomic
+from p2pfl.studies.additive import Additive
 from p2pfl.studies.boosting.xgboost_file import file_content
+from p2pfl.studies.class_model import ClassModel
 from p2pfl.studies.files import rows_of
 from p2pfl.studies.filters import columns_in, matches, parse_filter
-from p2pfl.studies.fitted import Additive, ClassModel, Fitted, load_fitted
+from p2pfl.studies.fitted import Fitted, load_fitted
 from p2pfl.studies.rows import held_out
 from p2pfl.studies.study import Study
 from p2pfl.tables.notes import Note

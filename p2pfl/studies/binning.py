@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.studies.additive import ENDLESS, Part
 from p2pfl.studies.disclosure import class_counts, counts_shown, filled_cells_of
 from p2pfl.studies.evidence import information_value, loses_information, monotone_groups, weights_of_evidence
-from p2pfl.studies.fitted import ENDLESS, Part
 from p2pfl.studies.groups import HiddenColumn
 from p2pfl.studies.joining import Grouping, evenest_counts, join_small_cells
 from p2pfl.studies.quantiles import quantile_cuts

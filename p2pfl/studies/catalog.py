@@ -17,6 +17,7 @@ from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import rho_for
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.column_names import MAX_LEVELS, Name, Names
 from p2pfl.studies.kinds.balance import Balance
 from p2pfl.studies.kinds.compare import Compare
 from p2pfl.studies.kinds.correlation import Correlation
@@ -33,7 +34,7 @@ from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.kinds.trees import Trees
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.rows import NUMBER, OTHER, category
-from p2pfl.studies.study import MAX_LEVELS, Name, Names, Study
+from p2pfl.studies.study import Study
 from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 
 _ALL = (

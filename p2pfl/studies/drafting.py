@@ -7,7 +7,7 @@ All members see the levels, and a rare value could identify a person. So a membe
 least `min_rows` rows. The exception is an *outcome*, a column that may hold the study's event: all its values are
 listed. Values that are not listed are read as "(other)".
 
-A study names its columns in a `Needs` (`study.py`). `study.needs()` has those of the analysis itself, and
+A study names its columns in a `Needs` (`column_names.py`). `study.needs()` has those of the analysis itself, and
 `study.all_needs()` adds those of the options that all studies share, such as `where` and `by`. Outcomes are the same in
 both, and are named in three ways:
 
@@ -25,10 +25,11 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.studies.column_names import MAX_LEVELS
 from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema, listing, united
 from p2pfl.studies.rows import NUMBER, OTHER, numeral
-from p2pfl.studies.study import MAX_LEVELS, Study
+from p2pfl.studies.study import Study
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.limits import are_limits

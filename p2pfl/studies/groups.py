@@ -1,12 +1,13 @@
 """Supports `--by COLUMN`, which repeats a study for each *level*, or value, of a categorical column.
 
-The first functions leave out what would disclose single rows. A level is *small* if so few rows have it that a member,
-after subtracting its own, would learn about a few persons (`crypto/small_cells.py`). These functions are generators:
-each `yield from` computes masked sums with the other members. `side_by_side` then merges the groups' answers into one.
+`answer_by_group` runs the study in each group, and `side_by_side` merges the answers into one. The functions between
+them leave out what would disclose single rows. A level is *small* if so few rows have it that a member, after
+subtracting its own, would learn about a few persons (`crypto/small_cells.py`). Functions that return `Sums` are
+generators: each `yield from` computes masked sums with the other members.
 """
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -20,6 +21,30 @@ from p2pfl.studies.rows import Column, Rows, count, take
 
 class HiddenColumn(Column):
     """A column whose values were all made missing to protect a few rows. Answers show its figures as hidden."""
+
+
+def answer_by_group(
+    member: StudyMember, rows: Rows, by: str, compute: Callable[[StudyMember, Rows], Sums[Answer]], rare: Sequence[str]
+) -> Sums[Answer]:
+    """Run `compute` for each large group, and return the answers as one. `rare` names what `rows` lack already.
+
+    Raises:
+        NoAnswer: no group has an answer.
+    """
+    groups, notes = yield from large_groups(member, rows, by)
+    if rare:
+        notes.append(f"Left out of all groups for too few rows: {', '.join(rare)}.")
+    answers = {}
+    # Derive 32 bytes for each group from the member's secret seed, so that no group repeats another's random draws.
+    secrets = np.frombuffer(member.expand(member.secret, 32 * len(groups)), np.uint8).reshape(-1, 32)
+    for (level, group), secret in zip(groups.items(), secrets, strict=True):
+        try:
+            answers[level] = yield from compute(replace(member, secret=secret.tobytes()), group)
+        except NoAnswer as error:  # The other groups still get their answers.
+            notes.append(f"No answer for {by} = {level}: {error}.")
+    if not answers:
+        raise NoAnswer(" ".join(notes))
+    return side_by_side(by, answers, notes)
 
 
 def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[str, Rows], list[str]]]:

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.studies.column_names import MAX_LEVELS
 from p2pfl.studies.rows import EVENTS, OTHER, category, numeral
-from p2pfl.studies.study import MAX_LEVELS
 from p2pfl.tables.matching import folded
 
 Schema = dict[str, ColumnTerms]

@@ -12,85 +12,32 @@ fewer than `min_rows` rows of the others, but not none. Most studies hide such *
 """
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, ClassVar, NamedTuple, Self
+from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
-from pydantic import AfterValidator, Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, model_validator
 
 from p2pfl.core.config import MAX_COLLUDERS
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.study import MAX_MEMBERS, NoAnswer, StudyMember, Sums
+from p2pfl.core.study import MAX_MEMBERS, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
-from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.answer import Answer
-from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, any_member_has, counts_shown, is_small_count
-from p2pfl.studies.filters import columns_in, matches, parse_filter, rows_by_alternative
-from p2pfl.studies.groups import large_groups, side_by_side, without_rare_levels, without_rare_numbers
+from p2pfl.studies.column_names import MAX_COLUMNS, Levels, MaybeName, Name, Names, Needs, Usable
+from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
+from p2pfl.studies.filter_rules import verify_enough_members, verify_enough_rows
+from p2pfl.studies.filters import columns_in, matches, parse_filter
+from p2pfl.studies.groups import answer_by_group, large_groups, without_rare_levels, without_rare_numbers
 from p2pfl.studies.propensity import PROPENSITY_COLUMNS, with_stabilized_weights
 from p2pfl.studies.rows import Rows, count, take, verify_size
 
-MAX_COLUMNS = 2000
-MAX_LEVELS = 254
-"""The most levels of a category. With two more codes, for "(other)" and for a missing value, a level fits one byte."""
 MAX_GROUPS = 50
 MAX_MIN_ROWS = 100
 WITHOUT_MEMBER = "propose the study to the others only, each with --member, or rehearse without this table"
 """The advice in an error about a member whose rows do not suit the study."""
-
-
-def _distinct(names: tuple[str, ...]) -> tuple[str, ...]:
-    if len(set(names)) < len(names):
-        raise ValueError(f"has {next(name for name in names if names.count(name) > 1)!r} twice; remove one")
-    return names
-
-
-Name = Annotated[str, Field(min_length=1, max_length=200)]
-MaybeName = Annotated[str, Field(max_length=200)]
-Names = Annotated[tuple[Name, ...], Field(max_length=MAX_COLUMNS, strict=False), AfterValidator(_distinct)]
-Levels = Annotated[
-    tuple[Name, ...], Field(min_length=1, max_length=MAX_LEVELS, strict=False), AfterValidator(_distinct)
-]
-Positive = Annotated[MaybeName, Field(description="The value of the outcome that is the event, if not 1 or yes.")]
-Usable = Callable[[], Mapping[str, ColumnTerms]]
-"""A function that reads a table, and returns the columns that a study can use: all but ids and free text."""
-
-
-def only_numbers(usable: Usable) -> Usable:
-    """Return a `Usable` that leaves out all columns but numbers."""
-    return lambda: {name: terms for name, terms in usable().items() if terms.kind == "number"}
-
-
-class Needs(NamedTuple):
-    """The names of the columns that a study reads. A column may stand in several of these fields.
-
-    Attributes:
-        columns: columns that may have missing values.
-        complete: columns that must have a value. Rows that lack one are left out.
-        categories: columns that are read as categories even if they hold numbers.
-        outcomes: categories that hold the study's outcome. The proposal lists all their values, even rare ones.
-        target: a column to predict. It is treated like `outcomes` if it has few values, and else as a number.
-        keys: those of `complete` that only say which of a member's rows belong together, such as a patient's id. They
-            may hold text. Their values are never listed, and the study gets a number in place of each.
-    """
-
-    columns: tuple[str, ...] = ()
-    complete: tuple[str, ...] = ()
-    categories: tuple[str, ...] = ()
-    outcomes: tuple[str, ...] = ()
-    target: str = ""
-    keys: tuple[str, ...] = ()
-
-    def names(self) -> tuple[str, ...]:
-        """Return all columns, each once."""
-        return tuple(dict.fromkeys([*self.columns, *self.complete]))
-
-    def outcome_names(self) -> tuple[str, ...]:
-        """Return the columns that may hold an event."""
-        return (*self.outcomes, self.target)
 
 
 @dataclass(frozen=True)
@@ -157,17 +104,7 @@ class Study(Settings):
         try:
             super().__init__(**terms, **given_first)
         except ValidationError as error:
-            raise InvalidConfig(printable(f"{self.kind}: {self._first_problem(error)}")) from error
-
-    @classmethod
-    def _first_problem(cls, error: ValidationError) -> str:
-        """Return pydantic's first complaint in a user's words, after the key that it is about."""
-        first = error.errors(include_url=False)[0]
-        problem = first["msg"].removeprefix("Value error, ").replace("Tuple", "List").replace("tuple", "list")
-        if first["type"] == "extra_forbidden":
-            problem = f"unknown key; the known keys are {', '.join(cls.model_fields)}"
-        problem = problem[:1].lower() + problem[1:]
-        return f"{first['loc'][0]}: {problem}" if first["loc"] else problem
+            raise InvalidConfig(printable(f"{self.kind}: {_first_problem(error, type(self).model_fields)}")) from error
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
@@ -306,7 +243,8 @@ class Study(Settings):
         if self.epsilon is not None:  # `studies/noisy` runs such a study. Here, the noise would be left out silently.
             raise InvalidConfig(f"{self.kind} would run without its noise here; remove --epsilon")
         rows = take(rows, matches(parse_filter(self.where), rows))
-        complete = self._complete_rows(rows)
+        # With a filter a member may have few rows, or none: a children's hospital need not stop a study of the old.
+        complete = _complete_rows(rows, self.all_needs().complete, least=0 if self.where else self.min_rows)
         if self.by and len(complete[self.by].listed_levels) > MAX_GROUPS:
             raise InvalidConfig(f"column {self.by!r} has more than {MAX_GROUPS} values; divide the rows by another")
         for name, column in complete.items():
@@ -314,61 +252,15 @@ class Study(Settings):
         self.check(complete)
         return Prepared(complete, dropped=count(rows) - count(complete))
 
-    def _complete_rows(self, rows: Rows) -> Rows:
-        """Return the rows that have all needed values, if these are at least `min_rows`.
-
-        With a filter they may be fewer, or none: a children's hospital need not stop a study of the old.
-        """
-        is_missing = {name: np.isnan(rows[name].values) for name in self.all_needs().complete}
-        is_complete = np.ones(count(rows), bool)
-        for lacks_value in is_missing.values():
-            is_complete &= ~lacks_value
-        if is_complete.sum() >= self.min_rows or self.where:
-            return take(rows, is_complete)
-        which = "are there"
-        advice = WITHOUT_MEMBER
-        if count(rows) >= self.min_rows:
-            most_missing = max(is_missing, key=lambda name: is_missing[name].sum())
-            which = f"have all values, and most lack {most_missing!r}"
-            advice = f"leave that column out, or {advice}"
-        raise InvalidConfig(
-            f"only {is_complete.sum()} rows {which}; each member needs at least {self.min_rows}, so {advice}"
-        )
-
     def _verify_filtered_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
         """Refuse a filter that leaves few rows, or so few members with rows that these learn each other's sums."""
-        if not (yield from any_member_has(member, np.array([count(rows) > 0]))):
-            raise NoAnswer("no row meets the filter and has all values; widen --where")
-        if (yield from is_small_count(member, count(rows))):
-            raise NoAnswer(f"too few rows meet the filter and have all values; widen --where, or {LOWER_MIN_ROWS}")
-        # With "A or B", where B adds few rows, subtracting the answer of a study of A would reveal these rows.
-        added = np.array(rows_by_alternative(parse_filter(self.where), rows), np.int64)
-        if added.size and (yield from small_cells(member, added)).any():
-            raise NoAnswer(
-                "an alternative of the filter adds too few rows to those before it; "
-                f"remove rare ones from --where, write a range in their place, or {LOWER_MIN_ROWS}"
-            )
-        yield from self._verify_enough_members_have_rows(member, rows)
-
-    def _verify_enough_members_have_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
-        """Refuse a filter that leaves rows at so few members that they could work out each other's sums."""
-        if member.members == 1:
-            return
+        yield from verify_enough_rows(member, rows, self.where)
         # A study on shares may have too few members anyway. Its proposal has then told them what the others learn.
-        if self.on_shares and member.members < self.colluders + 2:
+        if member.members == 1 or (self.on_shares and member.members < self.colluders + 2):
             return
-        may_waive_rule = self.on_shares or not self.detail()
-        if self.open_sums and may_waive_rule:
-            return
-        # The test for small counts is applied to the number of members with enough rows: each adds 1 or 0. It fails if
-        # some member would see only 1 to `colluders` others, and it does not reveal the number.
-        has_enough_rows = count(rows) >= member.min_rows
-        if (yield from is_small_count(member, count=int(has_enough_rows), min_rows=self.colluders + 1)):
-            advice = "widen --where, or go on without this rule by --open-sums" if may_waive_rule else "widen --where"
-            raise NoAnswer(
-                f"fewer than {self.colluders + 2} members have {member.min_rows} rows that meet the filter, "
-                f"so the others could work out one member's sums; {advice}"
-            )
+        may_waive = self.on_shares or not self.detail()
+        if not (self.open_sums and may_waive):
+            yield from verify_enough_members(member, rows, self.colluders, may_waive=may_waive)
 
     def groups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:
         """Return the rows of each group of `by` that is large enough, and a note if others are not."""
@@ -386,7 +278,8 @@ class Study(Settings):
         (dropped,) = yield from counts_shown(member, np.array([prepared.dropped]))
         rows = yield from with_stabilized_weights(member, prepared.rows)  # completes the columns of `propensity`
         if self.by and not self.compares_groups:
-            answer = yield from self._answer_by_group(member, rows)
+            rows, rare = yield from self._without_rare_values(member, rows)
+            answer = yield from answer_by_group(member, rows, self.by, self.compute, rare)
         else:
             answer = yield from self.compute(member, rows)
         notes = list(answer.notes)
@@ -394,24 +287,6 @@ class Study(Settings):
             how_many = "their number is hidden" if dropped == HIDDEN_COUNT else f"{dropped:,}"
             notes.append(f"Rows that lack a value are left out: {how_many}.")
         return replace(answer, title=self.title(), notes=notes)
-
-    def _answer_by_group(self, member: StudyMember, rows: Rows) -> Sums[Answer]:
-        """Run `compute` for each group, and return the answers as one."""
-        rows, rare = yield from self._without_rare_values(member, rows)
-        groups, notes = yield from self.groups(member, rows)
-        if rare:
-            notes.append(f"Left out of all groups for too few rows: {', '.join(rare)}.")
-        answers = {}
-        # Derive 32 bytes for each group from the member's secret seed, so that no group repeats another's random draws.
-        secrets = np.frombuffer(member.expand(member.secret, 32 * len(groups)), np.uint8).reshape(-1, 32)
-        for (level, group), secret in zip(groups.items(), secrets, strict=True):
-            try:
-                answers[level] = yield from self.compute(replace(member, secret=secret.tobytes()), group)
-            except NoAnswer as error:  # The other groups still get their answers.
-                notes.append(f"No answer for {self.by} = {level}: {error}.")
-        if not answers:
-            raise NoAnswer(" ".join(notes))
-        return side_by_side(self.by, answers, notes)
 
     def _without_rare_values(self, member: StudyMember, rows: Rows) -> Sums[tuple[Rows, list[str]]]:
         """Remove the values that very few rows have; return the remaining rows, and names for what was removed.
@@ -430,3 +305,30 @@ class Study(Settings):
             numbers = [name for name in needs.names() if not rows[name].levels and name not in needs.keys]
             rows, rare_numbers = yield from without_rare_numbers(member, rows, numbers, required=needs.complete)
         return rows, [*rare_levels, *rare_numbers]
+
+
+def _first_problem(error: ValidationError, known_keys: Iterable[str]) -> str:
+    """Return pydantic's first complaint in a user's words, after the key that it is about."""
+    first = error.errors(include_url=False)[0]
+    problem = first["msg"].removeprefix("Value error, ").replace("Tuple", "List").replace("tuple", "list")
+    if first["type"] == "extra_forbidden":
+        problem = f"unknown key; the known keys are {', '.join(known_keys)}"
+    problem = problem[:1].lower() + problem[1:]
+    return f"{first['loc'][0]}: {problem}" if first["loc"] else problem
+
+
+def _complete_rows(rows: Rows, names: Iterable[str], least: int) -> Rows:
+    """Return the rows that have a value in each named column. Raise `InvalidConfig` if they are fewer than `least`."""
+    is_missing = {name: np.isnan(rows[name].values) for name in names}
+    is_complete = np.ones(count(rows), bool)
+    for lacks_value in is_missing.values():
+        is_complete &= ~lacks_value
+    if is_complete.sum() >= least:
+        return take(rows, is_complete)
+    which = "are there"
+    advice = WITHOUT_MEMBER
+    if count(rows) >= least:
+        most_missing = max(is_missing, key=lambda name: is_missing[name].sum())
+        which = f"have all values, and most lack {most_missing!r}"
+        advice = f"leave that column out, or {advice}"
+    raise InvalidConfig(f"only {is_complete.sum()} rows {which}; each member needs at least {least}, so {advice}")

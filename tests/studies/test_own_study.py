@@ -7,8 +7,9 @@ from pydantic import Field
 
 from p2pfl.studies import rehearse
 from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.column_names import Name, Needs
 from p2pfl.studies.pooled import moments
-from p2pfl.studies.study import Name, Needs, Study
+from p2pfl.studies.study import Study
 
 
 class Mean(Study):

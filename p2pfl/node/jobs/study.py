@@ -55,10 +55,11 @@ from p2pfl.node.jobs.study_shares import cost_warnings, verify_engine
 from p2pfl.node.jobs.study_summary import study_summary
 from p2pfl.studies.answer import ANSWER_FILE, Answer
 from p2pfl.studies.catalog import StudyCharter
+from p2pfl.studies.column_names import Levels, Name, Names
 from p2pfl.studies.levels import extended
 from p2pfl.studies.overlap import sketch_of
 from p2pfl.studies.rows import count
-from p2pfl.studies.study import MAX_MIN_ROWS, Levels, Name, Names, Study
+from p2pfl.studies.study import MAX_MIN_ROWS, Study
 from p2pfl.studies.verdict import judge_study
 
 MAX_CONDITION_BYTES = 4000

@@ -23,9 +23,8 @@ from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
-from p2pfl.studies.fitting.glm import to_coefficients_of
 from p2pfl.studies.fitting.newton import Maximum, maximum_of
-from p2pfl.studies.fitting.whitening import Whitened
+from p2pfl.studies.fitting.whitening import Whitened, to_coefficients_of
 from p2pfl.studies.sums import add_up
 
 IMPOSSIBLE = -1e30

@@ -25,8 +25,8 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import small_cells
+from p2pfl.studies.additive import ENDLESS, Additive, Part, Term
 from p2pfl.studies.disclosure import filled_cells_of, small_cells_of
-from p2pfl.studies.fitted import ENDLESS, Additive, Part, Term
 from p2pfl.studies.fitting.splines import Basis, basis_of
 from p2pfl.studies.formula import Factor, Formula, term_name
 from p2pfl.studies.rows import Rows, count, first_few, verify_rows

@@ -22,9 +22,8 @@ from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
 from p2pfl.studies.fitting.families import LARGEST_EXPONENT, POISSON
-from p2pfl.studies.fitting.glm import to_coefficients_of
 from p2pfl.studies.fitting.newton import Maximum, maximum_of
-from p2pfl.studies.fitting.whitening import Whitened
+from p2pfl.studies.fitting.whitening import Whitened, to_coefficients_of
 from p2pfl.studies.sums import add_up
 
 _COLUMNS, _LOG_THETA = slice(None, -1), -1

@@ -21,6 +21,7 @@ from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.column_names import Name, Needs, Positive, Usable
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.coefficients import INTERCEPT
 from p2pfl.studies.fitting.design import Design, design_of, how_to_leave_out, level_indicators, values_of
@@ -28,7 +29,7 @@ from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.whitening import Weights
 from p2pfl.studies.formula import Factor, Formula, SplineTerms, parse_formula, term_name
 from p2pfl.studies.rows import Column, Rows, count, verify_rows, verify_size
-from p2pfl.studies.study import Name, Needs, Positive, Study, Usable
+from p2pfl.studies.study import Study
 from p2pfl.studies.sums import add_up
 from p2pfl.studies.tokens import column_text, with_token_replaced
 

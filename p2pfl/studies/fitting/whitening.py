@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.studies.algebra import ROUNDING, whitening_basis
+from p2pfl.studies.algebra import ROUNDING, times, whitening_basis
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.sums import add_up, total_of
 
@@ -173,3 +173,13 @@ def _white_columns(x: Array, gram: Array, is_left_out: Array, rows: int) -> Sums
             return z, basis, is_used
         column_of_parameter = np.flatnonzero(is_used)
         is_left_out[column_of_parameter[is_redundant.argmax()]] = True
+
+
+def to_coefficients_of(columns: Whitened) -> Array:
+    """Return the matrix [1 + columns, 1 + parameters] that undoes whitening and centering. The intercept is first."""
+    width, parameters = columns.basis.shape
+    matrix = np.zeros((1 + width, 1 + parameters))
+    matrix[0, 0] = 1
+    matrix[0, 1:] = -times(columns.means, columns.basis)
+    matrix[1:, 1:] = columns.basis
+    return matrix

@@ -14,10 +14,11 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.column_names import Name, Names, Needs
 from p2pfl.studies.disclosure import few_rows_differ
 from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.study import Name, Names, Needs, Study
+from p2pfl.studies.study import Study
 
 BALANCED = 0.1
 """The usual limit for a standardized difference."""

@@ -14,11 +14,12 @@ from pydantic import Field
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden, shown
+from p2pfl.studies.column_names import Name, Names, Needs, Usable, only_numbers
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, few_rows_differ
 from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p
 from p2pfl.studies.pooled import moments, pooled_ranks
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.study import Name, Names, Needs, Study, Usable, only_numbers
+from p2pfl.studies.study import Study
 from p2pfl.studies.sums import add_up
 
 MAX_NAMED_COLUMNS = 3

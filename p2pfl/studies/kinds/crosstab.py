@@ -19,10 +19,11 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown, table_of_figures
+from p2pfl.studies.column_names import Names, Needs
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, counts_shown, small_cells_of
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.rows import Column, Rows
-from p2pfl.studies.study import Names, Needs, Study
+from p2pfl.studies.study import Study
 
 MAX_CELLS = 10_000
 LEAST_EXPECTED = 5

@@ -16,10 +16,11 @@ from pydantic import Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import Answer
+from p2pfl.studies.column_names import MaybeName, Names, Needs, Positive, Usable
 from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.metrics import binary_metrics, multiclass_metrics, number_metrics
 from p2pfl.studies.rows import Column, Rows, count, held_out, take
-from p2pfl.studies.study import WITHOUT_MEMBER, MaybeName, Names, Needs, Positive, Prepared, Study, Usable
+from p2pfl.studies.study import WITHOUT_MEMBER, Prepared, Study
 
 TRUTH, SCORE = "\0truth", "\0score"
 """The names of the columns that `prepare` adds for `compute`. No file has such a name. Among more than two classes,

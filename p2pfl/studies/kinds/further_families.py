@@ -21,9 +21,11 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.additive import Part, Term
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, table_of_figures
+from p2pfl.studies.class_model import ClassModel
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
-from p2pfl.studies.fitted import ClassModel, Fitted, Part, Term, about
+from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.classes import ClassFit, fit_multinomial, fit_ordinal, name_in_class
 from p2pfl.studies.fitting.coefficients import Coefficients

@@ -17,11 +17,12 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.studies.additive import Additive, Part, Term
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.binning import Binning
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.evidence import DIGITS
-from p2pfl.studies.fitted import Additive, Fitted, Part, Term, about
+from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.families import LOGISTIC
 from p2pfl.studies.fitting.glm import fit_glm
 from p2pfl.studies.fitting.terms import MAX_WIDTH

@@ -17,11 +17,12 @@ from pydantic import BeforeValidator, Field
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown
+from p2pfl.studies.column_names import Levels, Name, Needs, Positive
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, is_small_count
 from p2pfl.studies.fitting.terms import pooled_weights, verify_own_weights
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import Column, Rows, first_few
-from p2pfl.studies.study import Levels, Name, Needs, Positive, Study
+from p2pfl.studies.study import Study
 from p2pfl.studies.time_to_event.curves import Curve
 from p2pfl.studies.time_to_event.estimates import CELLS_AT_A_TIME, Estimate, exact_estimates, interval_estimates
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp, starts_of, verify_times

@@ -19,8 +19,9 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, Sums
+from p2pfl.studies.additive import Part
 from p2pfl.studies.answer import MODEL_FILE, Answer, table_of_figures
-from p2pfl.studies.fitted import Fitted, Part, about
+from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.levels import Schema

@@ -21,9 +21,10 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.core.study import Array, Sums
+from p2pfl.studies.additive import ENDLESS, Additive, Part
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.binning import WEAK, Binning
-from p2pfl.studies.fitted import ENDLESS, Additive, Fitted, Part, about
+from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.levels import Schema

@@ -16,8 +16,9 @@ from p2pfl.node.jobs import study_noise
 from p2pfl.node.jobs.kind import Checked
 from p2pfl.node.jobs.study import KIND
 from p2pfl.studies import Evaluate, noisy
+from p2pfl.studies.additive import Additive, Part
 from p2pfl.studies.boosting import forest
-from p2pfl.studies.fitted import About, Additive, Fitted, Part
+from p2pfl.studies.fitted import About, Fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rehearsal import run_together
