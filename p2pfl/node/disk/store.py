@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from p2pfl.core.errors import InvalidConfig, StoreFailed
 
@@ -185,26 +186,41 @@ def sync_folder(folder: Path) -> None:
 def exclusive(folder: Path, otherwise: str, name: str = LOCK_FILE) -> Iterator[None]:
     """Lock a folder for this process while the context lasts. The lock ends with the process, however it dies.
 
+    Only the holder may remove the lock's file, and only as its last act in the context.
+
     Raises:
         InvalidConfig: another process holds the lock, with `otherwise` as the reason; or the folder cannot be created.
     """
+    until = time.monotonic() + LOCK_SECONDS
+    while True:
+        with _open_lock(folder, name) as file:
+            if _takes_lock(file, folder / name):
+                yield
+                return
+        # A process that only looks at the lock with `is_held` blocks us too, but is gone in a moment.
+        if is_held(folder, name) or time.monotonic() > until:
+            raise InvalidConfig(f"{folder}: {otherwise}")
+        time.sleep(0.01)
+
+
+def _open_lock(folder: Path, name: str) -> BinaryIO:
     try:
         folder.mkdir(FOLDER_MODE, parents=True, exist_ok=True)
-        file = os.fdopen(os.open(folder / name, os.O_WRONLY | os.O_CREAT, KEY_MODE), "w")
+        return os.fdopen(os.open(folder / name, os.O_WRONLY | os.O_CREAT, KEY_MODE), "wb")
+    except PermissionError as error:
+        raise InvalidConfig(f"{folder}: cannot be used: {error.strerror}; run this as the folder's owner") from error
     except OSError as error:
         raise InvalidConfig(f"{folder}: cannot be used: {error.strerror}") from error
-    with file:
-        until = time.monotonic() + LOCK_SECONDS
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break  # the lock is ours
-            except OSError as error:
-                # A process that only looks at the lock with `is_held` blocks us too, but is gone in a moment.
-                if is_held(folder, name) or time.monotonic() > until:
-                    raise InvalidConfig(f"{folder}: {otherwise}") from error
-            time.sleep(0.01)
-        yield
+
+
+def _takes_lock(file: BinaryIO, path: Path) -> bool:
+    """Try to lock an open file; return whether this process now has the lock at `path`."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # The last holder may have removed the file since it was opened. A lock on it would keep nobody out.
+        return os.path.samestat(os.fstat(file.fileno()), path.stat())
+    except OSError:
+        return False
 
 
 def is_held(folder: Path, name: str = LOCK_FILE) -> bool:

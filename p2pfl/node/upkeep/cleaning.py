@@ -21,7 +21,7 @@ from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, State, duty, job_status, proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.store import LOCK_FILE, is_held, write_quickly
+from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
 
 MARK_FILE = "expires"
 """In the folder of a job that `retention.py` has marked. The time of its last change is when the operator was told."""
@@ -142,20 +142,33 @@ def remove(leftovers: Leftovers) -> None:
     """Remove a job's leftovers. Links are removed, and never followed. Safe in a thread.
 
     Raises:
-        InvalidConfig: a file cannot be removed. Another call removes the rest.
+        InvalidConfig: another process has locked the job's folder since the listing, and nothing is removed. Or a
+            file cannot be removed; another call removes the rest.
     """
-    try:
-        leftovers.folder.note_cleaned()  # first, so that nobody takes a part of the result for all of it
-        if leftovers.folder.failed_check:  # It may quote a row. Policies only need to know that there was one.
-            write_quickly(leftovers.folder.path / "failed-check.txt", b"the check of this member's data has failed")
-        for path in leftovers.paths:
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink(missing_ok=True)
-    except OSError as error:
-        where = error.filename or leftovers.folder.path
-        raise InvalidConfig(f"{where}: cannot be removed: {error.strerror}; run this as the folder's owner") from error
+    folder = leftovers.folder
+    lock = folder.path / LOCK_FILE
+    # The list may be old, since `p2pfl clean` waits for an answer. The lock keeps the job's processes out from now on.
+    with exclusive(folder.path, "another process has just begun to use it; clean it when that has ended"):
+        try:
+            folder.note_cleaned()  # first, so that nobody takes a part of the result for all of it
+            if folder.failed_check:  # It may quote a row. Policies only need to know that there was one.
+                write_quickly(folder.path / "failed-check.txt", b"the check of this member's data has failed")
+            for path in leftovers.paths:
+                if path != lock:
+                    _remove_path(path)
+            lock.unlink()  # last, because from then on a process can lock the folder
+        except OSError as error:
+            where = error.filename or folder.path
+            raise InvalidConfig(
+                f"{where}: cannot be removed: {error.strerror}; run this as the folder's owner"
+            ) from error
+
+
+def _remove_path(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def bytes_under(path: Path) -> int:

@@ -30,3 +30,14 @@ def test_a_look_at_the_lock_refuses_no_peer(tmp_path: Path, monkeypatch: pytest.
         monkeypatch.setattr(time, "sleep", lambda _: look.close())
         with exclusive(tmp_path, "refused"):
             assert is_held(tmp_path)
+
+
+def test_a_lock_file_removed_before_it_is_locked_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lock_after_cleaning(*arguments):
+        monkeypatch.undo()
+        (tmp_path / LOCK_FILE).unlink()
+        fcntl.flock(*arguments)
+
+    monkeypatch.setattr(fcntl, "flock", lock_after_cleaning)
+    with exclusive(tmp_path, "refused"):
+        assert is_held(tmp_path)

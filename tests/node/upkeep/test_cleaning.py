@@ -12,12 +12,12 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.rules import DAY
 from p2pfl.node.consortium import decisions
-from p2pfl.node.disk.store import exclusive
+from p2pfl.node.disk.store import exclusive, is_held
 from p2pfl.node.jobs import study, study_history
 from p2pfl.node.jobs.vertical import answerer, files, score_limits
-from p2pfl.node.upkeep import caretaker
+from p2pfl.node.upkeep import caretaker, cleaning
 from p2pfl.node.upkeep.caretaker import Caretaker
-from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers
+from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers, remove
 from p2pfl.node.upkeep.retention import mark_expiring
 from tests.living import BANKS, Living, make_consortium
 from tests.studies.test_history import checked, finished_study
@@ -111,6 +111,27 @@ def test_what_is_still_needed_stays(banks, p2pfl):
         assert "a process of it still runs" in p2pfl("clean", member, job.id, "--yes")
     assert present(folder) == GOES | STAYS
     assert (member / "jobs" / waiting.id / "files/payload").exists()
+
+
+def test_a_process_that_starts_after_the_listing_keeps_its_lock_and_its_files(banks):
+    _, folder = finished(banks)
+    [leftovers] = all_leftovers(banks["bank-a"].file, time.time())
+    assert not leftovers.needed_for
+    with exclusive(folder, "is locked"):
+        with pytest.raises(InvalidConfig, match="has just begun"):
+            remove(leftovers)
+        assert is_held(folder)
+    assert present(folder) == GOES | STAYS
+    assert not leftovers.folder.is_cleaned
+
+
+def test_no_process_starts_in_a_folder_that_is_being_cleaned(banks, monkeypatch):
+    _, folder = finished(banks)
+    [leftovers] = all_leftovers(banks["bank-a"].file, time.time())
+    locked = []
+    monkeypatch.setattr(cleaning.shutil, "rmtree", lambda _: locked.append(is_held(folder)))
+    remove(leftovers)
+    assert locked == [True, True, True]
 
 
 def test_a_signed_job_stays_until_the_peer_has_ended_it(banks, p2pfl):
