@@ -4,27 +4,24 @@ These members are the *survivors*. Before this stage, each member has cut its ve
 chunk to the member that sums it, its *aggregator*. `Session` calls the public methods of `Agree` again and again. Each
 does its step once it is possible, and otherwise returns no effects:
 
-1. `acknowledge`: each aggregator signs the list of members whose chunks it has received.
+1. `acknowledge`: each aggregator signs the list of members whose chunks it has received (`acknowledge.py`).
 2. `propose`: a leader proposes the members that are on all lists. It may disregard up to a quarter of the lists. All
    members are leaders in a fixed order; if one stays silent, the next proposes.
 3. `vote`: each member checks a proposal against the signed lists, and votes once. Equal votes of three quarters of the
    members (`threshold`) settle the survivors, and are called a certificate.
 
-Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. Most of this file deals
-with proposals that lack somebody, because a lying leader may try to exclude an honest member. Each peer compares such a
-proposal with the `best` survivors: those that it would propose itself.
+Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. But a lying leader may
+try to exclude an honest member. So each peer compares a proposal that lacks somebody with the `best` survivors, those
+that it would propose itself (`proposals.py`). This file decides when to propose and to vote.
 
 Members are numbers. A member *is here* if it has just given a sign of life. Waits are counted in *stages*, each the
-time for one exchange of messages (`deadlines.py`). `terms.guards` says which defenses against liars are turned on. With
-`terms.forwards`, members fetch missing uploads for each other, so a member that is here need not be left out.
+time for one exchange of messages (`deadlines.py`). `terms.guards` says which defenses against liars are turned on.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 
 from p2pfl.core.machine import Effect, Persist
-from p2pfl.core.statements import Acknowledged, Commitments, Headers, Proposal, Vote
+from p2pfl.core.statements import Acknowledged, Proposal, Vote
 from p2pfl.core.upload_log import Voted
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
@@ -32,13 +29,10 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Began
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
+from p2pfl.gossip.round.stages.acknowledge import acknowledge, voting_stages
+from p2pfl.gossip.round.stages.proposals import Acknowledgements, Proposals, Survivors, preferred
 from p2pfl.gossip.round.steps import Step
-from p2pfl.gossip.round.survivors import acknowledged, largest, shared
-from p2pfl.gossip.round.traffic import forwarding_seconds
-
-Acknowledgements = Mapping[int, set[int]]
-"""For each aggregator that has signed its list, the members whose chunks it has received."""
-Survivors = tuple[int, ...]
+from p2pfl.gossip.round.survivors import acknowledged
 
 
 class Agree:
@@ -57,69 +51,13 @@ class Agree:
         self.enrolled = began.enrolled
         self.voted: Survivors | None = None
         self._anonymity_sets = AnonymitySets.of(began.enrolled, context.statements)
+        self._proposals = Proposals(holdings, self._anonymity_sets)
         self._compared: set[int] = set()
         """The members to which `compare` has sent this peer's statements already."""
 
     def acknowledge(self) -> list[Effect]:
-        """Sign whose chunks have arrived, once all have, or once the slowest member should have sent them."""
-        context = self.context
-        if self.holdings.is_closed:
-            return []
-        has_timed_out = context.deadlines.is_over(Wait.COLLECT) and not self.holdings.is_asking
-        missing: set[int] = set()
-        for chunk, who in self.holdings.wanted():
-            if not self.holdings.is_whole(chunk, who):
-                if not has_timed_out:
-                    return []
-                missing.add(who)
-        self.holdings.is_closed = True
-        if context.terms.forwards:
-            self.holdings.withholders |= missing - {context.terms.me}
-        self._set_deadlines()
-        if context.terms.me not in self.enrolled.aggregators:
-            return []
-        uploaders = self._without_suspended(set(self.enrolled.members) - missing)
-        return [
-            *self._pass_on_commitments(missing & context.suspects),
-            *context.publish(Acknowledged(context.terms.round, self.enrolled.id, tuple(sorted(uploaders)))),
-        ]
-
-    def _without_suspended(self, uploaders: set[int]) -> set[int]:
-        """Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum."""
-        for who in self.context.suspended.for_losses:
-            # A member can survive only if its update is hidden among enough others.
-            would_survive = self._anonymity_sets.hidden(uploaders - {who})
-            if len(would_survive) >= self.enrolled.min_survivors:
-                uploaders = uploaders - {who}
-        return uploaders
-
-    def _set_deadlines(self) -> None:
-        """Set deadlines that leave even the slowest peer time to acknowledge. Giving up early would cost a vote."""
-        deadlines = self.context.deadlines
-        forwards = self.context.terms.forwards
-        others_done_in = deadlines.latest(Wait.COLLECT)
-        deadlines.set(Wait.PROPOSE_ANYWAY, others_done_in + 2 * deadlines.longest_stage)
-        if forwards:
-            others_done_in += forwarding_seconds(self.enrolled.format.size(0))
-        deadlines.set(Wait.CERTIFY, others_done_in + self._voting_stages * deadlines.longest_stage)
-        if forwards:
-            # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
-            deadlines.put_off(Wait.CERTIFY, self.holdings.answered_at + 5 * deadlines.longest_stage)
-
-    @property
-    def _voting_stages(self) -> int:
-        """How many stages a vote may take: one for each of up to four leaders, and three more."""
-        return min(len(self.enrolled.members), 4) + 3
-
-    def _pass_on_commitments(self, suspects: Collection[int]) -> list[Effect]:
-        """Send all members what suspects have signed about their uploads, so that two versions of it are noticed."""
-        if not self.context.terms.guards.proves_lies:
-            return []
-        statements = []
-        for kind in (Commitments, Headers):
-            by_signer = self.context.statements.signed(kind, self.enrolled.id)
-            statements += [by_signer[who] for who in suspects if who in by_signer]
-        return self.context.pass_on(statements, self.context.terms.group)
+        """Sign whose chunks have arrived, once the wait for them is over."""
+        return acknowledge(self.holdings, self._anonymity_sets)
 
     def propose(self) -> list[Effect]:
         """Propose who survives, when it is this peer's turn."""
@@ -132,28 +70,18 @@ class Agree:
         lists = acknowledged(context.statements, session)
         if terms.me in proposals or not (self._is_my_turn(lists) or self._must_object(lists)):
             return []
-        counted_aggregators, best = self._largest(lists)
+        counted_aggregators, best = self._proposals.own(lists)
         # Repeat a proposal that already has votes, because it has the best chance of a certificate.
         votes = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
         for proposal in proposals.values():
             # Liars vote for their own proposals, so a worse one needs more votes than there can be liars.
-            least_votes = terms.colluders + 1 if self._is_worse(proposal.survivors, best, lists) else 1
-            if votes[proposal.survivors] >= least_votes and self._is_justified(proposal):
+            is_worse = self._proposals.is_worse(proposal.survivors, best, lists)
+            least_votes = terms.colluders + 1 if is_worse else 1
+            if votes[proposal.survivors] >= least_votes and self._proposals.is_justified(proposal):
                 return context.publish(proposal)
         if len(best) < self.enrolled.min_survivors:
             return []
         return context.publish(Proposal(terms.round, session, counted_aggregators, best))
-
-    def _is_worse(self, proposed: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
-        """Return whether proposed survivors are worse than the best ones that this peer finds."""
-        if len(proposed) < len(best):
-            return True
-        # A tie is broken by a common random order, so that voting first gains a liar nothing. `best` follows that
-        # order, and is the same at all peers once they have all acknowledgements.
-        is_tie_break_common = self.context.terms.guards.draws_lots and len(lists) == len(self.enrolled.aggregators)
-        if is_tie_break_common and len(proposed) == len(best) and proposed != best:
-            return True
-        return self._is_unfair(proposed, best)
 
     def _is_my_turn(self, lists: Acknowledgements) -> bool:
         """Return whether this peer has enough acknowledgements, and the leaders before it have had their time.
@@ -182,53 +110,12 @@ class Agree:
         """
         if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
             return False
-        _, best = self._largest(lists)
-        return self._is_unfair(self._choice(self._justified(), best), best)
-
-    def _is_unfair(self, survivors: Survivors, best: Survivors) -> bool:
-        """Return whether survivors exclude a member needlessly: it is here, and `best` has it and is no smaller."""
-        is_left_out = any(self.context.is_here(who) for who in best if who not in survivors)
-        return self.context.terms.forwards and is_left_out and len(survivors) <= len(best)
+        _, best = self._proposals.own(lists)
+        return self._proposals.is_unfair(preferred(self._proposals.justified(), best), best)
 
     def _awaits_acknowledgement(self, lists: Acknowledgements) -> bool:
         """Return whether an aggregator that is here has not acknowledged yet."""
         return any(self.context.is_here(who) for who in self.enrolled.aggregators if who not in lists)
-
-    def _largest(self, lists: Acknowledgements) -> tuple[tuple[int, ...], Survivors]:
-        """Return this peer's own proposal: the aggregators whose lists it would count, and the `best` survivors."""
-        here = frozenset(filter(self.context.is_here, self.enrolled.members))
-        # The order that breaks ties does not follow from the session's id, which the last member to enroll can choose.
-        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.guards.draws_lots else None
-        members = self.enrolled.members
-        aggregators = self.enrolled.aggregators
-        return largest(
-            lists, members, aggregators, here, self._anonymity_sets, lot=lot, withholders=self.holdings.withholders
-        )
-
-    def _justified(self) -> list[Survivors]:
-        """Return the survivors of the proposals that this peer could vote for, those of the first leader first."""
-        return [
-            proposal.survivors
-            for _, proposal in self.context.by_rank(Proposal, self.enrolled.id)
-            if len(proposal.survivors) >= self.enrolled.min_survivors and self._is_justified(proposal)
-        ]
-
-    @staticmethod
-    def _choice(justified: Sequence[Survivors], best: Survivors) -> Survivors:
-        """Return the largest proposed set of survivors. `best` wins a tie, and is returned if none was proposed."""
-        return max(justified, key=lambda survivors: (len(survivors), survivors == best), default=best)
-
-    def _is_justified(self, proposal: Proposal) -> bool:
-        """Return whether a proposal follows from the acknowledgements that it names, and these are enough."""
-        members = self.enrolled.members
-        aggregators = self.enrolled.aggregators
-        lists = acknowledged(self.context.statements, self.enrolled.id)
-        counted = proposal.live  # the aggregators whose lists the leader has counted
-        # With only a few lists of its own choice, a leader could decide whose updates are summed.
-        if not set(counted) <= set(lists) & set(aggregators) or len(counted) < threshold(len(aggregators)):
-            return False
-        counted_lists = {who: lists[who] for who in counted}
-        return proposal.survivors == shared(counted_lists, members, aggregators, self._anonymity_sets)
 
     def vote(self) -> list[Effect]:
         """Choose the justified proposal with the most survivors, and store that vote. `sign_vote` then sends it."""
@@ -238,12 +125,12 @@ class Agree:
         # Double vote: two votes of one member could certify two sums, whose difference is somebody's update.
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
-        justified = self._justified()
+        justified = self._proposals.justified()
         if not justified:
             return []
         lists = acknowledged(context.statements, session)
-        _, best = self._largest(lists)
-        choice = self._choice(justified, best)
+        _, best = self._proposals.own(lists)
+        choice = preferred(justified, best)
         # Censorship: a lying leader leaves out a member that is here. Wait for the next leader's proposal.
         if self._awaits_better(choice, best, lists):
             return []
@@ -293,5 +180,5 @@ class Agree:
         # Those who have voted, and those whose votes can still reach this peer.
         voters = context.reached.union(context.statements.signed(Vote, self.enrolled.id))
         are_few = self.holdings.is_closed and len(voters.intersection(members)) < threshold(len(members))
-        seconds = self._voting_stages * context.deadlines.stage
+        seconds = voting_stages(self.enrolled) * context.deadlines.stage
         return context.deadlines.lasts(Wait.VOTERS, holds=are_few, seconds=seconds)
