@@ -1,6 +1,6 @@
 """Adds up the uploads of a chunk again, to find out whether the chunk's signed sum, its *result*, is right.
 
-`recount.py` decides which results this peer compares, and signs the findings. Here, this peer waits for the *uploads*,
+`recounter.py` says which results this peer compares, and signs the findings. Here, this peer waits for the *uploads*,
 which are that chunk of the vector of each member in the sum (each *survivor*), and then starts the computation.
 
 If the uploads are masked, one of them may be missing. Each member has signed a hash of its upload, its *commitment*. So

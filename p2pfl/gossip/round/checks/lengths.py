@@ -2,13 +2,11 @@
 
 Masks hide how long an update is, so a dishonest member could move the average as far as it likes. Therefore each member
 signs a random *projection* of its update: 32 numbers for each chunk of the vector, from which everybody can estimate
-the update's length. `projector.py` computes them.
+the update's length. `measurement.py` has them computed.
 
 The *survivors* are the members whose vectors are in the sum. A *result* is the sum of one chunk. The *base* is the
 model from which all members began the round, and from which updates are measured. The rules:
 
-    key         The random numbers follow from the seeds of all survivors' self masks. Each was committed to before the
-                uploads, and shown after them, so nobody can fit an update to them.
     too long    A member whose projection is too long has signed the proof against itself, and is convicted.
     sum         Projections are linear. Those of the survivors must add up to that of the sum. If they do not, somebody
                 has lied, and nobody adopts anything. The members sign who took part (`Mismatch`), and
@@ -22,20 +20,16 @@ because a projection can look shorter than the update is.
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 
 import numpy as np
 
-from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import RemoteError
-from p2pfl.core.machine import Bytes, Compute, Effect, Vector
+from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Adopted, Mismatch, Projection
-from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.projections import Words, add_up, length
-from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.projector import Projector
+from p2pfl.gossip.round.checks.measurement import Measurement, make_projector
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
@@ -43,10 +37,8 @@ from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.longest_update import longest_projection
 from p2pfl.gossip.round.release import results_digest
-from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
-from p2pfl.gossip.round.steps import Step
 
 
 def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:
@@ -68,10 +60,9 @@ class Lengths:
 
     `advance` is called after each event of the round, and does what has become possible. A member *measures*:
 
-    1. Once the sum can be unmasked, `_make_projector` derives the key, and this peer's update is projected.
-    2. `_project_results` starts to project each result that arrives.
-    3. `projected` receives these computations. It signs the projection of this peer's update.
-    4. `_judge` compares all projections, once the other check has a verdict on each result.
+    1. Once the sum can be unmasked, it projects its own update, and each result that arrives.
+    2. `projected` receives these computations. It signs the projection of this peer's update.
+    3. `_judge` compares all projections, once the other check has a verdict on each result.
 
     A peer that cannot measure waits for the members' signatures instead (`_rely_on_members`). Both ways end in `_pass`
     or `_fail`.
@@ -103,14 +94,10 @@ class Lengths:
         self._certificate = certificate
         self._longest = longest_projection(masks, self.enrolled)
         """The limit on the length of one member's projection."""
-        self._projector: Projector | None = None
-        """None until the key is known."""
+        self._measurement: Measurement | None = None
+        """None until the sum can be unmasked."""
         self._adoptable: tuple[int, ...] | None = None
         """The chunks whose results the other check has accepted; None until it has ended."""
-        self._result_digests: dict[int, bytes] = {}
-        """By chunk, the digest of the result whose projection was asked for last."""
-        self._result_projections: dict[int, Words] = {}
-        """By chunk, the projection of the updates in that result, once it is computed."""
 
     def advance(self, masked: MaskedVector | None, *, are_unmasked: bool, are_final: bool) -> list[Effect]:
         """Take the steps that have become possible.
@@ -134,16 +121,16 @@ class Lengths:
         if not are_unmasked:
             return []
         effects: list[Effect] = []
-        if self._projector is None:
-            self._projector = self._make_projector(self._secrets, base)
+        if self._measurement is None:
+            projector = make_projector(self.holdings, self._certificate, self._masks, self._secrets, base)
+            self._measurement = Measurement(self.holdings, projector, len(self.survivors))
             if masked is not None:
-                task = partial(self._project_update, self._projector, masked)
-                effects.append(Compute(context.key(Step.PROJECT), task, base.nbytes))
-        effects += self._project_results(self._projector)
+                effects.append(self._measurement.project_update(masked, base.nbytes))
+        effects += self._measurement.project_results()
         if self._adoptable is None and (are_final or self._have_all_verdicts()):
             self._adoptable = self._accepted_chunks()
         if self._adoptable is not None:
-            effects += self._judge(self._adoptable)
+            effects += self._judge(self._measurement, self._adoptable)
         return effects
 
     def _mismatch(self) -> Mismatch:
@@ -164,39 +151,8 @@ class Lengths:
 
     # Projecting
 
-    def _make_projector(self, secrets: Secrets, base: Vector) -> Projector:
-        """Derive the key of the random numbers from the survivors' seeds, and encode the base in words."""
-        masks = self._masks
-        suite = masks.suite
-        members = self.enrolled.members
-        revealed = unmasking_statements(self.context.statements, self._certificate)
-        seeds = [secrets.recovery.seed_of(who, *revealed) or b"" for who in self.survivors]
-        common_seed = suite.hash(canonical([list(self.survivors), *seeds]))
-        key = suite.hkdf(common_seed, self.enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
-        layout = Layout(self.context.terms.parameters, len(self.holdings.chunks), masks.bits)
-        base_words = MaskedVector(suite, masks.ring(len(members)), layout, base, WEIGHT_ONE, secrets.shared(members))
-        return Projector(suite, layout, key, base_words)
-
-    def _project_results(self, projector: Projector) -> list[Effect]:
-        """Start to project each result that is new, or that has replaced an earlier one."""
-        effects: list[Effect] = []
-        digests = self.holdings.result_digests()
-        for chunk, payload in self.holdings.unchecked.items():
-            if self._result_digests.get(chunk) != digests[chunk]:
-                self._result_digests[chunk] = digests[chunk]
-                self._result_projections.pop(chunk, None)
-                task = partial(self._project_result, projector, chunk, np.asarray(payload, np.uint8), digests[chunk])
-                effects.append(Compute(self.context.key(Step.PROJECT, chunk), task, payload.nbytes))
-        return effects
-
-    def _project_update(self, projector: Projector, masked: MaskedVector) -> tuple[list[Words], bytes]:
-        return projector.of_update(masked, self.holdings.chunks), b""
-
-    def _project_result(self, projector: Projector, chunk: int, result: Bytes, digest: bytes) -> tuple[Words, bytes]:
-        return projector.of_sum(chunk, result, len(self.survivors)), digest
-
     def projected(self, chunk: int | None, projections: Words | list[Words], digest: bytes) -> list[Effect]:
-        """Receive what `_project_update` or `_project_result` has returned.
+        """Take the answer to a computation that `Measurement` has started.
 
         Args:
             chunk: the result's chunk; None for this peer's update.
@@ -205,8 +161,8 @@ class Lengths:
         """
         if isinstance(projections, list):
             return self._sign_projections(projections)
-        if chunk is not None and self._result_digests.get(chunk) == digest:  # Else another result has replaced it.
-            self._result_projections[chunk] = projections
+        if chunk is not None and self._measurement is not None:
+            self._measurement.take(chunk, projections, digest)
         return []
 
     def _sign_projections(self, projections: list[Words]) -> list[Effect]:
@@ -227,7 +183,7 @@ class Lengths:
 
     # Deciding
 
-    def _judge(self, adoptable: Sequence[int]) -> list[Effect]:
+    def _judge(self, measurement: Measurement, adoptable: Sequence[int]) -> list[Effect]:
         """Apply the rules "too long", "sum" and "silence" to these chunks, or return to wait for more projections."""
         if not adoptable:
             return self._fail()
@@ -240,12 +196,12 @@ class Lengths:
             projection = add_up([by_chunk[chunk] for chunk in adoptable])
             if not self._is_too_long(projection):  # Otherwise the member counts as silent.
                 usable[who] = projection
-        if not all(chunk in self._result_projections for chunk in adoptable):
+        of_sum = measurement.of_sum(adoptable)
+        if of_sum is None:
             return []
         silent = [who for who in self.survivors if who not in usable]
         if self._waits_for(silent):
             return []
-        of_sum = add_up([self._result_projections[chunk] for chunk in adoptable])
         unexplained = of_sum - add_up(list(usable.values()))
         # Hidden poisoning: a member signs a short projection, or none, and uploads a long update.
         if length(unexplained) <= len(silent) * self._longest:

@@ -1,4 +1,4 @@
-"""The computations of `lengths.py`: random projections of a member's update, and of the sum of all updates.
+"""The computations of `measurement.py`: random projections of a member's update, and of the sum of all updates.
 
 Members upload whole models, cut into chunks. An update is a model less the *base*, the model from which all began. So
 the base is subtracted once from a member's model, and once for each member from their sum.

@@ -7,9 +7,9 @@ checksums, in a first *run*, and in a second one for results that were made agai
 But checksums are missing if a survivor dies, and a lying signer could wait for that. So `check.py` hands each result
 that remains in doubt to this file:
 
-1. A few survivors, the *recounters*, fetch the chunk's uploads and add them up again (`comparisons.py`).
-2. Each signs which results it has found right (`_sign_findings`).
-3. Every member counts these signatures (`_decide`). A result counts once more members than may collude vouch for it,
+1. A few survivors, the *recounters*, fetch the chunk's uploads and add them up again. Each signs which results it
+   has found right (`recounter.py`).
+2. Every member counts these signatures (`_decide`). A result counts once more members than may collude vouch for it,
    its signer among them. Otherwise it is *given up*, and another member may sum the chunk again.
 
 From `averaging.protection = 3` on, a member that finds a result false signs that (`FalseSum`), and so is a *witness*.
@@ -19,23 +19,23 @@ Nothing here does I/O. The session calls `advance` again and again, and carries 
 Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import NamedTuple
 
 from p2pfl.core.machine import Effect
-from p2pfl.core.statements import DIGEST_BYTES, FalseSum, Result, Statement
+from p2pfl.core.statements import Result, Statement
 from p2pfl.crypto.masking.masks import Mask
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, has_digest_of
+from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.checks.comparisons import Comparisons, State, witnesses_against
+from p2pfl.gossip.round.checks.comparisons import witnesses_against
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
+from p2pfl.gossip.round.checks.recounter import Recounter, confirmations_needed
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.statement_store import content_as
 
 COMPARE_STAGES = 4
 """The stages after which a recounter signs what it has found so far."""
@@ -67,7 +67,7 @@ class Recount:
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
         self._rulings = rulings
-        self._comparisons = Comparisons(context, holdings, certificate, rulings)
+        self._recounter = Recounter(context, holdings, certificate, rulings)
 
     def advance(self, masks: tuple[Mask, ...] | None, own_chunk: Callable[[int], list[Effect]]) -> list[Effect]:
         """Compare the results that are this peer's part, and decide on all as far as possible.
@@ -84,7 +84,7 @@ class Recount:
             self._set_deadlines(run)
             effects += self._show_checksums()
             if masks is not None:
-                effects += self._do_own_part(chunks, run, masks, own_chunk)
+                effects += self._recounter.advance(chunks, run, masks, own_chunk)
             for chunk in chunks:
                 effects += self._decide(chunk, run)
         self.holdings.recounting &= self._rulings.doubts.keys()  # Decided chunks need no more uploads.
@@ -111,63 +111,9 @@ class Recount:
             return []
         return context.show((*CHALLENGES, *CHECKSUMS), self.enrolled.id, self.survivors)
 
-    # Comparing
-
-    def _do_own_part(
-        self, chunks: list[int], run: int, masks: tuple[Mask, ...], own_chunk: Callable[[int], list[Effect]]
-    ) -> list[Effect]:
-        """Compare the results that are assigned to this peer or that somebody found false, and sign the findings."""
-        effects: list[Effect] = []
-        assigned = [chunk for chunk in chunks if self.context.terms.me in self._recounters(chunk, run)]
-        for chunk in chunks:
-            if chunk in assigned or self._witnesses(chunk):
-                effects += self._comparisons.advance(chunk, run, masks, own_chunk)
-                effects += self._testify(chunk, run)
-        own_results = self._own_results(chunks)
-        for chunk in own_results:
-            self._comparisons.set_right(chunk, run)
-        return effects + self._sign_findings(assigned + own_results, run)
-
-    def _own_results(self, chunks: Iterable[int]) -> list[int]:
-        """Return the chunks whose result this peer has made itself, and so confirms without a comparison.
-
-        Two members, a chunk's aggregator and its deputy, may both have signed the same result. Without this, each would
-        wait for the other to compare it. Members that know this peer as the signer ignore its confirmation.
-        """
-        terms = self.context.terms
-        if not terms.guards.keeps_step:  # only from protection 4 on
-            return []
-        return [chunk for chunk in chunks if self._signed(chunk).signer == terms.me]
-
-    def _recounters(self, chunk: int, run: int) -> tuple[int, ...]:
-        """Return who compares a result: the next survivors after its signer that took part in its check."""
-        signer = self._signed(chunk).signer
-        silent = self._silent(chunk, run)
-        members = self.enrolled.members
-        place = members.index(signer)
-        able = set(self.survivors) - silent - {signer}
-        following = [who for who in (*members[place:], *members[:place]) if who in able]
-        count = 2 * self._needed  # Then enough honest ones remain, even if all colluders are among them.
-        with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
-        has_somebody_failed = not silent <= with_checksums
-        # A survivor without checksums has usually died, and then one recounter less is enough. Protection 4 does not
-        # rely on that: a silent liar could leave the comparison to a single member, which it has slowed down.
-        if has_somebody_failed and not self.context.terms.guards.keeps_step:
-            count -= 1
-        return tuple(following[:count])
-
-    def _silent(self, chunk: int, run: int) -> set[int]:
-        """Return the survivors that took no part in the check of a result; never its signer."""
-        statements = self.context.statements
-        session = self.enrolled.id
-        signer = self._rulings.doubts[chunk].signer
-        result = statements.of(Result, session)[chunk]
-        with_checksums = statements.of(CHECKSUMS[run], session)
-        # A survivor's challenge names the results that it has checked, by their digests.
-        challenges = statements.of(CHALLENGES[run], session)
-        checked_this_result = {who for who, each in challenges.items() if has_digest_of(each.digests, result)}
-        took_part = checked_this_result.intersection(with_checksums)
-        return set(self.survivors) - took_part - {signer}
+    def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
+        """Take the outcome of this peer's comparison of a result with the uploads."""
+        self._recounter.compared(chunk, run, is_right=is_right)
 
     def _signed(self, chunk: int) -> Statement:
         """Return the signed result of a chunk."""
@@ -175,49 +121,6 @@ class Recount:
 
     def _witnesses(self, chunk: int) -> list[Statement]:
         return witnesses_against(self.context, self._signed(chunk))
-
-    def _testify(self, chunk: int, run: int) -> list[Effect]:
-        """Sign that a result is false, if this peer has found so; once in a session."""
-        context = self.context
-        session = self.enrolled.id
-        signed = self._signed(chunk)
-        is_false = self._comparisons.state(chunk, run) is State.FALSE
-        if not is_false or context.terms.me in context.statements.of(FalseSum, session):
-            return []
-        summands = content_as(Result, signed).summands
-        # A result has a digest of the uploads that it sums. Testify only if this peer has added up the same ones: an
-        # uploader that gave different uploads to different members would make an honest sum look false.
-        if not summands or summands != self.holdings.summands(chunk):
-            return []
-        return context.publish(FalseSum(context.terms.round, session, signed.digest()))
-
-    @property
-    def _needed(self) -> int:
-        """How many others have to find that a result is right: with its signer, more than may collude."""
-        return max(1, self.context.terms.colluders)
-
-    def compared(self, chunk: int, run: int, *, is_right: bool) -> None:
-        """Take the outcome of a computation that `Comparisons` has started."""
-        self._comparisons.end(chunk, run, State.RIGHT if is_right else State.FALSE)
-
-    def _sign_findings(self, chunks: list[int], run: int) -> list[Effect]:
-        """Sign which results are right, once all of this peer's part are compared, or the others wait no longer."""
-        context = self.context
-        session = self.enrolled.id
-        kind = RECOUNTS[run]
-        is_done = all(self._comparisons.has_ended(chunk, run) for chunk in chunks)
-        is_late = context.deadlines.is_over(Wait.RECOUNT, run) and not self._comparisons.is_computing
-        has_signed = context.terms.me in context.statements.of(kind, session)
-        if not chunks or has_signed or not (is_done or is_late):
-            return []
-        right = []  # By chunk, the digest of its result if that is right, else zeros.
-        unchecked = 0  # One bit for each chunk, which is set if uploads were missing to compare it.
-        for chunk, digest in enumerate(self.holdings.result_digests()):
-            state = self._comparisons.state(chunk, run)
-            right.append(digest if state is State.RIGHT else bytes(DIGEST_BYTES))
-            if state is State.LACKS_OTHERS:
-                unchecked |= 1 << chunk
-        return context.publish(kind(context.terms.round, session, tuple(right), unchecked))
 
     # Deciding
 
@@ -235,12 +138,12 @@ class Recount:
         if len(witnesses) >= witnesses_needed(self.context.terms):
             self._convict_signer(chunk, witnesses)
             return []
-        if self._comparisons.state(chunk, run) is State.FALSE:
+        if self._recounter.has_found_false(chunk, run):
             if not self._may_others_need_upload(chunk, run):
                 self._rulings.give_up(chunk)
             return []
         answers = self._answers(chunk, run)
-        if len(answers.confirming) >= self._needed:
+        if len(answers.confirming) >= confirmations_needed(self.context):
             return self._adopt(chunk, run, answers.confirming)
         if chunk not in self._rulings.contradicted and self._rulings.passes_late(chunk):
             self._rulings.close(chunk, Verdict.PASSED)
@@ -260,10 +163,10 @@ class Recount:
         if self.context.deadlines.is_over(Wait.RECOUNTED, run):
             return False
         answered = self.context.statements.of(RECOUNTS[run], self.enrolled.id).keys()
-        return bool(self._witnesses(chunk)) or not answered >= set(self._recounters(chunk, run))
+        return bool(self._witnesses(chunk)) or not answered >= set(self._recounter.recounters(chunk, run))
 
     def _answers(self, chunk: int, run: int) -> _Answers:
-        """Return what members have signed of a result in `_sign_findings`."""
+        """Return what the recounters have signed about a result."""
         recounts = self.context.statements.of(RECOUNTS[run], self.enrolled.id)
         digest = self.holdings.result_digests()[chunk]
         # The signer of a result cannot confirm it.
@@ -290,7 +193,7 @@ class Recount:
         Nobody can compare such a result, so a signer that knows this could have signed anything. It is given up without
         waiting for the deadline, because members with release 0.2.0 adopt it and begin the next round at once.
         """
-        have_enough_tried = len(answers.confirming | answers.unable) >= self._needed
+        have_enough_tried = len(answers.confirming | answers.unable) >= confirmations_needed(self.context)
         # `withheld` has the chunks whose check lacks a part that the signer itself may have kept back.
         is_signer_suspect = run > FIRST_RUN or chunk in self._rulings.contradicted | self._rulings.withheld
         is_disputed = is_signer_suspect or bool(self._witnesses(chunk))
@@ -299,7 +202,7 @@ class Recount:
     def _are_two_dead(self, chunk: int, run: int) -> bool:
         """Return whether two other survivors died before their checksums, or are convicted of a lie."""
         context = self.context
-        silent = self._silent(chunk, run) - context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        silent = self._recounter.silent(chunk, run) - context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         # A member that is already in a later round is silent, too, but not dead.
         dead = {who for who in silent if not context.is_here(who) and not context.is_ahead(who)}
         convicted = context.convictions.keys() & self.survivors
