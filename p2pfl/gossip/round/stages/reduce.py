@@ -1,14 +1,11 @@
-"""Reduce: sum the survivors' chunks, send the results to the group, and put the average together from them.
+"""Reduce: put the average together from the sums of its chunks.
 
-Before this stage, each member has cut its vector into chunks and *uploaded* each chunk to the member that sums it, the
-chunk's *aggregator*. The group has also agreed on the *survivors*, the members whose vectors are in the sum. Now:
+The group has agreed on the *survivors*, the members whose vectors are in the sum. Each chunk of these vectors is summed
+by one member, its *aggregator*, or by that member's *deputy*, who signs this *result* and sends it to all (`sums.py`).
+Here each member decodes the results into the average. If sums are checked, a result first waits for a verdict.
 
-1. `sum`: each aggregator sums its chunk. If it is gone or late, the next member does, its *deputy*.
-2. `release`: it signs the hash of this *result*, and sends the result to all.
-3. `decode`: each member decodes the results into the average. If sums are checked, a result first waits for a verdict.
-
-The stage does no heavy work itself. It returns a `Compute` effect, and the session passes the answer to `release` or
-`decoded`. All stages keep their data in one `Holdings`, in which a result moves through these collections:
+`decode` returns `Compute` effects, and the session passes their answers to `decoded`. All stages keep their data in one
+`Holdings`, in which a result moves through these collections:
 
     arrived -> unchecked -> (`checks/check.py` gives a verdict) -> arrived -> decoding -> results
 
@@ -18,27 +15,23 @@ What that loses of this peer's change is its *residual*.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Bytes, Compute, Effect, Payload, Vector
-from p2pfl.core.statements import Commitments, Headers, Result
-from p2pfl.core.wire import Part
-from p2pfl.crypto.masking.layout import Layout
+from p2pfl.core.statements import Result
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import Totals
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.chunks import Format, Hashed, bounds, digest
+from p2pfl.gossip.round.chunks import Format, bounds
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.missing_results import is_hopeless
-from p2pfl.gossip.round.plain_sum import combined
-from p2pfl.gossip.round.secure_sum import sum_chunk
+from p2pfl.gossip.round.stages.sums import Sums
 from p2pfl.gossip.round.steps import Step
 
 
@@ -50,6 +43,7 @@ class Reduce:
         self.holdings = holdings
         self.certificate = certificate
         self.enrolled = certificate.enrolled
+        self.sums = Sums(context, holdings, certificate)
         self._average: Vector | None = None
         self._decoded: dict[int, tuple[Totals, float]] = {}
         """By chunk: the totals in the result's header, and the result's squared distance to this peer's vector."""
@@ -64,117 +58,14 @@ class Reduce:
     # Sums
 
     def sum(self, masks: tuple[Mask, ...] | None, add_upload: Callable[[int], list[Effect]]) -> list[Effect]:
-        """Sum the chunk that this peer aggregates, and the chunk that it is the deputy for if its aggregator fails.
-
-        Args:
-            masks: the masks to take off the sums; None until they are known, and if vectors are not masked.
-            add_upload: adds this peer's own upload of a chunk to the holdings. A deputy needs that before it sums.
-        """
-        chunks = self.enrolled.own_chunks
-        effects = self._show_commitments()
-        if chunks:
-            effects += self._sum(chunks[0], masks)
-        if len(chunks) == 2:  # The second is the chunk of the member before this one, whose deputy this peer is.
-            effects += self._sum_as_deputy(chunks[1], masks, add_upload)
-        return effects
-
-    def _sum_as_deputy(
-        self, chunk: int, masks: tuple[Mask, ...] | None, add_upload: Callable[[int], list[Effect]]
-    ) -> list[Effect]:
-        """Sum another member's chunk, once that member is gone or its result is overdue."""
-        holdings = self.holdings
-        context = self.context
-        aggregator, _ = self.enrolled.holders(chunk)
-        is_unlinked = aggregator not in context.linked
-        is_gone = context.deadlines.lasts(Wait.ORPHANED, is_unlinked, context.deadlines.stage)  # for a whole step
-        # An aggregator may also sign its result and then send it to nobody.
-        is_orphaned = not holdings.has_result(chunk) and (is_gone or context.deadlines.is_over(Wait.DEPUTY))
-        if is_orphaned and not holdings.is_deputy:
-            holdings.is_deputy = True
-            context.deadlines.restart(Wait.REPEAT)  # Ask for the uploads at once.
-        if not holdings.is_deputy:
-            return []
-        effects: list[Effect] = []
-        if (chunk, context.terms.me) not in holdings.uploads and not holdings.is_summed(chunk):
-            effects += add_upload(chunk)
-        return effects + self._sum(chunk, masks)
-
-    def _show_commitments(self) -> list[Effect]:
-        """Send the survivors' signed hashes of their uploads to members whose result names other uploads.
-
-        A survivor may have signed two versions of its upload. With both signatures, those members can prove it.
-        """
-        context = self.context
-        deadlines = self.context.deadlines
-        differing = sorted(self.holdings.differing)
-        self.holdings.differing = set()
-        receivers = [
-            who for who in differing if context.traffic.may_answer((who, "summands"), deadlines.now, deadlines.stage)
-        ]
-        return context.show((Commitments, Headers), self.enrolled.id, receivers)
-
-    def _sum(self, chunk: int, masks: tuple[Mask, ...] | None) -> list[Effect]:
-        """Sum a chunk, unless this peer has done so, or still lacks an upload or the masks."""
-        context = self.context
-        holdings = self.holdings
-        enrolled = self.enrolled
-        survivors = self.certificate.survivors
-        # An upload is *whole* if it is here and matches the hash that its sender has signed.
-        if holdings.is_summed(chunk) or not all(holdings.is_whole(chunk, who) for who in survivors):
-            return []
-        mask_terms = None if context.masks is None else context.masks.of(enrolled.base)
-        if mask_terms is not None and masks is None:  # The survivors have not yet revealed the keys of the masks.
-            return []
-        holdings.summing.add(chunk)
-        # A masked sum is written over the first upload. So those that a later check may need are sorted to the end.
-        me = context.terms.me
-        needed_again = (me, enrolled.other_holder(chunk, me) if context.is_checked else None)
-        order = survivors if mask_terms is None else sorted(survivors, key=lambda who: who in needed_again)
-        parts: list[Any] = [holdings.uploads[chunk, who].payload for who in order]
-        holdings.forget_uploads(chunk)
-        members = len(enrolled.members)
-        parameters = context.terms.parameters
-        chunks = len(enrolled.aggregators)
-
-        def summed() -> tuple[Payload, bytes] | None:
-            """Return the result and its hash; None if the uploads do not add up to a valid sum."""
-            if mask_terms is None or masks is None:
-                average = combined(parts, takes_median=context.terms.takes_median)
-                return average, digest(average)
-            layout = Layout(parameters, chunks, mask_terms.bits)
-            if context.are_uploads_shown:  # The center of a star may need all uploads again.
-                parts[0] = parts[0].copy()
-            try:
-                result = sum_chunk(mask_terms, mask_terms.ring(members), layout, chunk, parts, masks)
-            except RemoteError:
-                return None
-            return result, digest(result)
-
-        return [Compute(context.key(Step.REDUCE, chunk), summed, sum(part.nbytes for part in parts))]
+        """See `Sums.sum`."""
+        return self.sums.sum(masks, add_upload)
 
     def release(self, chunk: int, result: Payload, commitment: bytes) -> list[Effect]:
-        """Sign a result that this peer has summed, and send it to the group. `commitment` is its hash."""
-        context = self.context
-        session = self.enrolled.id
-        signed = context.statements.of(Result, session).get(chunk)
-        if signed is not None and signed.digest != commitment:
-            # Aggregator and deputy disagree. This peer's result replaces the other one only if just the signature of
-            # that has arrived, and members can recompute the sum. Otherwise the check finds out who is right.
-            is_only_signed = not self.holdings.has_result(chunk) and chunk not in self.holdings.verdicts
-            if not context.is_recounted or not is_only_signed:
-                return []
-            self.holdings.set_aside(chunk)
-            signed = None
-        self.holdings.arrived[chunk] = Hashed(result, commitment)
-        effects: list[Effect] = []
-        if signed is None:
-            summands = self.holdings.summands(chunk) or b""  # a hash of the uploads that were summed
-            effects += context.publish(Result(context.terms.round, session, chunk, commitment, summands))
-        for who in context.terms.group:
-            effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
-        return effects
+        """See `Sums.release`."""
+        return self.sums.release(chunk, result, commitment)
 
-    # The average
+    # Decoding
 
     def decode(self, own: Contribution) -> list[Effect]:
         """Decode the results that are here, are what was signed, and need no check or have passed it.
@@ -276,6 +167,8 @@ class Reduce:
         if signed is not None:
             holdings.rejected |= {(each, signed.signer) for each in holdings.chunks}
             self.context.statements.forget(Result, session, chunk)
+
+    # What the round has given
 
     @property
     def is_released(self) -> bool:
