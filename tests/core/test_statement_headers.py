@@ -24,5 +24,5 @@ def test_both_ways_agree_on_each_changed_or_added_byte(monkeypatch: pytest.Monke
     ]
     short = list(map(decoded, changed))
     assert message in short
-    monkeypatch.setattr(wire, "_OF_STATEMENT", ())
+    monkeypatch.setattr(wire.decoding, "_STATEMENT_TYPES", ())
     assert short == list(map(decoded, changed))

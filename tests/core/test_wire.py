@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from p2pfl.core.errors import Malformed, RemoteError, TooLarge
 from p2pfl.core.ids import Round
+from p2pfl.core.statements import MAX_ROUND
 from p2pfl.core.wire import (
     LENGTH_BYTES,
     MAX_ADDRESS_BYTES,
@@ -19,7 +20,6 @@ from p2pfl.core.wire import (
     MAX_MESSAGE_BYTES,
     MAX_PAYLOAD_BYTES,
     MAX_PEER_ID_BYTES,
-    MAX_ROUND,
     MAX_SEQUENCE,
     SIGNATURE_BYTES,
     SPOKEN,

@@ -63,7 +63,7 @@ def _kinds(guards: Guards, *, are_measured: bool) -> tuple[type[Content], ...]:
     """Return the kinds of statements that members sign in a round.
 
     Their order matters: a `Have`, the message in which a peer lists the statements that it holds, has one bit mask for
-    each kind, in this order. The three lists are in `core/statements.py`, and each begins with the one before it:
+    each kind, in this order. The three lists are in `core/statements/`, and each begins with the one before it:
 
         FIRST_KINDS   what a sum needs in any case
         KINDS         also what members need to prove a lie, and to sum again without the liar

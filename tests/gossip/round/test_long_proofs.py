@@ -80,7 +80,7 @@ def pad_shares(liar, sent):
 
 def test_a_false_dealer_cannot_pad_the_proof_against_itself(monkeypatch):
     limit = 17 * 1024  # With the real one, this takes a large group.
-    monkeypatch.setattr(wire, "MAX_MESSAGE_BYTES", limit)
+    monkeypatch.setattr(wire.frames, "MAX_MESSAGE_BYTES", limit)
     monkeypatch.setattr(links, "header_length", partial(wire.header_length, max_length=limit))
     for peer in run(monkeypatch, Way("", pad_shares, WithoutPolynomial)):
         assert outcomes(peer) == ["full"] * 2

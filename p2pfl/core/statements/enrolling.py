@@ -1,0 +1,69 @@
+"""The statements by which the members of a group begin a *session*, which is one sum of their vectors.
+
+Each member announces itself (`Advert`). One of them proposes who takes part (`Enrollment`), and all of these confirm
+it (`Ready`). If that fails, they make another *attempt*. The member that makes a statement is its *signer*, and `kind`
+is the statement's number in the encoding.
+
+A member's *place* is its index in the sorted list of members. Its *base* is the average that it adopted last. Members
+with the same base may send only their changes from it.
+"""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from p2pfl.core.ids import Round
+
+
+@dataclass(frozen=True, slots=True)
+class Advert:
+    """The signer takes part in this round.
+
+    Attributes:
+        attempt: 0 at first, and one more each time that a proposed session does not begin.
+        seconds: how long the signer expects to train.
+        keys: if masks hide the vectors, the signer's public keys for this attempt and its commitments; see
+            `p2pfl.gossip.round.secure_sum`.
+        base: the digest (`p2pfl.gossip.round.chunks.digest`) of the average from which the signer would send its
+            change; empty if it can only send its whole model.
+    """
+
+    kind: ClassVar[int] = 1
+    round: Round
+    attempt: int
+    seconds: float
+    keys: bytes = b""
+    base: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Enrollment:
+    """The signer proposes that these members begin a session.
+
+    Attributes:
+        members: their places, ascending.
+        adverts: the SHA-256 of each member's signed advert, in the same order.
+        base: the base that all these adverts name, if they name the same. Then members send their changes from it.
+            Empty if they send whole models. Members refuse an enrollment that contradicts its adverts.
+    """
+
+    kind: ClassVar[int] = 2
+    round: Round
+    attempt: int
+    members: tuple[int, ...]
+    adverts: tuple[bytes, ...]
+    base: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The signer begins this session. Members upload once all of them have signed this.
+
+    Attributes:
+        deals: the SHA-256 over the `Deal` of each member, in their order, which proves that all have received the same
+            secret shares; zeros if no masks hide the vectors.
+    """
+
+    kind: ClassVar[int] = 3
+    round: Round
+    session: bytes
+    deals: bytes = bytes(32)

@@ -1,0 +1,31 @@
+"""The sections of a *charter*, the TOML file that all members sign before they train together.
+
+    task.py        what is trained, and from which initial model
+    training.py    what each member does in a round
+    averaging.py   who averages with whom, and how
+    privacy.py     noise for differential privacy
+    network.py     encryption and deadlines
+
+Each TOML table is a class, which checks what it can check alone. `p2pfl.core.charter` checks the sections against each
+other. Keys that a later release added default to None, so that older charters keep their hashes.
+"""
+
+from p2pfl.core.terms.averaging import (
+    CHANGE_CLIP,
+    LARGE,
+    MAX_IN_GROUPS,
+    PROTECTION,
+    WEIGHT_CLASSES,
+    AveragingTerms,
+    Topology,
+)
+from p2pfl.core.terms.network import ABSENT, Deadlines, SecurityTerms
+from p2pfl.core.terms.privacy import MAX_EPSILON, ExampleTerms, PrivacyTerms
+from p2pfl.core.terms.task import SEEDS, TABULAR_3, ModelTerms, Names, Sha256, TaskTerms
+from p2pfl.core.terms.training import MAX_WITH_PATIENCE, NOT_FOR_PEERS, TrainingTerms, can_stop
+
+__all__ = [
+    "ABSENT", "CHANGE_CLIP", "LARGE", "MAX_EPSILON", "MAX_IN_GROUPS", "MAX_WITH_PATIENCE", "NOT_FOR_PEERS",
+    "PROTECTION", "SEEDS", "TABULAR_3", "WEIGHT_CLASSES", "AveragingTerms", "Deadlines", "ExampleTerms", "ModelTerms",
+    "Names", "PrivacyTerms", "SecurityTerms", "Sha256", "TaskTerms", "Topology", "TrainingTerms", "can_stop",
+]  # fmt: skip

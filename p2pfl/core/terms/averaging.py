@@ -1,0 +1,196 @@
+"""The section `[averaging]` of a charter, the TOML file that all members sign before they train together.
+
+In each *round*, every member trains on its own data, and then averages its model with a group of others. *Masks* are
+random numbers that hide each member's vector, and cancel in the group's sum. Keys that a later release added default to
+None, so that older charters keep their hashes. A newly drafted charter gets better values for some of them, which are
+constants below.
+"""
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from p2pfl.core.settings import Settings
+
+Topology = Literal["groups", "exponential", "ring", "complete", "random-regular", "torus", "hypercube", "path", "edges"]
+Edge = Annotated[tuple[str, str], Field(strict=False)]
+WEIGHT_CLASSES = 4
+"""The `averaging.weight_classes` of new charters. Rounding a member's weight to one of 4 values reveals 2 bits about
+its number of samples, and changes the weight by at most 12%."""
+PROTECTION: Literal[4] = 4
+"""The `averaging.protection` of new charters: the highest level."""
+LARGE = 16
+"""A new charter with at least so many members gets `averaging.combine_groups`."""
+MAX_IN_GROUPS = 256
+"""How many members a charter with `averaging.combine_groups` may have."""
+CHANGE_CLIP = 0.5
+"""The default of `AveragingTerms.change_clip`. Measured on `digits` with 8 peers and the demo's settings: the largest
+change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
+MAX_PARTS = 64
+"""The most `averaging.parts`. With more, models drift apart between two averages of a value; a guess."""
+MAX_IN_BYTES = 16
+"""The largest `averaging.group_size` with `bits = 8`. A group then has up to 31 members. Their sum must fit into a
+byte, which leaves each member only 9 different values."""
+
+
+class AveragingTerms(Settings):
+    """Who averages with whom, and until when.
+
+    Attributes:
+        topology: `groups` draws new groups for each round. Any other topology is a fixed graph. With masks, centers are
+            drawn on that graph, and each averages with all its neighbors. Without masks all neighbors average with each
+            other. `edges` is the graph given by `edges`.
+        edges: pairs of members' names, for the topology `edges`.
+        regroup: `each-round` draws new groups in each round. `never` draws cohorts that always stay together, and each
+            round's groups are unions of cohorts.
+        group_size: the intended number of members in a group. A group has at most twice as many, less one. With the
+            default, two members may drop out of a round, and rounds are still short.
+        colluders: how many members may cooperate without being able to forge an average or to learn others' updates.
+            The default is a guess.
+        topology_seed: the seed of the topology `random-regular`.
+        masks: whether masks hide each member's update. Without them, neighbors see each other's updates.
+        weights: whether all members have the same weight in an average, or the weight samples / samples_max.
+        samples_max: the largest number of samples of any member. Required with `weights = samples`, and only then.
+        weight_classes: with `weights = samples`, how many weights there are. Members round theirs to the nearest, so
+            that totals show a member's class at most. None for exact weights, from which everybody learns each member's
+            number of samples after some rounds.
+        alpha_min: the smallest weight of a member. If all but one weight were tiny, a sum would nearly equal one
+            member's vector. The default is a guess.
+        clip: with masks, the largest absolute value of a parameter or buffer that is represented. The resolution of a
+            sum is clip / 2^31 times the number of members.
+        bits: with masks, the size of a word in a sum: 32, to average whole models; or 16 or 8, to average the changes
+            since the last average, which takes a half or a quarter of the traffic. Members with different last averages
+            always use 32.
+        change_clip: with `bits = 16`, the largest absolute change of a parameter that is represented. The rest of a
+            larger change goes into later sums. The default is `CHANGE_CLIP`.
+        random_parts: into how many random parts the model is divided. Each round averages one of them (rand-k), which
+            divides the traffic by that number. None to average the whole model in each round.
+        parts: the same with a fixed cycle of parts.
+        audit: whether random inner products check each sum before anybody adopts it; without masks, only in groups and
+            with `protection = 4`.
+        protection: which protections against dishonest members are in force. 2: members that lie are found by proof and
+            excluded, and the last average is checked like all others. 3: also those that sign false sums. 4: sums
+            of stars and sums without masks are checked, too, and members with different last averages end with their
+            median. None for the protections of the first release.
+        defense: `group-median` lets each group announce its average to all members, and all take the median of each
+            value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
+            None: each group takes its own average, and updates can have any length.
+        combine_groups: whether members combine the averages of groups where all need the same average, instead of
+            meeting in one sum. It has no effect below `LARGE` members. None in the first release.
+        tolerance: after training, peers go on averaging until their consensus distance is below this. The default is
+            far below what changes a prediction of the built-in tasks.
+        settle_rounds: the most rounds of averaging after training. The default is a guess.
+    """
+
+    topology: Topology = "groups"
+    edges: Annotated[tuple[Edge, ...], Field(strict=False)] = ()
+    regroup: Literal["each-round", "never"] = "each-round"
+    group_size: Annotated[int, Field(ge=3, le=32)] = 8
+    colluders: Annotated[int, Field(ge=0, le=30)] = 1
+    topology_seed: Annotated[int, Field(ge=0)] = 0
+    masks: Literal["on", "off"] = "on"
+    weights: Literal["equal", "samples"] = "equal"
+    samples_max: Annotated[int, Field(ge=1, le=2**53)] | None = None
+    weight_classes: Annotated[int, Field(ge=2, le=16)] | None = None
+    alpha_min: Annotated[float, Field(ge=1e-3, le=1, allow_inf_nan=False)] = 0.5
+    clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] = 64.0
+    bits: Literal[32, 16, 8] = 32
+    change_clip: Annotated[float, Field(ge=1e-9, le=1e9, allow_inf_nan=False)] | None = None
+    random_parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
+    parts: Annotated[int, Field(ge=2, le=MAX_PARTS)] | None = None
+    audit: Literal["full", "off"] = "full"
+    protection: Literal[2, 3, 4] | None = None
+    defense: Literal["group-median", "norm-check"] | None = None
+    combine_groups: Literal[True] | None = None
+    tolerance: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 1e-6
+    settle_rounds: Annotated[int, Field(ge=0, le=100_000)] = 500
+
+    @model_validator(mode="after")
+    def _check_combinations(self) -> "AveragingTerms":
+        self._check_topology()
+        self._check_weights()
+        self._check_bits()
+        self._check_defense()
+        self._check_parts()
+        if self.combine_groups and not self.can_combine:
+            raise ValueError("combine_groups needs topology = groups and protection = 4; set them, or remove it")
+        return self
+
+    def _check_topology(self) -> None:
+        if self.topology == "edges" and not self.edges:
+            raise ValueError("topology = edges needs edges; add them, or choose another topology")
+        if self.topology != "edges" and self.edges:
+            raise ValueError(f"edges do not apply to topology = {self.topology}; remove them, or set topology to edges")
+        if self.regroup == "never" and self.topology != "groups":
+            raise ValueError(f"regroup = never does not apply to topology = {self.topology}; remove regroup")
+
+    def _check_weights(self) -> None:
+        if self.weights == "samples" and self.samples_max is None:
+            raise ValueError(
+                "weights = samples needs samples_max; set it to the largest number of samples of any member"
+            )
+        if self.weights == "equal" and self.samples_max is not None:
+            raise ValueError("samples_max applies only to weights = samples; remove it, or set weights to samples")
+
+    def _check_bits(self) -> None:
+        if self.bits != 32 and self.masks == "off":
+            raise ValueError(f"bits = {self.bits} needs masks; set masks to on, or bits to 32")
+        if self.bits == 8 and (self.topology != "groups" or self.group_size > MAX_IN_BYTES or self.clip < 1):
+            raise ValueError(
+                f"bits = 8 needs topology = groups, a group_size of at most {MAX_IN_BYTES}, and a clip of at least 1; "
+                "change them, or set bits to 16"
+            )
+        if self.bits != 16 and self.change_clip is not None:
+            raise ValueError("change_clip applies only to bits = 16; remove it, or set bits to 16")
+
+    def _check_defense(self) -> None:
+        if self.defense is None:
+            return
+        if self.topology != "groups":
+            raise ValueError(
+                f"defense = {self.defense} needs groups, not topology = {self.topology}; remove one of them"
+            )
+        if self.bits != 32:
+            raise ValueError(f"defense = {self.defense} needs whole models, not changes; set bits to 32")
+        if self.defense == "norm-check":
+            self._check_norm_check()
+
+    def _check_norm_check(self) -> None:
+        protection = self.protection or PROTECTION  # Any level will do. Without one, the error advises the highest.
+        needed = {"masks": "on", "audit": "full", "protection": protection, "weights": "equal"}
+        for key, value in needed.items():
+            if getattr(self, key) != value:
+                raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")
+        if self.colluders > 1:
+            raise ValueError(
+                "defense = norm-check needs colluders = 1, because it finds one attacker; set it, or remove defense"
+            )
+
+    def _check_parts(self) -> None:
+        if self.random_parts and self.parts:
+            raise ValueError("random_parts replaces parts; remove parts")
+        if (key := self.parts_key) and (self.topology != "groups" or self.defense is not None):
+            raise ValueError(f"{key} needs topology = groups, and no defense; change them, or remove {key}")
+
+    @property
+    def can_combine(self) -> bool:
+        """Whether the other settings allow `combine_groups`."""
+        return self.topology == "groups" and self.protection == PROTECTION
+
+    @property
+    def parts_key(self) -> str | None:
+        """The key that divides the model into parts; None if each round averages the whole model."""
+        if self.random_parts:
+            return "random_parts"
+        return "parts" if self.parts else None
+
+    @property
+    def max_change(self) -> float | None:
+        """The largest absolute change of a parameter that is represented; None if whole models are averaged.
+
+        With `bits = 8`, the range of a sum adapts to the changes. This value then only scales buffers, such as those of
+        batch norm; see `p2pfl.learning.trainers.range_conversion`.
+        """
+        if self.bits == 32:
+            return None
+        return CHANGE_CLIP if self.change_clip is None else self.change_clip

@@ -1,0 +1,52 @@
+"""The sections `[security]` and `[deadlines]` of a charter: how peers encrypt, and how long they wait for each other.
+
+A *charter* is the TOML file that all members sign before they train together.
+"""
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from p2pfl.core.settings import Settings
+
+ABSENT = 86_400.0
+"""The `deadlines.absent` of new charters, in seconds: a day, in which most machines are repaired. A guess."""
+
+
+class SecurityTerms(Settings):
+    """How the peers' traffic is protected.
+
+    Attributes:
+        suite: the cipher suite of every channel and every mask; `p2pfl suites` lists them.
+        channel: `suite` encrypts connections under the suite, and checks the charter's hash when they open. `noise`
+            uses libp2p's standard Noise, so that other implementations of libp2p can connect; then only messages carry
+            the charter's hash.
+    """
+
+    suite: Literal["aes", "sm4", "gm"] = "aes"
+    channel: Literal["suite", "noise"] = "suite"
+
+
+class Deadlines(Settings):
+    """How long a peer waits, in seconds. The defaults are guesses for organizations that start their peers by hand.
+
+    Attributes:
+        start: how long a peer waits for its neighbors before round 0.
+        round: how long a peer waits for its neighbors' updates of a round, after it has sent its own.
+        heartbeat: the time between messages on a link that is otherwise quiet.
+        silence: the time without any message after which a link counts as dead.
+        absent: how long a peer waits in a round in which too few members are there for a sum, before it ends. None for
+            no limit.
+    """
+
+    start: Annotated[float, Field(gt=0, le=86_400)] = 300.0
+    round: Annotated[float, Field(gt=0, le=86_400)] = 60.0
+    heartbeat: Annotated[float, Field(gt=0, le=3_600)] = 5.0
+    silence: Annotated[float, Field(gt=0, le=86_400)] = 20.0
+    absent: Annotated[float, Field(gt=0, le=10_000_000)] | None = None
+
+    @model_validator(mode="after")
+    def _check_heartbeat(self) -> "Deadlines":
+        if self.silence < 2 * self.heartbeat:
+            raise ValueError("silence must be at least twice heartbeat, or healthy peers would count as dead")
+        return self

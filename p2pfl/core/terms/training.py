@@ -1,0 +1,96 @@
+"""The section `[training]` of a charter, the TOML file that all members sign before they train together.
+
+In each *round*, every member makes *local steps* on its own data, and then averages its model with others. Its *update*
+is the change that these steps make.
+"""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, field_validator, model_validator
+
+from p2pfl.core.settings import Settings
+from p2pfl.core.terms.task import Names
+
+Algorithm = Literal[
+    "d-psgd", "local-sgd", "fedprox", "qg-dsgdm", "diloco", "gradient-tracking", "k-gt", "partial-sharing",
+]  # fmt: skip
+NOT_FOR_PEERS: Mapping[str, str] = MappingProxyType({
+    "push-sum": "push-sum is for links that work in one direction, but a charter's work in both; use local-sgd",
+    "choco-sgd": "choco-sgd needs a copy of each neighbor's state, which peers do not keep; use local-sgd",
+    "d2": "d2 needs the same mixing matrix in every round, and an absent peer changes it; use k-gt with one local step",
+    "ad-psgd": "ad-psgd has no rounds, and runs only in the simulator; use local-sgd",
+})  # fmt: skip
+"""The algorithms that only the simulator has, with the reason."""
+MAX_WITH_PATIENCE = 10_000
+"""The most rounds of a charter with `training.patience`. Each vector that is sent then has room for the losses of all
+rounds, which take 80 kB at this limit."""
+
+
+class TrainingTerms(Settings):
+    """What each peer does in a round. The defaults are the settings with which the task `digits` was measured.
+
+    Attributes:
+        algorithm: `d-psgd` makes local steps with the task's optimizer, then averages. The others are in
+            `p2pfl.learning.algorithms`.
+        options: the algorithm's options, by name.
+        rounds: how many rounds have local steps.
+        local_steps: the steps of a peer in a round.
+        batch_size: the examples in a step.
+        window: seconds after which a peer begins no more local steps in a round, so that a slow peer contributes the
+            steps that it has made; 0 for no limit.
+        clip_norm: the largest L2 norm of a peer's update in a round. Larger updates are scaled down. 0 for no limit.
+        learning_rate: the learning rate of plain SGD, which then replaces the task's own optimizer. None to keep that.
+        patience: the number of rounds without a lower held-out loss after which all members make no more local steps,
+            and return to the best average; see `p2pfl.learning.trainers.stopping_trainer`. None to train in all rounds.
+    """
+
+    algorithm: Algorithm = "d-psgd"
+    options: dict[str, bool | int | float | str | Names] | None = None
+    rounds: Annotated[int, Field(ge=0, le=10_000_000)] = 60
+    local_steps: Annotated[int, Field(ge=1)] = 2
+    batch_size: Annotated[int, Field(ge=1)] = 32
+    window: Annotated[float, Field(ge=0, le=10_000_000, allow_inf_nan=False)] = 0.0
+    clip_norm: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    learning_rate: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
+    patience: Annotated[int, Field(ge=1)] | None = None
+
+    @field_validator("algorithm", mode="before")
+    @classmethod
+    def _check_algorithm(cls, name: object) -> object:
+        if name in NOT_FOR_PEERS:
+            raise ValueError(NOT_FOR_PEERS[str(name)])
+        return name
+
+    @field_validator("options")
+    @classmethod
+    def _drop_empty_options(cls, options: dict[str, Any] | None) -> dict[str, Any] | None:
+        return options or None
+
+    @model_validator(mode="after")
+    def _check_patience(self) -> "TrainingTerms":
+        if self.patience is None:
+            return self
+        if self.algorithm != "d-psgd":
+            raise ValueError(f"patience does not work with algorithm = {self.algorithm}; remove it, or set d-psgd")
+        if self.rounds > MAX_WITH_PATIENCE:
+            raise ValueError(
+                f"with patience, rounds may be up to {MAX_WITH_PATIENCE}, because each has its losses in every vector"
+            )
+        return self
+
+
+def can_stop(values: Mapping[str, Any]) -> bool:
+    """Return whether a charter with these settings can have `training.patience`."""
+    training = values.get("training", {})
+    averaging = values.get("averaging", {})
+    if training.get("algorithm", "d-psgd") != "d-psgd":
+        return False
+    rounds = training.get("rounds", 0)  # not validated yet, so it may be anything
+    if isinstance(rounds, int) and rounds > MAX_WITH_PATIENCE:
+        return False
+    averages_whole_models_in_groups = (
+        averaging.get("topology", "groups") == "groups" and averaging.get("bits", 32) == 32
+    )
+    return averages_whole_models_in_groups and not averaging.get("defense") and not values.get("privacy")

@@ -1,0 +1,127 @@
+"""The messages by which peers keep a link, find each other, average with their neighbors, and run other jobs.
+
+`Message` lists these and the messages of a group's sum, which are in `sum_messages.py`. In each message, `kind` is its
+number in the encoding, and `charter` the hash of the terms that all members have signed. A message with a `length` is
+followed by a *payload* of so many bytes.
+"""
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from p2pfl.core.ids import Round
+from p2pfl.core.wire.sum_messages import Chunk, Have, Proof, StatementMessage, Want, Withheld
+from p2pfl.core.wire.versions import SPOKEN, Versions
+
+MAX_WEIGHT = 2**16
+"""The weight of a whole member: `WEIGHT_ONE` of `p2pfl.crypto.masking.sum_header`."""
+MAX_ADDRESSES, MAX_ADDRESS_BYTES = 8, 300
+"""The addresses of one member. A host name has at most 253 characters."""
+MAX_SEQUENCE = 2**48
+MAX_PEER_ID_BYTES = 64
+SIGNATURE_BYTES = 64
+MAX_TOPIC, MAX_BODY_BYTES = 255, 128
+"""Limits of a `JobMessage`. With them its header is short enough to precede a payload."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """The first message on a link: the sender's charter and protocol versions.
+
+    The header begins with the lowest version. If the sender speaks more versions, one more field has the highest.
+    """
+
+    kind: ClassVar[int] = 0
+    charter: bytes
+    round: Round
+    versions: Versions = SPOKEN
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """The sender is alive, and in this round."""
+
+    kind: ClassVar[int] = 1
+    charter: bytes
+    round: Round
+
+
+@dataclass(frozen=True, slots=True)
+class Bye:
+    """The sender leaves after this round, and has sent all its updates up to it.
+
+    Groups end with further rounds without training, which give all members the same final average. A sender that lacks
+    this average names at most the last training round, so that nobody takes it to have the final model.
+    """
+
+    kind: ClassVar[int] = 3
+    charter: bytes
+    round: Round
+
+
+@dataclass(frozen=True, slots=True)
+class Whereabouts:
+    """Where a member can be reached: the sender itself, or another member. `round` has no meaning.
+
+    Attributes:
+        member: the member's peer id.
+        sequence: the record with the highest number is the current one.
+        addresses: multiaddresses.
+        signature: 64 bytes, by the member; see `p2pfl.node.network.discovery`.
+    """
+
+    kind: ClassVar[int] = 9
+    charter: bytes
+    round: Round
+    member: str
+    sequence: int
+    addresses: tuple[str, ...]
+    signature: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """A peer's vector of one round; the payload is `length` bytes of little-endian float32.
+
+    Attributes:
+        length: the payload's bytes.
+        spread: 0 in training rounds. After training, peers go on averaging until their vectors are close. Then this is
+            the largest squared distance between two neighbors' vectors that the sender knows of.
+        complete: after training, whether `spread` covers every link that the sender could have heard of; see
+            `p2pfl.gossip.overlay.settle`.
+        weight: the sender's weight, in units of 1 / MAX_WEIGHT.
+    """
+
+    kind: ClassVar[int] = 2
+    charter: bytes
+    round: Round
+    length: int
+    spread: float
+    complete: bool
+    weight: int = MAX_WEIGHT
+
+
+@dataclass(frozen=True, slots=True)
+class JobMessage:
+    """A message of a job that is no training, such as a study. The job's protocol defines what the fields mean.
+
+    It goes only to members that have signed the job's charter. Older releases cannot read such a charter, so they never
+    get this message, and it needs no new protocol version.
+
+    Attributes:
+        round: the number of a step.
+        topic: what the message is about; 0 to `MAX_TOPIC`.
+        body: at most `MAX_BODY_BYTES`.
+        length: the payload's bytes; 0 if there is none. The job bounds it before memory is allocated.
+    """
+
+    kind: ClassVar[int] = 11
+    charter: bytes
+    round: Round
+    topic: int
+    body: bytes = b""
+    length: int = 0
+
+
+Message = (
+    Hello | Ping | Update | Bye | StatementMessage | Have | Want | Chunk | Proof | Whereabouts | Withheld | JobMessage
+)
