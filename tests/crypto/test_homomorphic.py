@@ -6,7 +6,8 @@ import pytest
 import scipy.sparse
 
 from p2pfl.core.errors import Malformed
-from p2pfl.crypto.homomorphic import paillier, ring_lwe
+from p2pfl.crypto.homomorphic import paillier, polynomials
+from p2pfl.crypto.homomorphic.noise import FLOOD_TERMS, FLOOD_UNITS, Noise
 from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
 from p2pfl.crypto.suite import suite
 
@@ -51,7 +52,7 @@ def test_the_product_agrees_with_pythons_integers_and_has_the_stated_noise():
     matrix, vector = rng.integers(-100, 100, (8, N)), rng.uniform(-999, 999, N)
     partner, hint, holder = sides(matrix)
     secret, query = holder.encrypt(vector)
-    a = ring_lwe.public_polynomials(suite("aes"), SALT, N)
+    a = polynomials.public_polynomials(suite("aes"), SALT, N)
     b0, pad = number(query[:KEY_WORDS].reshape(3, N)), times(a[:, 1], secret)
     assert 3.1 < centered(b0 - times(a[:, 0], secret)).astype(float).std() < 3.4
     assert np.abs(np.bincount(secret + 1) / N - 1 / 3).max() < 0.03
@@ -67,17 +68,17 @@ def test_the_product_agrees_with_pythons_integers_and_has_the_stated_noise():
 
 
 def test_the_floods_are_centered_and_hide_the_stated_noise_to_40_bits():
-    random = ring_lwe.Noise(suite("aes"), np.random.default_rng(3).bytes)
+    random = Noise(suite("aes"), np.random.default_rng(3).bytes)
     floods = random.flooded(np.zeros((3, 100_000), np.int64)).view(np.int32)
     assert abs(floods.mean()) < 0.1
-    assert floods.std() == pytest.approx(ring_lwe.FLOOD_UNITS * np.sqrt(ring_lwe.FLOOD_TERMS / 12), rel=0.01)
+    assert floods.std() == pytest.approx(FLOOD_UNITS * np.sqrt(FLOOD_TERMS / 12), rel=0.01)
 
     # The same distribution on a coarser grid: the Hellinger distance of a shift by one point.
     points = 1000
-    chances = functools.reduce(np.convolve, [np.full(points, 1 / points)] * ring_lwe.FLOOD_TERMS)
+    chances = functools.reduce(np.convolve, [np.full(points, 1 / points)] * FLOOD_TERMS)
     per_width = points * np.linalg.norm(np.diff(np.sqrt(np.pad(chances, 1))))
     for deviation, results in ((2**8, 2**40), (2**18, 2**17)):
-        assert per_width * deviation * np.sqrt(results) / (ring_lwe.FLOOD_UNITS * 2.0**64) < 2**-40
+        assert per_width * deviation * np.sqrt(results) / (FLOOD_UNITS * 2.0**64) < 2**-40
 
 
 def test_each_query_answer_and_decryption_draws_anew():
@@ -108,7 +109,7 @@ def test_unsafe_uses_are_refused():
     with pytest.raises(ValueError, match="no number"):
         holder.encrypt(np.full(5, np.nan))
     with pytest.raises(ArithmeticError, match="not exact"):
-        ring_lwe.inverse_transform(ring_lwe.transform(np.full(N, 0.3)))
+        polynomials.inverse_transform(polynomials.transform(np.full(N, 0.3)))
 
 
 def test_paillier_gives_the_exact_product_and_checks_what_it_gets():

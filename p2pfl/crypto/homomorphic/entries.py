@@ -21,18 +21,9 @@ the owner about the place and the reader about s, so **only the upper bytes of t
 import numpy as np
 
 from p2pfl.crypto.draws import Array, Entropy
-from p2pfl.crypto.homomorphic.ring_lwe import (
-    KEY_WORDS,
-    WORD,
-    N,
-    Noise,
-    VectorHolder,
-    carried,
-    dots,
-    inverse_transform,
-    public_polynomials,
-    transform,
-)
+from p2pfl.crypto.homomorphic.noise import Noise
+from p2pfl.crypto.homomorphic.polynomials import WORD, carried, dots, inverse_transform, public_polynomials, transform
+from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, N, VectorHolder
 from p2pfl.crypto.suite import Suite
 
 ERROR_BITS = 8

@@ -12,11 +12,10 @@ Below, a and a0 are public polynomials, each read as the matrix that multiplies 
 4. The vector's holder subtracts top(H s + flood). The terms with a and a0 cancel, which leaves M v and a small error.
 
 The ring is Z[X] / (X^4096 + 1) modulo 2^96. A coefficient is three *limbs* of 32 bits, the lowest first, on the first
-axis. Every array of 32-bit words is a valid message, so only shapes have to be checked, which the caller does.
-docs/design/encrypted-product.md has the parameters and the argument for security.
+axis (`polynomials.py`). Every array of 32-bit words is a valid message, so only shapes have to be checked, which
+the caller does. docs/design/encrypted-product.md has the parameters and the argument for security.
 """
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -25,91 +24,32 @@ import numpy as np
 import scipy.fft
 import scipy.sparse
 
-from p2pfl.crypto.draws import Array, Entropy, drawn, expanded
+from p2pfl.crypto.draws import Array, Entropy
+from p2pfl.crypto.homomorphic.noise import Noise
+from p2pfl.crypto.homomorphic.polynomials import (
+    WORD,
+    N,
+    carried,
+    dots,
+    inverse_transform,
+    public_polynomials,
+    transform,
+)
 from p2pfl.crypto.suite import Suite
 
-N = 4096
-"""The coefficients of a polynomial. Longer vectors are cut into *blocks* of this length."""
-WORD = 2**32
+__all__ = ["KEY_WORDS", "LONGEST_ROW", "PIECE", "MatrixHolder", "N", "VectorHolder"]
+
 KEY_WORDS = 3 * N
 """The words of b0, with which each query begins."""
 PIECE = 16
 """A hint is computed and sent in pieces of so many outputs."""
 LONGEST_ROW = 2**16
 """The largest Euclidean length of the entries of M for one output. It bounds the noise that the floods must drown."""
-FLOOD_TERMS, FLOOD_UNITS = 4, 16
-"""A flood is the sum of `FLOOD_TERMS` uniform numbers, each below `FLOOD_UNITS` * 2^64."""
 _HINT_BLOCKS = 32
-"""Blocks of N columns that a hint sums at a time. Sums over so many stay exact in the 53 bits of a float64."""
+"""A *block* is N columns of M, or N entries of v: one polynomial. A hint sums so many blocks at a time, because such
+sums stay exact in the 53 bits of a float64."""
 _QUERY_BLOCKS = 4
-"""Blocks of N entries that are encrypted at a time, so that they stay in the cache."""
-_TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
-"""The factors with which an ordinary FFT of half the length multiplies modulo X^N + 1."""
-
-
-class Noise:
-    """The secret distributions. Each call draws new entropy."""
-
-    def __init__(self, suite: Suite, entropy: Entropy) -> None:
-        self.words = partial(drawn, suite, entropy)
-
-    def ternary(self, *shape: int) -> Array:
-        """Return -1, 0 or 1; each chance is within 2^-64 of a third."""
-        return (self.words(shape, "<u8") % 3).astype(np.int8) - 1
-
-    def error(self, *shape: int) -> Array:
-        """Return the number of heads among 42 coins, less 21: the deviation is 3.24."""
-        return np.asarray(np.bitwise_count(self.words(shape, "<u8") & (2**42 - 1)).view(np.int8) - 21)
-
-    def flooded(self, limbs: Array) -> Array:
-        """Return the top limb of int64 [3, ...] after adding a flood, which drowns the noise that depends on secrets.
-
-        A flood is the sum of four uniform numbers. Its density has no edges, so what many results show grows with the
-        root of their number; under one uniform number it would grow with their number.
-        """
-        uniforms = self.words((FLOOD_TERMS, *limbs.shape), "<u4").astype(np.int64)
-        uniforms[:, 2] &= FLOOD_UNITS - 1  # The top limb counts units of 2^64.
-        limbs += uniforms.sum(0)
-        limbs[2] -= FLOOD_TERMS * FLOOD_UNITS // 2  # the flood's mean
-        limbs[1] += WORD // 2  # Half a unit of the top limb, so that cutting off the lower limbs rounds.
-        return np.asarray(carried(limbs)[2])
-
-
-def transform(x: Array) -> Array:
-    """Return the transform [..., N / 2] in which the ring's product is pointwise."""
-    return np.asarray(scipy.fft.fft((x[..., : N // 2] + 1j * x[..., N // 2 :]) * _TWIST, overwrite_x=True))
-
-
-def inverse_transform(z: Array) -> Array:
-    """Return the integers [..., N] whose transform is `z`, which is overwritten."""
-    z = scipy.fft.ifft(z, overwrite_x=True)
-    z *= _TWIST.conj()
-    x = np.concatenate([z.real, z.imag], -1)
-    whole = np.rint(x)
-    x -= whole
-    if max(x.max(), -x.min()) > 0.2:
-        raise ArithmeticError("a product of polynomials is not exact")
-    return np.asarray(whole.astype(np.int64))
-
-
-def carried(limbs: Array) -> Array:
-    """Return int64 limbs of any sign and size as uint32 limbs of the same number modulo 2^96."""
-    limbs[1] += limbs[0] >> 32
-    limbs[2] += limbs[1] >> 32
-    return limbs.astype(np.uint32)
-
-
-def dots(words: Array, ternaries: Array) -> Array:
-    """Return words [k, N] times ternaries [m, N] as int64 [k, m]. Sums stay below 2^44, so float64 is exact."""
-    right = ternaries.T.astype(np.float64)
-    return np.concatenate([words[at : at + PIECE] @ right for at in range(0, len(words), PIECE)]).astype(np.int64)
-
-
-def public_polynomials(suite: Suite, salt: bytes, rows: int) -> Array:
-    """Return int32 [3, 1 + blocks, N]: a0, then one a for every N rows. Both members contribute to `salt`."""
-    seed = suite.hash(b"p2pfl/encrypted-product/1" + salt)
-    blocks = math.ceil(rows / N)
-    return expanded(suite, seed, (3, 1 + blocks, N), "<i4")
+"""Blocks that are encrypted at a time, so that they stay in the cache."""
 
 
 class MatrixHolder:
@@ -119,7 +59,7 @@ class MatrixHolder:
         matrix: M, integers [outputs, rows], as an array or a sparse array.
 
     Raises:
-        ValueError: a row of the matrix is longer than `LONGEST_ROW`.
+        ValueError: the entries for one output are longer than `LONGEST_ROW`.
     """
 
     def __init__(self, suite: Suite, salt: bytes, matrix: Any, entropy: Entropy) -> None:

@@ -1,0 +1,68 @@
+"""Exact arithmetic in the ring of the ring-LWE encryption of `ring_lwe.py` and `entries.py`.
+
+The ring is Z[X] / (X^N + 1) modulo 2^96. A coefficient is three *limbs* of 32 bits, the lowest first, on the first axis
+of an array. Polynomials are multiplied limb by limb, with an FFT in float64:
+
+    carried(inverse_transform(transform(limbs) * transform(small)))
+
+This is exact as long as the second factor has small coefficients. `inverse_transform` checks the rounding error.
+"""
+
+import math
+
+import numpy as np
+import scipy.fft
+import scipy.sparse
+
+from p2pfl.crypto.draws import Array, expanded
+from p2pfl.crypto.suite import Suite
+
+N = 4096
+"""The coefficients of a polynomial. Longer vectors are cut into *blocks* of this length."""
+WORD = 2**32
+_TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
+"""The factors with which an ordinary FFT of half the length multiplies modulo X^N + 1."""
+_DOT_ROWS = 16
+"""`dots` converts so many rows to float64 at a time."""
+
+
+def transform(x: Array) -> Array:
+    """Return the transform [..., N / 2] in which the ring's product is pointwise."""
+    return np.asarray(scipy.fft.fft((x[..., : N // 2] + 1j * x[..., N // 2 :]) * _TWIST, overwrite_x=True))
+
+
+def inverse_transform(z: Array) -> Array:
+    """Return the integers [..., N] whose transform is `z`, which is overwritten."""
+    z = scipy.fft.ifft(z, overwrite_x=True)
+    z *= _TWIST.conj()
+    x = np.concatenate([z.real, z.imag], -1)
+    whole = np.rint(x)
+    x -= whole
+    if max(x.max(), -x.min()) > 0.2:
+        raise ArithmeticError("a product of polynomials is not exact")
+    return np.asarray(whole.astype(np.int64))
+
+
+def carried(limbs: Array) -> Array:
+    """Return int64 limbs of any sign and size as uint32 limbs of the same number modulo 2^96."""
+    limbs[1] += limbs[0] >> 32
+    limbs[2] += limbs[1] >> 32
+    return limbs.astype(np.uint32)
+
+
+def dots(words: Array, ternaries: Array) -> Array:
+    """Return words [k, N] times ternaries [m, N] as int64 [k, m]. Sums stay below 2^44, so float64 is exact."""
+    right = ternaries.T.astype(np.float64)
+    return np.concatenate([words[at : at + _DOT_ROWS] @ right for at in range(0, len(words), _DOT_ROWS)]).astype(
+        np.int64
+    )
+
+
+def public_polynomials(suite: Suite, salt: bytes, rows: int) -> Array:
+    """Return int32 [3, 1 + blocks, N]: random polynomials, a0 and then one a for every N of `rows`.
+
+    Both members contribute to `salt`, and get the same polynomials.
+    """
+    seed = suite.hash(b"p2pfl/encrypted-product/1" + salt)
+    blocks = math.ceil(rows / N)
+    return expanded(suite, seed, (3, 1 + blocks, N), "<i4")
