@@ -32,7 +32,9 @@ import torch
 from calibration import report
 from torch import Tensor, nn
 
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
+from p2pfl.lab.dense.engine import Engine
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.task import Task

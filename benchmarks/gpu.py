@@ -24,7 +24,9 @@ from calibration import report
 from dense import BATCH, RATE, STEPS, ring, shares
 from torch import Tensor, nn
 
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
+from p2pfl.lab.dense.engine import Engine
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.devices import accelerators, usable

@@ -19,7 +19,9 @@ from moshpit import DEVIATIONS, PUBLISHED, PUBLISHED_RUNS, rounds_needed
 from torch import Tensor, nn
 
 from p2pfl.gossip.theory.consensus import spectral_gap
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
+from p2pfl.lab.dense.engine import Engine
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange.compressed import Compressed

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from p2pfl.lab.attacks import Attack as Attack
     from p2pfl.lab.attacks import Scene as Scene
     from p2pfl.lab.dense.engine import Engine as Engine
-    from p2pfl.lab.dense.engine import Experiment as Experiment
-    from p2pfl.lab.dense.engine import Mixing as Mixing
+    from p2pfl.lab.dense.experiment import Experiment as Experiment
+    from p2pfl.lab.dense.mixing import Mixing as Mixing
     from p2pfl.lab.dense.sampling import Shares as Shares
     from p2pfl.lab.dense.sampling import Uniform as Uniform
     from p2pfl.lab.results.observing import RoundState as RoundState
@@ -50,10 +50,10 @@ _HOMES = {
     "Attack": "p2pfl.lab.attacks",
     "Compressor": "p2pfl.lab.theory.compress",
     "Engine": "p2pfl.lab.dense.engine",
-    "Experiment": "p2pfl.lab.dense.engine",
+    "Experiment": "p2pfl.lab.dense.experiment",
     "LocalSgd": "p2pfl.learning.algorithms",
     "LocalWork": "p2pfl.learning.algorithms.engine",
-    "Mixing": "p2pfl.lab.dense.engine",
+    "Mixing": "p2pfl.lab.dense.mixing",
     "Partition": "p2pfl.lab.settings.contracts",
     "Pool": "p2pfl.lab.theory.robust",
     "RateSchedule": "p2pfl.lab.settings.rates",

@@ -21,8 +21,10 @@ from torch import Tensor
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.consensus import consensus_distance
-from p2pfl.lab.dense.engine import Experiment, Mixing, RoundLocal, Schedule
+from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import kernel_for
+from p2pfl.lab.dense.local_training import RoundLocal
+from p2pfl.lab.dense.mixing import Mixing, Schedule
 from p2pfl.lab.dense.sampling import Sampler, derived, sampler_of
 from p2pfl.lab.results.curves import Curve, StoppingRule
 from p2pfl.lab.results.measuring import ModelEvaluator

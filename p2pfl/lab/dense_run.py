@@ -17,8 +17,9 @@ import pandas as pd
 import torch
 from numpy.typing import NDArray
 
-from p2pfl.lab.dense.engine import Engine, Experiment, RoundMetrics
+from p2pfl.lab.dense.engine import Engine, RoundMetrics
 from p2pfl.lab.dense.evaluation import Evaluation
+from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import OwnOptimizer
 from p2pfl.lab.dense.sampling import derived, sampler_of
 from p2pfl.lab.dense.threads import one_thread_each

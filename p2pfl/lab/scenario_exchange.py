@@ -22,7 +22,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.longest_update import SLACK
-from p2pfl.lab.dense.engine import Exchange, Mixing
+from p2pfl.lab.dense.mixing import Exchange, Mixing
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange.attacked import Attacked
 from p2pfl.lab.exchange.compressed import Compressed

@@ -13,7 +13,8 @@ from p2pfl.lab.settings.contracts import Topology
 from p2pfl.lab.settings.matrix_file import MATRIX, read_matrices
 from p2pfl.lab.settings.own_topology import schedule_of
 from p2pfl.lab.settings.plugins import load_own
-from p2pfl.lab.settings.scenario import Averaging, Scenario
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.tables.rounds import Averaging
 from p2pfl.lab.theory.catalog import schedule as make_schedule
 from p2pfl.lab.theory.schedule import Schedule
 from p2pfl.learning.loading.class_files import is_own

@@ -18,8 +18,9 @@ from p2pfl.lab.backends import BACKENDS
 from p2pfl.lab.results.observing import Observe
 from p2pfl.lab.results.runs import Run, is_complete, open_simulated
 from p2pfl.lab.settings.dotted import get, put
+from p2pfl.lab.settings.former_names import current_key
 from p2pfl.lab.settings.named_files import located
-from p2pfl.lab.settings.scenario import Scenario, current_key
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import parse_value
 from p2pfl.report.progress_bar import Watch, watching
 

@@ -8,8 +8,10 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense import mix
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing, run
+from p2pfl.lab.dense.engine import Engine, run
+from p2pfl.lab.dense.experiment import Experiment
 from p2pfl.lab.dense.kernels import TIERS, OwnOptimizer, base
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform, Whole, derived
 from p2pfl.lab.dense.threads import share
 from p2pfl.lab.dense.variants import Each, SideBySide

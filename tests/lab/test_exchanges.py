@@ -6,7 +6,7 @@ import torch
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.attacks import ATTACKS
-from p2pfl.lab.dense.engine import Mixing
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange import defended
 from p2pfl.lab.exchange.attacked import Attacked

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.engine import Mixing
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.exchange.gossip_steps import Global, Repeated
 from p2pfl.lab.exchange.presence import Presence, Present
 from p2pfl.lab.simulate import simulate

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from p2pfl.lab.dense import mix
-from p2pfl.lab.dense.engine import Mixing
 from p2pfl.lab.dense.mix import Mixer
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.variants import Blocks, SideBySide
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Block, Space

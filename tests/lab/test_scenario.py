@@ -10,8 +10,9 @@ from p2pfl.lab import sweep as module
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.dotted import put
 from p2pfl.lab.settings.explain import CHARTER_TABLES, WITHOUT_EFFECT, documented, explain, tables
-from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load, names
+from p2pfl.lab.settings.tables.rounds import NOT_SIMULATED
 from p2pfl.lab.sweep import points, varied
 from p2pfl.lab.theory.catalog import SCHEDULES
 from p2pfl.lab.theory.compress import COMPRESSORS

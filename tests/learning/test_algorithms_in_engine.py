@@ -4,7 +4,9 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
+from p2pfl.lab.dense.engine import Engine
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform, Whole
 from p2pfl.learning.algorithms import (
     D2,

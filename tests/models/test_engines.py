@@ -9,7 +9,9 @@ import torch
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.lab.dense.engine import Engine, Experiment, Mixing
+from p2pfl.lab.dense.engine import Engine
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.mixing import Mixing
 from p2pfl.lab.dense.sampling import Shares, Uniform
 from p2pfl.learning.algorithms import LocalSgd
 from p2pfl.learning.algorithms.engine import Request

@@ -12,8 +12,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.lab.dense.engine import Schedule
 from p2pfl.lab.dense.mix import Rows
+from p2pfl.lab.dense.mixing import Schedule
 from p2pfl.lab.dense.sampling import Sampler
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.lab.attacks import Lie, Scene
-from p2pfl.lab.dense.engine import Exchange
+from p2pfl.lab.dense.mixing import Exchange
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.exchange.arrays import Floats, flat_of, rows_of
 from p2pfl.lab.exchange.matrices import seed_slices

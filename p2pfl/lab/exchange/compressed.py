@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.lab.dense.engine import Exchange, Schedule
+from p2pfl.lab.dense.mixing import Exchange, Schedule
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.exchange.arrays import Floats, flat_of, rows_of
 from p2pfl.lab.exchange.matrices import seed_slices, senders

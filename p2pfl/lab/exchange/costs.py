@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.lab.dense.mix import Rows
 from p2pfl.lab.exchange.presence import Present
-from p2pfl.lab.settings.scenario import Cost
+from p2pfl.lab.settings.tables.measuring import Cost
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.lab.dense.engine import Schedule
 from p2pfl.lab.dense.mix import Mixer
+from p2pfl.lab.dense.mixing import Schedule
 from p2pfl.lab.exchange.arrays import Floats, flat_of, rows_of
 from p2pfl.lab.exchange.matrices import diagonal, groups_of
 from p2pfl.lab.theory.robust import MedianOfGroups, Pool, Rule

@@ -1,7 +1,7 @@
 """Two small exchanges: one counts the bytes that are sent, and one rounds as masked sums do.
 
 An *exchange* gets the vectors of all peers in a round, and returns each peer's average; see `Exchange` in
-`p2pfl.lab.dense.engine`. Most exchanges wrap another one, and `p2pfl.lab.scenario_exchange` puts them together.
+`p2pfl.lab.dense.mixing`. Most exchanges wrap another one, and `p2pfl.lab.scenario_exchange` puts them together.
 """
 
 import dataclasses
@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.masking.ring import MAX_CLIPPED, Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.lab.dense.engine import Exchange
+from p2pfl.lab.dense.mixing import Exchange
 from p2pfl.lab.theory.compress import Compressor
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from p2pfl.lab.dense.engine import Exchange
+from p2pfl.lab.dense.mixing import Exchange
 from p2pfl.lab.exchange.presence import Present
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.space import Space

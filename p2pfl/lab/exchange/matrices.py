@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.lab.dense.engine import Schedule
 from p2pfl.lab.dense.mix import Rows
+from p2pfl.lab.dense.mixing import Schedule
 from p2pfl.lab.dense.variants import Blocks
 
 

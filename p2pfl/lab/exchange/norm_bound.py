@@ -27,7 +27,7 @@ from p2pfl.gossip.norm_bound import FAR, NormBound, step_toward
 from p2pfl.gossip.round.rules import min_masked
 from p2pfl.gossip.total_bound import TotalBound
 from p2pfl.gossip.vectors import weighted_sum
-from p2pfl.lab.dense.engine import Exchange, Schedule
+from p2pfl.lab.dense.mixing import Exchange, Schedule
 from p2pfl.lab.exchange.matrices import seed_slices
 from p2pfl.lab.settings.noise import noise_of_scenario
 from p2pfl.lab.settings.scenario import Scenario

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.lab.dense.engine import Schedule
 from p2pfl.lab.dense.mix import Rows
+from p2pfl.lab.dense.mixing import Schedule
 from p2pfl.lab.dense.sampling import derived
 from p2pfl.lab.dense.variants import Blocks
 

@@ -9,7 +9,8 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.metrics import less_is_better
-from p2pfl.lab.settings.scenario import Scenario, Stopping
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.tables.measuring import Stopping
 
 if TYPE_CHECKING:
     import pandas as pd

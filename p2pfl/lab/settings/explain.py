@@ -27,7 +27,8 @@ from p2pfl.core.terms import AveragingTerms, SecurityTerms, TrainingTerms
 from p2pfl.lab.attacks import ATTACKS
 from p2pfl.lab.settings.matrix_file import MATRIX, MATRIX_WORDS
 from p2pfl.lab.settings.rates import RATES
-from p2pfl.lab.settings.scenario import NOT_SIMULATED, Scenario
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.settings.tables.rounds import NOT_SIMULATED
 from p2pfl.lab.theory.catalog import SCHEDULES, describe, options_of
 from p2pfl.lab.theory.compress import COMPRESSORS
 from p2pfl.lab.theory.robust import RULES

@@ -8,8 +8,9 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import parse_toml, validate
 from p2pfl.lab.settings.dotted import put
+from p2pfl.lab.settings.former_names import FORMER_TABLES, current_key, with_current_names
 from p2pfl.lab.settings.named_files import located
-from p2pfl.lab.settings.scenario import FORMER_TABLES, Scenario, current_key, with_current_names
+from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.node.disk.store import read_text
 
 FOLDER = Path(__file__).resolve().parents[1] / "scenarios"

@@ -1,0 +1,89 @@
+"""The local training of all simulated peers in one round.
+
+`engine.py` makes a `RoundLocal` for each round, and hands it to the training algorithm, which asks it for gradients or
+for whole SGD steps. There are n peers, and a minibatch has B examples. Models and gradients are *flat* tensors: the
+values of all peers in one dimension, in a layout that a `Space` knows. A `Kernel` computes for all peers at once.
+"""
+
+import torch
+from torch import Tensor
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.lab.dense.experiment import Experiment
+from p2pfl.lab.dense.kernels import Kernel, Pulls
+from p2pfl.lab.dense.sampling import derived
+from p2pfl.learning.algorithms.engine import Steps
+from p2pfl.learning.space import Space
+
+
+class RoundLocal:
+    """The local training of all peers in one round, as the algorithm gets it. It implements `LocalWork`.
+
+    It draws new minibatches for each step, has the kernel compute on them, and adds up the losses. With `overwrite`,
+    steps may change the state's tensors in place. That is off if some peers skip the round and need their old state.
+    """
+
+    def __init__(self, kernel: Kernel, space: Space, experiment: Experiment, round: int, *, overwrite: bool) -> None:
+        self._lr = experiment.lr(round)
+        self.count = experiment.local_steps
+        self._kernel = kernel
+        self._space = space
+        self._sampler = experiment.sampler
+        self._round = round
+        self._overwrite = overwrite
+        self._own_optimizer = experiment.own
+        self._seeds = experiment.seeds
+        self._last_batches: Tensor | None = None
+        """The minibatches of the last call of `gradient`, int64 [n, B]."""
+        self._step = 0
+        self._losses = torch.zeros(space.n, dtype=space.dtype, device=space.device)
+
+    @property
+    def lr(self) -> float:
+        """The learning rate of this round.
+
+        Raises:
+            InvalidConfig: the task's own optimizer makes the steps, so that there is no common learning rate.
+        """
+        if self._own_optimizer is not None:
+            raise InvalidConfig(
+                "the algorithm uses the learning rate, and the task's optimizer is not plain SGD; set "
+                "training.learning_rate"
+            )
+        return self._lr
+
+    def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
+        """Return each peer's gradient at the models `x`, on its next minibatch; with `again`, on its last one."""
+        if again and self._last_batches is not None:
+            result, _ = self._kernel.gradient(self._space, x, self._last_batches)
+            return result
+        self._last_batches = self._draw(1)[:, 0]
+        result, losses = self._kernel.gradient(self._space, x, self._last_batches)
+        self._losses += losses
+        return result
+
+    def steps(
+        self, x: Tensor, *, correction: Tensor | None = None, prox: float = 0.0, anchor: Tensor | None = None,
+        momentum: Tensor | None = None, beta: float = 0.0, nesterov: bool = False, out: Tensor | None = None,
+    ) -> Steps:  # fmt: skip
+        """Make `count` SGD steps from the models `x`. `LocalWork.steps` explains the terms that change a step."""
+        target = out if self._overwrite else None
+        if momentum is not None and not self._overwrite:
+            momentum = momentum.clone()
+        pulls = Pulls(correction, prox, anchor, momentum, beta, nesterov, self._own_optimizer)
+        steps = self._kernel.steps(self._space, x, self._draw(self.count), self._lr, pulls, target)
+        self._losses += steps.loss * self.count
+        return steps
+
+    def loss(self, working: Tensor | None) -> Tensor:
+        """Return the mean loss of each peer, [n]; nan for peers that do not take part."""
+        mean = self._losses / self._step if self._step else torch.full_like(self._losses, torch.nan)
+        return mean if working is None else torch.where(working, mean, torch.nan)
+
+    def _draw(self, steps: int) -> Tensor:
+        """Return the minibatches of the next steps, int64 [n, steps, B], and give the kernel their seeds."""
+        chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
+        if self._kernel.draws:  # The model draws random numbers, as for dropout. Each variant has a seed for them.
+            self._kernel.seeds = [derived(seed, "torch", self._round, self._step) for seed in self._seeds]
+        self._step += steps
+        return chosen

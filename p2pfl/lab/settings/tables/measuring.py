@@ -1,0 +1,73 @@
+"""The tables of a scenario that say how a simulated training is measured, and when it stops early.
+
+The *mean model* is the mean of the peers' models. The engine `dense` computes all models as stacked tensors, and sends
+no messages, so it can only estimate bytes and seconds.
+
+The classes' docstrings are also the user's reference: `p2pfl scenario explain` prints them.
+"""
+
+from typing import Annotated
+
+from pydantic import Field, model_validator
+
+from p2pfl.core.settings import Settings
+
+
+class EvaluationTerms(Settings):
+    """How often models are evaluated on the held-out examples. An evaluation takes longer than a round.
+
+    Attributes:
+        times: the largest number of evaluations, spread evenly from before the first round to after the last. The
+            default is a guess.
+        peers: the number of peers whose own models are evaluated besides the mean model, always the same peers.
+    """
+
+    times: Annotated[int, Field(ge=2)] = 50
+    peers: Annotated[int, Field(ge=0)] = 16
+
+
+class Stopping(Settings):
+    """When a run stops before its last round. Each seed is judged separately.
+
+    Attributes:
+        metric: `consensus`, `loss`, or one of the task's metrics, measured on the mean model; with the prefix `peer_`
+            the mean over the models of the evaluated peers. Losses and consensus improve downward, all others upward.
+            Empty: run all rounds.
+        patience: stop after this many evaluations without an improvement. 0: never.
+        improvement: the smallest change that counts as an improvement.
+        target: stop when the metric reaches this value. Leave it out for none.
+    """
+
+    metric: str = ""
+    patience: Annotated[int, Field(ge=0)] = 0
+    improvement: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    target: Annotated[float, Field(allow_inf_nan=False)] | None = None
+
+    @model_validator(mode="after")
+    def _is_whole(self) -> "Stopping":
+        if not self.metric and (self.patience or self.target is not None):
+            raise ValueError('patience and target need a metric, such as metric = "accuracy"')
+        return self
+
+
+class Cost(Settings):
+    """The model by which the engine dense estimates bytes and seconds. Figures from it are labeled as modelled.
+
+    A peer sends its vector, 4 bytes a value or less if compressed, to each peer that averages it. In groups of m that
+    only need sums, it sends 2 (m - 1) / m times its vector, as in a reduce-scatter followed by an all-gather. A round
+    takes the time of its local steps, one latency, and the time in which the busiest peer sends or receives its bytes.
+    Handshakes, keys and signed statements are not counted. The defaults are guesses for offices on the internet.
+
+    Attributes:
+        step_seconds: the seconds of a local step.
+        latency: the seconds that a message takes from peer to peer.
+        bandwidth: bytes a second of each peer, in each direction.
+        slow: the number of slow peers; these are the last ones.
+        slowness: how many times as long a slow peer's local steps take.
+    """
+
+    step_seconds: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 0.01
+    latency: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.05
+    bandwidth: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 12.5e6
+    slow: Annotated[int, Field(ge=0)] = 0
+    slowness: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 1.0
