@@ -32,7 +32,8 @@ from scipy.special import expit
 from vertical_tree import made_up
 
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical import regression, trees
+from p2pfl.vertical import partner_regression, regression, trees
+from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.people import People, read_people
@@ -59,7 +60,7 @@ def terms_of(action: str = "train", **keys: object) -> VerticalTerms:
     return VerticalTerms(action=action, holder="bank", most_ids=MAX_IDS, **keys)
 
 
-def train(terms: VerticalTerms, members: dict[str, People]) -> tuple[float, regression.Joint, Sample, Sample]:
+def train(terms: VerticalTerms, members: dict[str, People]) -> tuple[float, Joint, Sample, Sample]:
     """Return both members' processor seconds, the model and their rows. They have the same people, and do not match."""
     sides = sides_of(terms, members, suite("aes"))
     bank, shop = (sample_of(each, np.arange(len(each.ids)), terms) for each in members.values())
@@ -71,7 +72,7 @@ def train(terms: VerticalTerms, members: dict[str, People]) -> tuple[float, regr
     else:
         alone = run_scripts({"bank": regression.train_alone(sides["bank"], bank)})["bank"]
         lead = regression.lead(sides["bank"], bank, alone, bank.training_ids)
-        follow = regression.follow(sides["shop"], shop, list(members["shop"].columns))
+        follow = partner_regression.follow(sides["shop"], shop, list(members["shop"].columns))
     joint = run_scripts({"bank": lead, "shop": follow})["bank"]
     return time.process_time() - start, joint, bank, shop
 

@@ -33,11 +33,11 @@ from sklearn.metrics import roc_auc_score
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import suite
 from p2pfl.vertical.joint_trees import turn
-from p2pfl.vertical.models import Question, Turn
 from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.rehearsal import rehearse
 from p2pfl.vertical.sample import Sample, sample_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
+from p2pfl.vertical.tree_models import Question, Turn
 
 PROBES = 4
 """How often a curious label holder scores each person, each time with the same own values for everybody."""

@@ -20,7 +20,7 @@ from scipy.special import expit
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical import regression
+from p2pfl.vertical import partner_regression, regression
 from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
 from p2pfl.vertical.report import metrics_of
@@ -66,7 +66,7 @@ def quality(terms: VerticalTerms, bank: People, shop: People, places: np.ndarray
     alone = run_scripts({"bank": regression.train_alone(sides["bank"], ours)})["bank"]
     scripts = {
         "bank": regression.lead(sides["bank"], ours, alone, ours.training_ids),
-        "shop": regression.follow(sides["shop"], theirs, list(shop.columns)),
+        "shop": partner_regression.follow(sides["shop"], theirs, list(shop.columns)),
     }
     results = run_scripts(scripts)
     joint, partner = results["bank"], results["shop"]

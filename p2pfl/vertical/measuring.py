@@ -1,11 +1,15 @@
-"""The label holder measures its models on the held-out common people, and notes what the figures do not say."""
+"""Measures the models of a vertical training, and notes what the figures do not say.
+
+The *label holder*, the member with the target, does this by itself, on the held-out people whom all members have. It
+compares the model on its own columns (*alone*) with the joint one (*together*), and finds what each *partner* adds.
+"""
 
 from typing import Any, NamedTuple
 
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.interval import gain_interval
+from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.models import Model, joint_margins
-from p2pfl.vertical.regression import Joint
 from p2pfl.vertical.report import Metrics, gain, metrics_of
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import Side
@@ -43,6 +47,7 @@ def measure(side: Side, model: Model, joint: Joint, sample: Sample) -> Measured:
     added = {}
     intervals = {}
     for partner in side.partners:
+        # `Joint` leaves out the margins of a model that is simply the one alone, or the joint one.
         without = model.from_margins(joint.without[partner]) if partner in joint.without else alone
         with_it = model.from_margins(joint.with_partner[partner]) if partner in joint.with_partner else together
         added[partner] = gain(metrics(with_it), metrics(without))

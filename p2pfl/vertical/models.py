@@ -9,203 +9,28 @@ three kinds of joint model, which differ in what a partner contributes to the pr
 - Trees with shared leaves: the leaves' values stay split into secret shares between the two members (`Turn`). The
   partner's answers stay encrypted, and the label holder learns only the sum of the person's leaves.
 
-For predictions, a partner publishes a *table for scoring* (`scoring.py`), in which the label holder looks people up. It
-has a fixed number of 64-bit *words* for each person. Under shared leaves, these hold the answers packed into encrypted
-*entries* of `ENTRY_BITS` bits (`shared_scoring.py`).
+For predictions, a partner publishes a *table for scoring*, in which the label holder looks people up. It has a fixed
+number of 64-bit *words* for each person (`scoring_words.py`). Under shared leaves, these hold the answers packed into
+encrypted *entries*. The classes of trees are in `tree_models.py`.
 
 `x` is always a member's own columns, [columns, rows]. A *margin* is a prediction before the logistic function, if there
 is one. Training measures a model with the same methods that predict later.
 """
 
-import math
 from collections.abc import Mapping
-from functools import cached_property
-from typing import Annotated, Any, Literal, Self
+from typing import Literal
 
 import numpy as np
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.homomorphic.entries import ENTRY_BITS
-from p2pfl.studies.boosting.forest import Forest
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.newton import predictions_of
-
-SCORE_STEPS = 32
-"""Scores are rounded to their standard deviation in training, divided by this. Exact ones would reveal the columns."""
-WORD_BITS = 64
-"""The size of a word in a table for scoring. A word holds one score, or 64 answers."""
-NAMED_COLUMNS = 3
-"""A partner may agree to give *reasons*: up to this many of its columns that raise a person's score most."""
-CODE_BASE = 1024
-"""These columns travel as the digits of one number in this base: each one's place plus 1, or 0 for none."""
-LEAF_FRACTION = 18
-"""A shared leaf is a signed number of 32 bits, with so many of them behind the point."""
-
-
-def score_unit(scores: Array) -> float:
-    """Return the unit to which these scores of the people in training are rounded."""
-    return float(scores.std()) / SCORE_STEPS or 1.0
-
-
-def rounded(scores: Array, unit: float) -> Array:
-    """Return the nearest multiples of `unit`. Adding 0 turns -0 into 0, whose sign would tell one more bit."""
-    return np.asarray(np.rint(scores / unit) * unit + 0.0)
-
-
-def words_for(answers: int | None, *, has_reasons: bool = False) -> int:
-    """Return how many words a person has in a partner's table for scoring.
-
-    `answers` is the number of the partner's answers for trees, and None for a linear model, where it gives a score.
-
-    One extra word comes first and is all zeros. Looking up a person whom the partner lacks gives random words, so this
-    word tells the label holder whether the partner has the person.
-    """
-    if answers is not None:
-        return 1 + math.ceil(answers / WORD_BITS)
-    return 3 if has_reasons else 2  # The code of the reasons follows the score.
-
-
-def words_for_entries(entries: int) -> int:
-    """Return how many words a person has in a partner's table for scoring, under shared leaves.
-
-    After the word of zeros come the person's position in the encrypted vectors and the entries, half a word each.
-    """
-    return 1 + math.ceil((1 + entries) / 2)
-
-
-def column_effects(model: Linear, x: Array) -> Array:
-    """Return how far each column moves each row's sum from that of an average row, float64 [columns, rows]."""
-    effects = np.zeros(x.shape)
-    for input, weight in zip(model.inputs, model.weights, strict=True):
-        effects[input.column] += weight * input.of(x)  # Inputs are centered.
-    return effects
-
-
-def code_of_columns(effects: Array) -> Array:
-    """Return for each row the code of the columns that raise its sum most, float64 [rows]."""
-    strongest = np.argsort(-effects, axis=0, kind="stable")[:NAMED_COLUMNS]
-    digits = np.where(np.take_along_axis(effects, strongest, 0) > 0, strongest + 1, 0)
-    digit_values = float(CODE_BASE) ** np.arange(len(digits))
-    return np.asarray(digit_values @ digits)
-
-
-def columns_in_code(code: float) -> list[int]:
-    """Return the places of the columns in one row's `code_of_columns`, the strongest first."""
-    digits = [int(code) // CODE_BASE**rank % CODE_BASE for rank in range(NAMED_COLUMNS)]
-    return [digit - 1 for digit in digits if digit]
-
-
-class Trees(Settings):
-    """Boosted trees, as XGBoost stores them."""
-
-    xgboost: dict[str, Any]
-
-    @cached_property
-    def _forest(self) -> Forest:
-        return Forest.from_xgboost(self.xgboost)
-
-    def of(self, x: Array) -> Array:
-        """Return the margins, float64 [rows], for `x` [columns, rows]."""
-        return self._forest.margins(x.T)[:, 0]
-
-    def gains(self) -> Array:
-        """Return each column's share of the gain of all splits, float64 [columns]."""
-        return self._forest.gains()
-
-    def effects(self, x: Array) -> Array:
-        """Return how far each column moves each margin from the average, float64 [columns, rows]."""
-        return self._forest.effects(x.T)[:, :, 0].T
-
-
-class Question(Settings):
-    """A split of a tree on one member's column. It asks whether a row goes right.
-
-    Attributes:
-        column: the column's place in that member's `x`.
-        at: a row goes right if its number is at least this; with `is_level`, if it has the level at this position.
-        if_missing: the answer for a missing value.
-    """
-
-    column: int
-    at: float
-    is_level: bool
-    if_missing: bool
-
-    def of(self, x: Array) -> Array:
-        """Return bool [rows]. Numbers count as float32, as they do in the bins."""
-        values = x[self.column].astype(np.float32)
-        goes_right = values == self.at if self.is_level else values >= self.at
-        return np.where(np.isnan(values), self.if_missing, goes_right)
-
-
-class Turn(Settings):
-    """One member's part of the trees that the label holder has grown with one partner. There may be no tree.
-
-    A tree asks one question at each level. A row's leaf has the number whose bit k is its answer at level k.
-
-    Attributes:
-        questions: [trees][levels]; None where the question is the other member's.
-        leaves: [trees][2 ** levels], this member's shares. The two members' add up to the leaves, modulo 2 ** 32.
-    """
-
-    questions: tuple[tuple[Question | None, ...], ...] = ()
-    leaves: tuple[tuple[Annotated[int, Field(ge=0, lt=2**32)], ...], ...] = Field(default=(), repr=False)
-
-    @model_validator(mode="after")
-    def _check_shapes(self) -> Self:
-        depths = {len(of_tree) for of_tree in self.questions}
-        needed = [2 ** len(of_tree) for of_tree in self.questions]
-        if len(depths) > 1 or [len(of_tree) for of_tree in self.leaves] != needed:
-            raise ValueError("the leaves do not fit the questions")
-        return self
-
-    @property
-    def own_questions(self) -> list[Question]:
-        """The questions of this member, tree by tree and level by level."""
-        return [question for of_tree in self.questions for question in of_tree if question is not None]
-
-    @property
-    def is_own(self) -> Array:
-        """Whether each question is this member's, bool [trees, levels]."""
-        flags = [[question is not None for question in of_tree] for of_tree in self.questions]
-        return np.array(flags, bool) if flags else np.zeros((0, 0), bool)
-
-    @property
-    def shares(self) -> Array:
-        """The `leaves` as uint32 [trees, 2 ** levels]."""
-        return np.array(self.leaves, np.uint32) if self.leaves else np.zeros((0, 1), np.uint32)
-
-    def entries(self, *, is_partner: bool) -> int:
-        """Return how many entries hold the partner's answers about a person; see `shared_scoring.py`."""
-        is_partners_question = self.is_own if is_partner else ~self.is_own
-        return math.ceil(int(is_partners_question.sum()) / ENTRY_BITS)
-
-
-class SharedTrees(Settings):
-    """The label holder's part of trees whose leaves stay shared.
-
-    A row's margin is that of `start`, plus one *score* for each partner: the sum of the row's leaves in its turn.
-
-    Attributes:
-        start: trees on the label holder's columns, which the joint ones continue.
-        unit: of the leaves, in margins: 1 for two classes, and for a number in the target's unit.
-        turns: by partner, in the order in which they were grown.
-    """
-
-    start: Trees
-    unit: float
-    turns: dict[str, Turn]
-
-    def of(self, x: Array) -> Array:
-        """Return the margins without the partners' scores, float64 [rows], for `x` [columns, rows]."""
-        return self.start.of(x)
-
-    def scores_of(self, sums: Array) -> Array:
-        """Return a partner's scores, float64 [1, rows], for the opened sums of leaves, int32 [rows]."""
-        return np.asarray(sums[None] * (self.unit / 2**LEAF_FRACTION))
+from p2pfl.vertical.partner_scores import code_of_columns, column_effects, rounded
+from p2pfl.vertical.scoring_words import words_for, words_for_entries
+from p2pfl.vertical.tree_models import Question, SharedTrees, Trees, Turn
 
 
 class _Stored(Settings):

@@ -7,7 +7,7 @@ cuts numbers into *bins*, and has an input for each cut, so finer bins mean more
 For each input, the partner learns one *sum*: that of the input times the residuals. Many such sums would reveal the
 labels, so the label holder limits their number (`label_limits.py`). With too few sums for its finest bins, a scorecard
 takes coarser ones. With too few even for the coarsest, or in a regression, the partner keeps its inputs, and
-`regression.follow` later condenses them into principal components.
+`partner_regression.follow` later condenses them into principal components.
 """
 
 from collections import Counter

@@ -18,7 +18,8 @@ import numpy as np
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import Linear
-from p2pfl.vertical.models import Model, Part, Question
+from p2pfl.vertical.models import Model, Part
+from p2pfl.vertical.tree_models import Question
 
 Table = dict[str, Sequence[str] | Array]
 IS_MISSING = "is missing"

@@ -17,9 +17,11 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.vertical.models import Model, SharedTrees, Trees, column_effects, columns_in_code
+from p2pfl.vertical.models import Model
+from p2pfl.vertical.partner_scores import column_effects, columns_in_code
 from p2pfl.vertical.scale import Scale
 from p2pfl.vertical.scoring import ALONE, TOGETHER, Scores
+from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 
 class Reason(NamedTuple):

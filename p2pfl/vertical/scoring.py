@@ -28,9 +28,11 @@ from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.tag_table import read_table, table_cells, write_table
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.vertical.matching import pieces
-from p2pfl.vertical.models import Model, Part, Trees, words_for, words_for_entries
+from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.people import People
+from p2pfl.vertical.scoring_words import words_for, words_for_entries
 from p2pfl.vertical.shared_scoring import EncryptedAnswers, encrypt_answers
+from p2pfl.vertical.tree_models import Trees
 
 TOGETHER, ALONE = "together", "alone"
 MAX_TABLE_BYTES = 2 << 30

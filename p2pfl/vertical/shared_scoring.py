@@ -31,8 +31,8 @@ from p2pfl.crypto.shares.circuits import bits_of, open_words, select
 from p2pfl.crypto.shares.gates import Circuit, Roles, Scale, Send, result_of
 from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.tag_table import table_cells
-from p2pfl.vertical.models import Turn
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, roles_at
+from p2pfl.vertical.tree_models import Turn
 
 HOLDER_ROLES, PARTNER_ROLES = roles_at(HOLDER), roles_at(PARTNER)
 BATCH_ROWS, BATCH_LEAVES = 512, 1 << 20

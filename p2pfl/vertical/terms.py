@@ -1,16 +1,28 @@
-"""What all members of a vertical job agree on, and what each chooses for itself. Loads no arrays or tables."""
+"""What all members of a vertical job agree on, and what each chooses for itself. Loads no arrays or tables.
+
+In a vertical job, members have different columns about the same people, whom they match by *ids*. The *label holder*
+has the target and proposes the job; each other member is a *partner*.
+"""
 
 import re
 from collections.abc import Collection
-from datetime import date
-from typing import Annotated, Any, Literal, NamedTuple, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
 from p2pfl.vertical.id_hashes import HASHES
+from p2pfl.vertical.term_types import (
+    LISTED,
+    SPLIT_AT_COMMAS,
+    ClassName,
+    ColumnsByPartner,
+    Text,
+    TimeSplit,
+    parsed_time_split,
+)
 
 MAX_MEMBERS = 8
 """Of a job. The label holder multiplies each of its points once for each partner, and holds a table of each."""
@@ -27,69 +39,10 @@ MAX_OPEN_CUTS = 15
 """Of a partner's number, if it consents to open leaves. Scoring can then put a person into one of 16 ranges."""
 MIN_CLASS_PEOPLE = 50
 """The fewest common people of each class for information values. With one, the values would be its answers."""
-MAX_TEXT = 200
-"""Characters of a name."""
 Action = Literal["count", "match", "value", "train", "transfer"]
 Keep = Literal["spaces", "case", "zeros"]
 _ID_RULE = re.compile(rf"(?:([1-8]):)?(\+[1-9][0-9]{{0,2}}|date|{'|'.join(HASHES)})")
 """The number of a column of the id, and the rule for it; see `id_rules.py`."""
-
-
-def _printable(text: str) -> str:
-    if not text.isprintable():
-        raise ValueError("has characters that cannot be printed")
-    return text
-
-
-def _listed(value: Any) -> Any:
-    """Return one text or a list as a tuple. Anything else is left for validation to refuse."""
-    if isinstance(value, str):
-        return (value,)
-    return tuple(value) if isinstance(value, list) else value
-
-
-def _split_at_commas(value: Any) -> Any:
-    return tuple(name.strip() for name in value.split(",")) if isinstance(value, str) else _listed(value)
-
-
-def _by_partner(value: Any) -> Any:
-    """Return one or several texts such as `shop:returns,basket` as a table. A table is left as it is."""
-    texts = _listed(value)
-    if not isinstance(texts, tuple):
-        return value
-    columns: dict[str, tuple[str, ...]] = {}
-    for text in texts:
-        partner, colon, names = str(text).partition(":")
-        if not colon:
-            raise ValueError("write PARTNER:COLUMN,COLUMN, such as shop:returns,basket")
-        columns[partner.strip()] = columns.get(partner.strip(), ()) + _split_at_commas(names)
-    return columns
-
-
-def _as_text(value: Any) -> Any:
-    """Take the number 1 for the class "1"."""
-    return str(value) if type(value) is int else value
-
-
-class TimeSplit(NamedTuple):
-    """A validation out of time: rows whose `column` is before `day` train a model, and the others measure it."""
-
-    column: str
-    day: date
-
-
-def _time_split(text: str) -> TimeSplit:
-    """Read COLUMN=DATE. A month or a year stands for its first day."""
-    written = re.fullmatch(r"\s*(.*\S)\s*=\s*(\d{4})(?:-(\d\d?)(?:-(\d\d?))?)?\s*", text)
-    if written is None:
-        raise ValueError("write COLUMN=DATE with the year first, such as opened=2024-07-01")
-    column, year, month, day = written.groups()
-    return TimeSplit(column, date(int(year), int(month or 1), int(day or 1)))
-
-
-Text = Annotated[str, Field(min_length=1, max_length=MAX_TEXT), AfterValidator(_printable)]
-_LISTED = BeforeValidator(_listed)
-_Picked = Annotated[tuple[Text, ...], Field(min_length=1, max_length=1000), BeforeValidator(_split_at_commas)]
 
 
 class VerticalTerms(Settings):
@@ -140,13 +93,13 @@ class VerticalTerms(Settings):
     most_ids: Annotated[int, Field(ge=1, le=MAX_IDS)]
     tags: Literal["curve", "transfers"] | None = None
     id_parts: Annotated[int, Field(ge=1, le=8)] = 1
-    person: Annotated[tuple[int, ...], Field(min_length=1, max_length=8), _LISTED] | None = None
-    keep: Annotated[tuple[Keep, ...], Field(max_length=3), _LISTED] = ()
-    id_rules: Annotated[tuple[Text, ...], Field(min_length=1, max_length=16), _LISTED] | None = None
+    person: Annotated[tuple[int, ...], Field(min_length=1, max_length=8), LISTED] | None = None
+    keep: Annotated[tuple[Keep, ...], Field(max_length=3), LISTED] = ()
+    id_rules: Annotated[tuple[Text, ...], Field(min_length=1, max_length=16), LISTED] | None = None
     target: Text | None = None
-    positive: Annotated[Text, BeforeValidator(_as_text)] | None = None
+    positive: ClassName | None = None
     weights: Text | None = None
-    partner_columns: Annotated[dict[Text, _Picked], Field(min_length=1), BeforeValidator(_by_partner)] | None = None
+    partner_columns: ColumnsByPartner | None = None
     model: Literal["scorecard", "regression", "trees"] = "scorecard"
     scheme: Literal["ring-lwe", "paillier"] = "ring-lwe"
     key_bits: Literal[2048, 3072] = 3072
@@ -193,9 +146,14 @@ class VerticalTerms(Settings):
         return self.tags == "transfers"
 
     @property
+    def gradient_steps(self) -> int:
+        """The `steps` in which partners get a gradient. With monotone bins, a partner's final score takes the last."""
+        return self.steps - 1 if self.monotone else self.steps
+
+    @property
     def time_split(self) -> TimeSplit | None:
         """What `held_out_from` says."""
-        return None if self.held_out_from is None else _time_split(self.held_out_from)
+        return None if self.held_out_from is None else parsed_time_split(self.held_out_from)
 
     def trees_of_a_turn(self, partners: int) -> int:
         """Return each partner's equal part of the joint trees, and at least 1."""
@@ -309,11 +267,11 @@ class Choices(Settings):
         not_monotone: its numbers whose points may rise and fall although the scorecard is monotone.
     """
 
-    id: Annotated[tuple[Text, ...], Field(max_length=8), _LISTED] = ()
-    person: Annotated[tuple[Text, ...], Field(max_length=8), _LISTED] = ()
-    consent: Annotated[tuple[Literal["trees", "more-steps", "reasons"], ...], _LISTED] = ()
-    columns: Annotated[tuple[Text, ...], BeforeValidator(_split_at_commas)] = ()
-    not_monotone: Annotated[tuple[Text, ...], BeforeValidator(_split_at_commas)] = ()
+    id: Annotated[tuple[Text, ...], Field(max_length=8), LISTED] = ()
+    person: Annotated[tuple[Text, ...], Field(max_length=8), LISTED] = ()
+    consent: Annotated[tuple[Literal["trees", "more-steps", "reasons"], ...], LISTED] = ()
+    columns: Annotated[tuple[Text, ...], SPLIT_AT_COMMAS] = ()
+    not_monotone: Annotated[tuple[Text, ...], SPLIT_AT_COMMAS] = ()
 
 
 def usual_tags(terms: VerticalTerms, holder_ids: int) -> Literal["curve", "transfers"]:

@@ -21,22 +21,24 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
-from p2pfl.vertical import regression, transfer, trees
+from p2pfl.vertical import partner_regression, regression, transfer, trees
 from p2pfl.vertical.common_sample import Common, agree_on_sample
 from p2pfl.vertical.inputs import Linear
+from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.joint_trees.credit import rivals_of
 from p2pfl.vertical.joint_trees.thinning import thinned
 from p2pfl.vertical.label_limits import RARE_FOR_A_SUM, rarer_count
 from p2pfl.vertical.measuring import measure
-from p2pfl.vertical.models import Model, Part, SharedTrees, Trees
+from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.monotone import monotone
 from p2pfl.vertical.people import MAX_COLUMNS, People
 from p2pfl.vertical.sample import Sample, sample_of
 from p2pfl.vertical.scoring import fits_into_table
 from p2pfl.vertical.side import Side, receive_message, send_message
 from p2pfl.vertical.start import targets_of, with_fitted_constant
-from p2pfl.vertical.terms import Text
+from p2pfl.vertical.term_types import Text
+from p2pfl.vertical.tree_models import SharedTrees, Trees
 from p2pfl.vertical.validation import KnownRows
 
 MAX_NAME = 60
@@ -77,7 +79,7 @@ class _Trained(NamedTuple):
     """The label holder's model on its own columns alone, the joint model, and the rows that the joint one has used."""
 
     alone: Linear | Trees
-    joint: regression.Joint
+    joint: Joint
     sample: Sample
 
 
@@ -225,7 +227,9 @@ def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]
 def _follow(side: Side, people: People, sample: Sample) -> Script[Learned]:
     """Train a joint regression or scorecard as a partner."""
     attributes = _attributes_of_every_part(side, people)
-    score, unit, sums, notes = yield from regression.follow(side, sample, list(people.columns), _free_columns(people))
+    score, unit, sums, notes = yield from partner_regression.follow(
+        side, sample, list(people.columns), _free_columns(people)
+    )
     names_reasons = "reasons" in people.choices.consent
     if side.terms.partner_reasons:
         shown = tuple(printable(name)[:MAX_NAME] for name in people.columns) if names_reasons else ()

@@ -29,7 +29,7 @@ from p2pfl.vertical.products import ANSWERERS, ASKERS, UNIT, scale_for
 from p2pfl.vertical.regression import own_inputs
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import MAX_NUMBER, Side, receive_message, send_message
-from p2pfl.vertical.terms import Text
+from p2pfl.vertical.term_types import Text
 
 FOLDS = 5
 """Of the cross-validation in which the teacher predicts, as is customary."""

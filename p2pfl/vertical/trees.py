@@ -7,11 +7,11 @@ from p2pfl.gossip.vertical.script import Script, Work, computed
 from p2pfl.studies.boosting.bins import Binned, cuts_of
 from p2pfl.studies.boosting.forest import Forest, Node
 from p2pfl.studies.boosting.splits import UNIT, Rules, best_split, weight
-from p2pfl.vertical.models import Trees
 from p2pfl.vertical.newton import predictions_of
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.tree_models import Trees
 
 PATIENCE = 20
 """Trees without a lower held-out loss, after which training ends. The best number of trees stays."""

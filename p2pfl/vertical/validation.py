@@ -14,8 +14,10 @@ from functools import partial
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.vertical.models import Model, SharedTrees, Trees, column_effects, joint_margins
+from p2pfl.vertical.models import Model, joint_margins
+from p2pfl.vertical.partner_scores import column_effects
 from p2pfl.vertical.report import Metrics, metrics_of
+from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 MAX_KEPT_CELLS = 20_000_000
 """Of the held-out rows that a label holder keeps: 160 MB. Of more rows, it keeps a sample."""

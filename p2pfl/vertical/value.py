@@ -35,7 +35,8 @@ from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.information import information_values, rounded
 from p2pfl.vertical.shares.session import start_session
 from p2pfl.vertical.side import Side, receive_message, send_message
-from p2pfl.vertical.terms import MAX_TEXT, MIN_CLASS_PEOPLE, Text
+from p2pfl.vertical.term_types import MAX_TEXT, Text
+from p2pfl.vertical.terms import MIN_CLASS_PEOPLE
 from p2pfl.vertical.training import Learned
 
 PIECE_COLUMNS = 32

@@ -12,7 +12,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.jobs.vertical.result import _xgboost_file
 from p2pfl.studies.boosting.xgboost_file import feature_names
 from p2pfl.studies.fitted import load_fitted, read_fitted
-from p2pfl.vertical.models import Model, Trees
+from p2pfl.vertical.models import Model
+from p2pfl.vertical.tree_models import Trees
 from tests.studies.tables import answer_of, members_of
 
 NAMES = ["收入", "dose [mg]", "age<65", "job", "grade", "city"]

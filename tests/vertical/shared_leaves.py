@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from p2pfl.vertical.models import Question, Turn
+from p2pfl.vertical.tree_models import Question, Turn
 from tests.vertical.pair import split
 
 

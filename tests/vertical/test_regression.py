@@ -9,7 +9,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.homomorphic import ring_lwe
-from p2pfl.vertical import label_limits, regression, transfer
+from p2pfl.vertical import label_limits, partner_regression, regression, transfer
 from p2pfl.vertical.inputs import inputs_of, matrix_of
 from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.report import gain, metrics_of
@@ -22,7 +22,7 @@ def lead(side, sample):
 
 
 def follow(side, sample):
-    return regression.follow(side, sample, [f"x{place}" for place in range(len(sample.x))])
+    return partner_regression.follow(side, sample, [f"x{place}" for place in range(len(sample.x))])
 
 
 def train(members, change=None, **keys):

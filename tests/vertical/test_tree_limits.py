@@ -7,15 +7,15 @@ import pytest
 
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.vertical import scoring
+from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
 from p2pfl.vertical.joint_trees.credit import rivals_of
 from p2pfl.vertical.joint_trees.losses import GRADIENT, Targets, derivatives_at, held_out_loss
 from p2pfl.vertical.joint_trees.tree import MAX_STEP, STEP_FRACTION, STEPS
-from p2pfl.vertical.models import LEAF_FRACTION
-from p2pfl.vertical.regression import Joint
 from p2pfl.vertical.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.tree_models import LEAF_FRACTION
 from p2pfl.vertical.trees import OwnTrees
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 from tests.vertical.pair import joined, run_pair, split

@@ -18,9 +18,10 @@ from p2pfl.vertical.joint_trees.plan import Offer, Plan
 from p2pfl.vertical.joint_trees.questions import MAX_CUTS, candidates_of
 from p2pfl.vertical.joint_trees.tree import PENALTY
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
-from p2pfl.vertical.models import LEAF_FRACTION, SharedTrees, Trees, joint_margins
+from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.side import receive_message, send_message
 from p2pfl.vertical.terms import MAX_OPEN_CUTS
+from p2pfl.vertical.tree_models import LEAF_FRACTION, SharedTrees, Trees
 from tests.vertical.members import consenting, made_up, matched, people_of, play, run, terms_of
 from tests.vertical.pair import watch_openings
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.models import Trees
 from p2pfl.vertical.side import LENGTH_BYTES
+from p2pfl.vertical.tree_models import Trees
 from tests.vertical.members import Run, consenting, made_up, people_of, run, terms_of
 from tests.vertical.pair import watch_openings
 from tests.vertical.shared_leaves import made_up_turns, sums_in_clear

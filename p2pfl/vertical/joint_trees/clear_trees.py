@@ -12,10 +12,10 @@ from p2pfl.vertical.joint_trees.losses import Targets
 from p2pfl.vertical.joint_trees.questions import best_candidates, factors_of
 from p2pfl.vertical.joint_trees.tree import MAX_STEP, PENALTY
 from p2pfl.vertical.label_limits import OWN_BIN_ROWS
-from p2pfl.vertical.models import Question, Trees
 from p2pfl.vertical.newton import predictions_of
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.tree_models import Question, Trees
 
 
 class ClearTrees:

@@ -18,12 +18,12 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.shares.gates import Circuit, together
 from p2pfl.vertical.joint_trees.questions import Candidates, factors_of
-from p2pfl.vertical.models import Question
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.duplicates import Duplicates
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 from p2pfl.vertical.shares.sums import HintedMatrix, hinted_matrix
 from p2pfl.vertical.shares.words import select, times
+from p2pfl.vertical.tree_models import Question
 
 
 class Sizes(NamedTuple):

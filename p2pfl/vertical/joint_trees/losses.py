@@ -24,12 +24,12 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.shares import circuits
 from p2pfl.crypto.shares.gates import Circuit
-from p2pfl.vertical.models import LEAF_FRACTION
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.comparisons import clipped
 from p2pfl.vertical.shares.curves import MAX_MARGIN, log_loss, relative_weights, sigmoid
 from p2pfl.vertical.shares.party import HOLDER, Party
 from p2pfl.vertical.shares.words import scale, shift, widen
+from p2pfl.vertical.tree_models import LEAF_FRACTION
 
 GRADIENT, HESSIAN = 0, 1
 """Places on the last axis of derivatives, and of their sums."""

@@ -19,12 +19,12 @@ from p2pfl.core.errors import Malformed
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.studies.boosting.forest import Forest, Node
-from p2pfl.vertical.models import LEAF_FRACTION, Question, Trees, Turn
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.openings import open_words
 from p2pfl.vertical.shares.party import HOLDER
 from p2pfl.vertical.shares.session import Session
 from p2pfl.vertical.side import receive_array, send_array
+from p2pfl.vertical.tree_models import LEAF_FRACTION, Question, Trees, Turn
 
 
 class OpenTurn(NamedTuple):

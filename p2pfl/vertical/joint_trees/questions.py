@@ -16,8 +16,8 @@ import scipy.sparse
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import inputs_of
-from p2pfl.vertical.models import Question
 from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.tree_models import Question
 
 MAX_CUTS = 31
 """The most cuts of one column. With 15, trees lost 0.002 AUC on average over six real tables, and 0.01 on one."""

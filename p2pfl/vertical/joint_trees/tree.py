@@ -25,11 +25,11 @@ from p2pfl.crypto.shares.gates import Circuit, together
 from p2pfl.vertical.joint_trees.columns import Answers, Columns
 from p2pfl.vertical.joint_trees.losses import GRADIENT, HESSIAN, Derivatives
 from p2pfl.vertical.joint_trees.questions import FACTOR_BITS
-from p2pfl.vertical.models import LEAF_FRACTION, Question
 from p2pfl.vertical.shares.comparisons import absolute, best, stair
 from p2pfl.vertical.shares.openings import open_numbers
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 from p2pfl.vertical.shares.words import by_bits, scale, shift, widen
+from p2pfl.vertical.tree_models import LEAF_FRACTION, Question
 
 PENALTY = 5
 """The L2 penalty on leaves, as XGBoost's `lambda`. It is high because nothing else keeps a node from being tiny."""

@@ -21,7 +21,6 @@ from p2pfl.vertical.joint_trees.columns import Columns, Sizes, columns_of
 from p2pfl.vertical.joint_trees.losses import Targets, derivatives_at, held_out_loss
 from p2pfl.vertical.joint_trees.questions import Candidates
 from p2pfl.vertical.joint_trees.tree import MAX_STEP, Tree, grown_tree
-from p2pfl.vertical.models import Question, Turn
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.openings import open_numbers, open_words
@@ -30,6 +29,7 @@ from p2pfl.vertical.shares.session import Session
 from p2pfl.vertical.shares.words import reshare
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
+from p2pfl.vertical.tree_models import Question, Turn
 from p2pfl.vertical.trees import PATIENCE
 
 TREES_BETWEEN_CHECKS = 10

@@ -42,10 +42,11 @@ from p2pfl.node.jobs.vertical.lookups import (
 from p2pfl.node.jobs.vertical.sessions import Sessions
 from p2pfl.node.network.transport import DuplexStream
 from p2pfl.vertical.matching import pieces
-from p2pfl.vertical.models import Model, SharedTrees
+from p2pfl.vertical.models import Model
 from p2pfl.vertical.scoring import MAX_TABLE_BYTES, SALT_BYTES, Answers, answers_in, keys_and_cells, table_bytes
 from p2pfl.vertical.shared_scoring import holder_sums
 from p2pfl.vertical.terms import VerticalCharter
+from p2pfl.vertical.tree_models import SharedTrees
 
 PREPARING = 4 * 3600.0
 """Seconds to wait for a partner that makes its table, which takes a curve multiplication for each of its ids."""

@@ -18,11 +18,12 @@ from p2pfl.node.jobs.vertical.scorer import Scorer
 from p2pfl.studies.boosting.xgboost_file import exported, file_content
 from p2pfl.tables.given_rows import GIVEN_ROWS, decimal_points
 from p2pfl.vertical.card import Card, card_of
-from p2pfl.vertical.models import Model, Part, SharedTrees, Trees
+from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.points import points_of
 from p2pfl.vertical.reasons import Reason
 from p2pfl.vertical.report import Report
 from p2pfl.vertical.terms import VerticalCharter
+from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 KNOWN_ENDINGS = (".csv", ".xlsx", ".xls", ".parquet", ".json", ".onnx", ".safetensors", ".pt", ".pkl", ".pmml", ".ubj")
 """Endings of files that name a format. A file with any other name gets the part's own format."""
