@@ -23,7 +23,8 @@ from p2pfl.core.text import datasets_text, quoted
 if TYPE_CHECKING:
     from p2pfl.node.charter.change_record import Change
     from p2pfl.node.consortium.client import Consortium, JobHandle
-    from p2pfl.node.jobs.kind import Checked, OwnJob
+    from p2pfl.node.jobs.kind_inputs import OwnJob
+    from p2pfl.node.jobs.kind_outputs import Checked
 
 consortium_app = typer.Typer()
 

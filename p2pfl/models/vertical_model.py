@@ -20,7 +20,7 @@ from p2pfl.models.predictions import Predictions, PredictOptions
 from p2pfl.models.quality import Measured, Quality
 from p2pfl.models.vertical_quality import importances_on, measured_on, metric_lines, shares_of_part
 from p2pfl.models.vertical_rows import RowsToMeasure, rows_of_file
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical.files import load_held_out
 from p2pfl.node.jobs.vertical.result import VerticalResult
 from p2pfl.node.jobs.vertical.scorer import Scorer

@@ -8,7 +8,8 @@ from typing import Any
 
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder, with_own_part
-from p2pfl.node.jobs.kind import KINDS, Job
+from p2pfl.node.jobs.kind import KINDS
+from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.study_history import exposed_members
 from p2pfl.web import forms
 from p2pfl.web.fields import Field, Filled

@@ -30,7 +30,7 @@ from p2pfl.node.consortium.job_folder import JobFolder, open_job
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
-from p2pfl.node.jobs.kind import Job, OwnJob
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.studies.answer import Answer, Table

@@ -17,7 +17,7 @@ from p2pfl.gossip.consortium.rules import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
-from p2pfl.node.jobs.kind import Job
+from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.web import content
 from p2pfl.web.approval import earlier_options, option_fields
 from p2pfl.web.fields import Field

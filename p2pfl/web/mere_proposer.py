@@ -11,7 +11,9 @@ from typing import Any
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.client import JobHandle
-from p2pfl.node.jobs.kind import KINDS, Checked, OwnJob
+from p2pfl.node.jobs.kind import KINDS, judgment_of
+from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.web import content
 from p2pfl.web.visit import NotAllowed
 
@@ -62,7 +64,7 @@ def hidden_errors() -> Iterator[None]:
 
 def verify_job(job: OwnJob[Any], checked: Checked) -> None:
     """Raise `NotAllowed` if a job that has been drafted and checked needs an approver."""
-    judgment = job.judgment()
+    judgment = judgment_of(job)
     has_consent = bool(getattr(job.options, "consent", ()))
     if judgment.verdict is Verdict.PEOPLE or judgment.weaker or checked.warnings or has_consent:
         why = "This job can show single people, has weaker protection, or came with a warning"

@@ -9,7 +9,9 @@ from typing import Any
 from p2pfl.core.charter import Charter
 from p2pfl.core.verdict import SAFE_DELTA, SAFE_EPSILON, Judgment, Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.jobs.kind import Job, Summary, kind_named
+from p2pfl.node.jobs.kind import judgment_of, kind_named
+from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind_outputs import Summary
 
 A_MODEL = "a shared model"
 A_STATISTICAL_MODEL = "a statistical model of all members' data"
@@ -69,7 +71,7 @@ class PlainVerdict:
 def plain_verdict(job: Job[Any]) -> PlainVerdict:
     """Return the words for a job's terms."""
     kind = kind_named(job.kind)
-    judgment = job.judgment()
+    judgment = judgment_of(job)
     # The scope of a task with its own code opens the initial model, and lists no columns anyway.
     columns = None if _has_own_code(job) else kind.scope(job).columns
     limits = _limits(job, judgment.verdict)

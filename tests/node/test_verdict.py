@@ -14,7 +14,8 @@ from p2pfl.core.settings import merged, settings_from
 from p2pfl.core.terms import TABULAR_3
 from p2pfl.core.verdict import Verdict
 from p2pfl.learning.loading.built_in import BUILT_IN
-from p2pfl.node.jobs.kind import KINDS, Job, Kind, kind_named
+from p2pfl.node.jobs.kind import KINDS, Kind, kind_named
+from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.training.verdict import TABLE_TRAINING, judge_training
 from p2pfl.studies.catalog import STUDIES, study_of
 from p2pfl.studies.study import Study

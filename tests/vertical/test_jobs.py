@@ -21,7 +21,7 @@ from p2pfl.models.opening import open_model
 from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder, own_job
 from p2pfl.node.jobs import machine_job
-from p2pfl.node.jobs.kind import EarlierJob
+from p2pfl.node.jobs.kind_inputs import EarlierJob
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from p2pfl.node.jobs.vertical.score_limits import STEPS, _count_steps, before_scores
 from p2pfl.vertical import scoring

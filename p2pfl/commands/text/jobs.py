@@ -17,7 +17,7 @@ from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
 from p2pfl.node.disk.data_digests import has_changed_since, read_used_data
-from p2pfl.node.jobs.kind import Summary
+from p2pfl.node.jobs.kind_outputs import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
 """Of the six lines that sum up every job, in the order of `Summary`."""

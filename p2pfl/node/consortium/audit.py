@@ -38,7 +38,9 @@ from p2pfl.node.consortium.audit_file import (
 from p2pfl.node.consortium.job_folder import job_charter, terms_in
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_digest
-from p2pfl.node.jobs.kind import Job, Summary, kind_named
+from p2pfl.node.jobs.kind import judgment_of, kind_named
+from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind_outputs import Summary
 
 MAX_BYTES = 1 << 30
 """The largest file that is read: some two million entries."""
@@ -259,7 +261,7 @@ def _check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     shown = Job(job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, files)
     report.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
     report.summary = kind_named(proposal.kind).summary(shown)
-    report.judgment = shown.judgment()
+    report.judgment = judgment_of(shown)
     report.approvals = {
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
     }

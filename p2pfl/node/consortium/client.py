@@ -39,7 +39,9 @@ from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
 from p2pfl.node.disk.store import read_text, write_atomic
-from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Summary, kind_named
+from p2pfl.node.jobs.kind import Kind, judgment_of, kind_named
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob
+from p2pfl.node.jobs.kind_outputs import Checked, Summary
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 
 POLL_SECONDS = 0.1
@@ -386,7 +388,7 @@ class JobHandle:
 
     def judgment(self) -> Judgment:
         """Return the `verdict` on the job's terms with its `reason`, and in `weaker` each term that loses a guard."""
-        return self.terms().judgment()
+        return judgment_of(self.terms())
 
     def dataset(self) -> str:
         """Return the data set that `approve` gives by default: that of the proposer's name, or else the usual one.

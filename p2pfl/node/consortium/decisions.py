@@ -50,7 +50,9 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
-from p2pfl.node.jobs.kind import CannotStart, Checked, OwnJob, Request, kind_named
+from p2pfl.node.jobs.kind import CannotStart, kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob, Request
+from p2pfl.node.jobs.kind_outputs import Checked
 
 RESERVE = 100
 """A member may write only so many entries a day. This many are kept for the peer, to sign and end the open jobs."""
@@ -68,7 +70,7 @@ class JobRequest:
 
     Attributes:
         kind: the kind of job.
-        values: its settings; see `p2pfl.node.jobs.kind.Request`.
+        values: its settings; see `p2pfl.node.jobs.kind_inputs.Request`.
         beside: the folder of the files that they name.
         title: None for the kind's own.
         note: the proposer's words for the others.

@@ -18,7 +18,8 @@ from p2pfl.core.errors import P2pflError, StoreFailed, TransportError
 from p2pfl.core.extras import missing_extra
 from p2pfl.core.verdict import Verdict
 from p2pfl.node.consortium.policies import absent_columns
-from p2pfl.node.jobs.kind import OwnJob, kind_named
+from p2pfl.node.jobs.kind import judgment_of, kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 
@@ -42,7 +43,7 @@ def cause_of_error(job: OwnJob[Any], error: BaseException) -> Cause:
 
 def has_noise(job: OwnJob[Any]) -> bool:
     """Return whether a job promises a bound on what it shows, which its cause must keep."""
-    return bool(kind_named(job.kind).cost(job.charter)) or job.judgment().verdict is Verdict.BOUNDED
+    return bool(kind_named(job.kind).cost(job.charter)) or judgment_of(job).verdict is Verdict.BOUNDED
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:

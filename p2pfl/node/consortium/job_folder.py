@@ -54,7 +54,9 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.time_left import TimeLeft
 from p2pfl.node.disk.home import Dataset, Home
 from p2pfl.node.disk.store import KEY_MODE, make_folder, read_bytes, write_atomic, write_quickly
-from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob, Result, kind_named
+from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
+from p2pfl.node.jobs.kind_outputs import Result
 from p2pfl.node.network.transport import DuplexStream
 
 JOBS_FOLDER = "jobs"
@@ -69,7 +71,7 @@ PROGRESS_SECONDS = 0.5
 
 
 class Step(NamedTuple):
-    """How far a job's process is; see `p2pfl.node.jobs.kind.Progress`. `seconds_left` is an estimate, if any."""
+    """How far a job's process is; see `p2pfl.node.jobs.kind_inputs.Progress`. `seconds_left` is an estimate, if any."""
 
     text: str
     done: int

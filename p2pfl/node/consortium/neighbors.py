@@ -32,7 +32,8 @@ from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.ledger_lanes import LedgerLanes
 from p2pfl.node.disk.store import make_folder, sync_folder
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.jobs.kind import OwnJob, kind_named
+from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.network.discovery import address_signer
 from p2pfl.node.network.transport import DuplexStream

@@ -33,7 +33,9 @@ from p2pfl.node.consortium.job_folder import JobFolder, open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
-from p2pfl.node.jobs.kind import KINDS, Checked, Job, OwnJob, Scope, kind_named
+from p2pfl.node.jobs.kind import KINDS, judgment_of, kind_named
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob
+from p2pfl.node.jobs.kind_outputs import Checked, Scope
 
 FAILED_CHECKS_FILE = "failed-checks.json"
 """In the ledger's folder: for each job whose check has failed in the last day, the policy's number and the time."""
@@ -168,7 +170,7 @@ def _against_job(policy: Policy, job: Job[Any]) -> str:
     # `scope.tasks` are the hashes of code that the job brings, which the policy must list. Such code could send the
     # rows anyway, so whoever lists it trusts it, and noise is not required.
     needs_noise = not (policy.without_noise or scope.tasks)
-    return _against_terms(policy, scope) or _against_verdict(policy, job.judgment(), needs_noise=needs_noise)
+    return _against_terms(policy, scope) or _against_verdict(policy, judgment_of(job), needs_noise=needs_noise)
 
 
 def _against_terms(policy: Policy, scope: Scope) -> str:

@@ -46,7 +46,8 @@ from p2pfl.node.consortium.process import Work, run_process
 from p2pfl.node.consortium.runner import Runner
 from p2pfl.node.consortium.switchboard import Switchboard
 from p2pfl.node.consortium.views import job_view
-from p2pfl.node.jobs.kind import OwnJob, kind_named
+from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob
 
 POLL_SECONDS = 0.1
 """Seconds between two looks at the ledger's size."""

@@ -28,7 +28,7 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.node.doctor.findings import Environment, Finding, Level, failed
 from p2pfl.node.doctor.start_checks import folder_fault
 from p2pfl.node.doctor.step_timing import step_finding
-from p2pfl.node.jobs.training.setup import data_of, member_weight, trainer_of
+from p2pfl.node.jobs.training.member_data import data_of, member_weight, trainer_of
 from p2pfl.tables.check import check_table
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import options_of, reading_of

@@ -14,16 +14,9 @@ from typing import Any
 from p2pfl.core.privacy import rho_for
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs import kind
-from p2pfl.node.jobs.kind import Values
-from p2pfl.node.jobs.study_columns import (
-    answer_folder,
-    declarations,
-)
-from p2pfl.node.jobs.study_rows import (
-    table_path,
-    with_model_in,
-)
+from p2pfl.node.jobs.kind_inputs import Request, Values
+from p2pfl.node.jobs.study_columns import answer_folder, declarations
+from p2pfl.node.jobs.study_rows import table_path, with_model_in
 from p2pfl.node.jobs.study_shares import ENGINE
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.catalog import fits_release_0_2, study_of
@@ -36,7 +29,7 @@ MAX_TITLE = 100
 """The most characters of a proposal's title."""
 
 
-def draft_study(request: kind.Request) -> tuple[str, Values]:
+def draft_study(request: Request) -> tuple[str, Values]:
     """Return the title and the terms of a proposal, and put the files that go with it into `request.files`."""
     from p2pfl.studies.drafting import draft  # noqa: PLC0415 - a standing peer reads no tables
     from p2pfl.studies.noisy.files import draft_noisy  # noqa: PLC0415
@@ -63,7 +56,7 @@ def draft_study(request: kind.Request) -> tuple[str, Values]:
     return _title(study), _terms(request, study, columns, propensity)
 
 
-def _requested_study(request: kind.Request) -> Study:
+def _requested_study(request: Request) -> Study:
     """Return the study with the proposer's options. The limits of its data set may make the defaults stricter."""
     limits = request.dataset.limits
     default_min_rows = max(Study.model_fields["min_rows"].default, limits.min_rows)
@@ -79,9 +72,7 @@ def _title(study: Study) -> str:
     return title if len(title) <= MAX_TITLE else f"{title[: MAX_TITLE - 3]}..."
 
 
-def _terms(
-    request: kind.Request, study: Study, columns: Mapping[str, ColumnTerms], propensity: Fitted | None
-) -> Values:
+def _terms(request: Request, study: Study, columns: Mapping[str, ColumnTerms], propensity: Fitted | None) -> Values:
     """Return the keys of `StudyCharter`, whose docstring explains each. Those that do not apply are left out."""
     terms: dict[str, Any] = {
         "study": with_model_in(study, Path()).to_json(),  # without the proposer's own folder

@@ -25,7 +25,9 @@ from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.gossip.study.machine import MAX_STARTS
 from p2pfl.node.disk.home import Dataset
 from p2pfl.node.disk.noise_journal import NoiseJournal
-from p2pfl.node.jobs.kind import Checked, JobFailed, OwnJob, Values
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.kind_inputs import OwnJob, Values
+from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.node.jobs.study_columns import notes_and_warnings
 from p2pfl.node.jobs.study_rows import with_model_in
 from p2pfl.studies.answer import Answer

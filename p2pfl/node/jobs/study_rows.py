@@ -19,16 +19,10 @@ from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.study.machine import MAX_STARTS
 from p2pfl.node.disk.home import Dataset
-from p2pfl.node.jobs.kind import JobFailed, OwnJob
-from p2pfl.node.jobs.study_columns import (
-    propensity_model,
-)
-from p2pfl.node.jobs.study_history import (
-    OwnRows,
-    keep_own_rows,
-    near_jobs,
-    read_own_rows,
-)
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.study_columns import propensity_model
+from p2pfl.node.jobs.study_history import OwnRows, keep_own_rows, near_jobs, read_own_rows
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.levels import Schema

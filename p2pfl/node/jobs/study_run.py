@@ -25,14 +25,10 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
 from p2pfl.gossip.study.machine import Party, StudyMachine
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs import kind
-from p2pfl.node.jobs.kind import JobFailed, OwnJob
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime
 from p2pfl.node.jobs.study_noise import OwnSums, noisy_sums
-from p2pfl.node.jobs.study_rows import (
-    count_start,
-    prepared_rows,
-    with_model_in,
-)
+from p2pfl.node.jobs.study_rows import count_start, prepared_rows, with_model_in
 from p2pfl.node.jobs.study_shares import SECRET_FILE, secret_of_draws, verify_engine
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
@@ -41,7 +37,7 @@ ENDINGS_FOLDER = "endings"
 CHAIN_FILE = "chain.txt"
 
 
-def study_machine(job: OwnJob[StudyCharter], runtime: kind.Runtime) -> StudyMachine | SharesMachine:
+def study_machine(job: OwnJob[StudyCharter], runtime: Runtime) -> StudyMachine | SharesMachine:
     """Read this member's rows, record on disk that the study starts once more, and return its machine."""
     charter = job.charter
     verify_engine(job)

@@ -9,11 +9,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfl.node.jobs import kind, study_noise
-from p2pfl.node.jobs.kind import Job
-from p2pfl.node.jobs.study_columns import (
-    table_columns,
-)
+from p2pfl.node.jobs import study_noise
+from p2pfl.node.jobs.kind_inputs import Job
+from p2pfl.node.jobs.kind_outputs import Summary
+from p2pfl.node.jobs.study_columns import table_columns
 from p2pfl.node.jobs.study_shares import SHOWN_WITHOUT_ENGINE, what_is_sent
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.noisy.catalog import noisy_of
@@ -26,14 +25,14 @@ ONLY_IF_HONEST = (
 OWN_CODE = "Only p2pfl's own. Formulas, filters and models are read as data, and never run."
 
 
-def study_summary(job: Job[StudyCharter]) -> kind.Summary:
+def study_summary(job: Job[StudyCharter]) -> Summary:
     """Return the summary of a proposed study."""
     has_noise = job.charter.rho is not None
     return _summary_with_noise(job) if has_noise else _summary_without_noise(job)
 
 
-def _summary_with_noise(job: Job[StudyCharter]) -> kind.Summary:
-    return kind.Summary(
+def _summary_with_noise(job: Job[StudyCharter]) -> Summary:
+    return Summary(
         reads=_what_is_read(job.charter),
         sends="Masked sums with noise. Nothing else depends on your rows.",
         others_learn=f"Of all rows together: {noisy_of(job.charter.study).reveals}. "
@@ -44,7 +43,7 @@ def _summary_with_noise(job: Job[StudyCharter]) -> kind.Summary:
     )
 
 
-def _summary_without_noise(job: Job[StudyCharter]) -> kind.Summary:
+def _summary_without_noise(job: Job[StudyCharter]) -> Summary:
     if job.charter.engine:
         sends = what_is_sent(job)
         noise = "None is added. Rows are drawn at random and values rounded, which guarantees no privacy."
@@ -53,7 +52,7 @@ def _summary_without_noise(job: Job[StudyCharter]) -> kind.Summary:
         if job.min_members < job.charter.study.colluders + 2:  # A sum hides a member only beside another honest one.
             sends += f" With {job.min_members} members, the others can work out this member's own sums."
         noise = "None: the answer is exact."
-    return kind.Summary(
+    return Summary(
         reads=_what_is_read(job.charter),
         sends=f"{sends} Your approval tells all members which categories you have beyond the proposal's: "
         "frequent ones, and every value of an outcome.",

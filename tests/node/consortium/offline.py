@@ -11,7 +11,8 @@ from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.gossip.consortium.rules import Duty, duty
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.kind import Checked, Kind, Scope, Summary
+from p2pfl.node.jobs.kind import Kind
+from p2pfl.node.jobs.kind_outputs import Checked, Scope, Summary
 from tests.living import Living
 
 

@@ -19,7 +19,7 @@ from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.job_folder import JobFolder, own_job
 from p2pfl.node.disk.data_digests import read_used_data
-from p2pfl.node.jobs.kind import Result
+from p2pfl.node.jobs.kind_outputs import Result
 from tests.node.consortium import offline
 from tests.node.consortium.test_dishonest import scheduler_of
 

@@ -17,7 +17,8 @@ from p2pfl.node.consortium import decisions, process
 from p2pfl.node.consortium.budgets import PolicyTotal, policy_total
 from p2pfl.node.consortium.policies import _against_job, apply_policies, verify_policies
 from p2pfl.node.doctor.policy_checks import policy_findings
-from p2pfl.node.jobs.kind import EarlierJob, Job, JobFailed
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.kind_inputs import EarlierJob, Job
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.proposal_checks import start_without_noise
 from tests.node.test_verdict import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside

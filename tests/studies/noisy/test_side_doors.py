@@ -13,7 +13,8 @@ from p2pfl.core.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
 from p2pfl.node.consortium.job_folder import job_in_force
 from p2pfl.node.jobs import study_noise
-from p2pfl.node.jobs.kind import Checked
+from p2pfl.node.jobs.kind import judgment_of
+from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.node.jobs.study import KIND
 from p2pfl.studies import Evaluate, noisy
 from p2pfl.studies.additive import Additive, Part
@@ -49,7 +50,7 @@ def before_approval(banks, study):
     def confirm(job, checked):
         terms = job.charter.model_dump_json(exclude={"name", "members"})
         absent = policies.absent_columns(job.home, "loans", KIND.scope(job))
-        seen.extend([terms, summary_lines(KIND.summary(job)), job.judgment(), checked, KIND.check_terms(job), absent])
+        seen.extend([terms, summary_lines(KIND.summary(job)), judgment_of(job), checked, KIND.check_terms(job), absent])
         seen.append(KIND.verify_rows(job))
         raise CalledOff
 

@@ -11,7 +11,7 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.node.charter.noise_terms import few_rows_notes
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.training.summary import SCRIPT
 
 SHOWN_FAULTS = 3

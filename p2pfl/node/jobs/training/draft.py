@@ -25,19 +25,13 @@ from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
-from p2pfl.node.charter.noise_terms import (
-    COST_OF_NOISE,
-    has_least_noise,
-    with_epsilon,
-    with_least_noise,
-    with_noise,
-)
+from p2pfl.node.charter.noise_terms import COST_OF_NOISE, has_least_noise, with_epsilon, with_least_noise, with_noise
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
-from p2pfl.node.jobs.kind import Job, Request, Values
+from p2pfl.node.jobs.kind_inputs import Job, Request, Values
 from p2pfl.node.jobs.training.draft_epsilon import epsilon_for
 from p2pfl.node.jobs.training.draft_table import batch_for, table_terms_for
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of

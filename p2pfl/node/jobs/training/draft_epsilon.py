@@ -17,7 +17,7 @@ from p2pfl.node.charter.noise_terms import (
     task_against_noise,
 )
 from p2pfl.node.disk.tensor_file import tensors_in
-from p2pfl.node.jobs.kind import Request
+from p2pfl.node.jobs.kind_inputs import Request
 from p2pfl.node.jobs.training.job_file import JobFile
 
 

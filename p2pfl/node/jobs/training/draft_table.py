@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN
-from p2pfl.node.jobs.kind import Request, Values
+from p2pfl.node.jobs.kind_inputs import Request, Values
 from p2pfl.node.jobs.training.job_file import JobFile
 from p2pfl.tables.draft import BATCH, draft_table, with_scales
 from p2pfl.tables.notes import Note

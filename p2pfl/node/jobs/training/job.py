@@ -34,7 +34,9 @@ from p2pfl.node.disk.run_owner import has_finished
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 from p2pfl.node.disk.tensor_file import tensors_digest
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.node.jobs.kind import Checked, Job, Kind, OwnJob, Request, Result, Runtime, Scope, Summary, Values
+from p2pfl.node.jobs.kind import Kind
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
+from p2pfl.node.jobs.kind_outputs import Checked, Result, Scope, Summary
 from p2pfl.node.jobs.training import ending
 from p2pfl.node.jobs.training.contributions import terms as contributions
 from p2pfl.node.jobs.training.data_check import data_report, table_of

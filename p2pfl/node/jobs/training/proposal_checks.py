@@ -20,7 +20,7 @@ from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.run_files import AVERAGE_FILE, RUN_FOLDER
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.disk.tensor_file import tensors_digest, tensors_in
-from p2pfl.node.jobs.kind import EarlierJob, Job, OwnJob
+from p2pfl.node.jobs.kind_inputs import EarlierJob, Job, OwnJob
 from p2pfl.node.jobs.training import ending
 
 

@@ -3,9 +3,6 @@
 `p2pfl.node.jobs.training.run.run_peer` then runs it. The *charter* is the settings of the training, which all members
 have signed. Its topology and masks decide which protocol, or *machine*, the peer gets; see `Peer.machine`. A *plan* is
 what that protocol needs to know of the charter.
-
-Peers average one flat vector. It begins with the model's values. Some algorithms and encodings append *extra values*,
-such as a tracked gradient; a trainer's `fixed` is their number.
 """
 
 import os
@@ -13,50 +10,37 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Machine, Vector
 from p2pfl.core.trace import PeerStarted
 from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.contribution import noise_of, weight_for
+from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.star_machine import StarMachine
 from p2pfl.gossip.last_average import LastAverage
-from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.statistics_bound import Statistics
-from p2pfl.learning.devices import device_of
-from p2pfl.learning.task import Data, Task, read_data
-from p2pfl.learning.trainers.make_trainer import largest_step, make_trainer
-from p2pfl.learning.trainers.private_trainer import ExampleNoise
-from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
-from p2pfl.learning.trainers.step_size import honest_step
+from p2pfl.learning.task import Data
+from p2pfl.learning.trainers.ranges import MaskedTrainer
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.learning.trainers.trial import verify_copies
-from p2pfl.learning.training_terms import vectors_of
 from p2pfl.learning.vector import flatten, load_model
 from p2pfl.node.charter.membership import own_membership
-from p2pfl.node.disk.count_file import kept_count
 from p2pfl.node.disk.federation import Federation, open_federation
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers
 from p2pfl.node.disk.run_files import START_FILE
 from p2pfl.node.disk.seed_file import seed_for
 from p2pfl.node.jobs.training.kept_split import for_training
+from p2pfl.node.jobs.training.member_data import data_of, member_weight, noisy_count, trainer_of
+from p2pfl.node.jobs.training.peer_plan import neighbor_names, plan_for
 from p2pfl.node.jobs.training.script_task import with_script
 from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import PeerTransport
 
-GATHER_SECONDS = 10.0
-"""How long the peers wait for absent members before round 0, if the charter continues an earlier training. A guess: the
-running peers have just agreed on the starting model, and a member that comes later catches up."""
 RING_BITS = 32
 """Size of the integers that masked sums are computed with."""
 _VALUE_BYTES = 4  # float32
@@ -157,17 +141,17 @@ class Peer:
         data = for_training(data_of(home, charter, task), home.run_path, charter, home.data)
 
         seed = seed_for(home.run_path, home.config.seed)
-        count = _noisy_count(home, charter, data)
+        count = noisy_count(home, charter, data)
         trainer = trainer_of(home, charter, task, data, seed, count)
         weight = member_weight(charter, len(data.train) if count is None else count)
         initial = _initial_vector(home, federation, trainer)
-        plan = _complete_plan(charter, identity.peer_id, task, trainer, initial.size)
+        plan = plan_for(charter, identity.peer_id, task, trainer, initial.size)
 
         started = PeerStarted(
             member=member.name,
             peer=identity.peer_id,
             charter=charter.hash().hex(),
-            neighbors=_neighbors_of(plan),
+            neighbors=neighbor_names(plan),
             parameters=trainer.size,
             examples=len(data.train),
         )
@@ -242,111 +226,3 @@ def _own_transport(home: Home, charter: Charter, signer: Signer, model_bytes: in
     site = Site.of(home.config, home.path)
     needs = Needs(model_bytes, charter.deadlines.round)
     return Libp2pTransport.under(charter, signer.identity.seed(), site, relay=home.config.relay, needs=needs)
-
-
-@caused_by(Cause.TABLE)
-def data_of(home: Home, charter: Charter, task: Task) -> Data:
-    """Return a member's examples, as its peer reads them.
-
-    Raises:
-        InvalidConfig: see `read_data`.
-    """
-    if not charter.task.is_tabular_3:
-        return read_data(task, home.data)
-    # Version 3 of the task `tabular` guesses a file's format only once. The guesses, or *answers*, are then stored.
-    data = read_data(task, with_kept_answers(home.path, home.data))
-    return replace(data, notes=(*notes_on_answers(home.path, home.data), *data.notes))
-
-
-def member_weight(charter: Charter, count: int) -> int:
-    """Return the weight of a member with this count of examples, in units of 1 / WEIGHT_ONE.
-
-    Raises:
-        InvalidConfig: the count is above `averaging.samples_max`. If the charter hides examples, it is cut off there.
-    """
-    most = charter.averaging.samples_max
-    if charter.hides_examples and most is not None:
-        count = min(count, most)
-    return weight_for(charter.averaging, count)
-
-
-def _noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
-    """Return the number of training examples plus noise; None if the charter does not hide that number.
-
-    The noise is drawn only once, and the run stores the result. A second draw after a restart would reveal more.
-    """
-    noise = ExampleNoise.of(charter, os.urandom)
-    if noise is None or not charter.hides_examples:
-        return None
-    return kept_count(home.run_path, charter.hash()) or noise.draw_count(len(data.train))
-
-
-def trainer_of(
-    home: Home, charter: Charter, task: Task, data: Data, seed: int = 0, count: int | None = None
-) -> Trainer | MaskedTrainer:
-    """Return the trainer of a member's peer; see `Peer` for `seed` and `count`.
-
-    Raises:
-        InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
-    """
-    verify_copies(task, data)
-    noise = ExampleNoise.of(charter, os.urandom, count)
-    device = device_of(home.config.device)
-    trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
-    return for_sums(trainer, charter)
-
-
-def _complete_plan(
-    charter: Charter, me: PeerId, task: Task, trainer: Trainer | MaskedTrainer, size: int
-) -> Plan | GroupPlan:
-    """Return a peer's plan with all that depends on its task, for an averaged vector of `size` values."""
-    plan = _plan_of(charter, me, size, trainer.fixed, largest_step(task, charter))
-    plan = replace(plan, norm_bound=_norm_bound_of(charter, task, trainer, size))
-    return plan if charter.continues is None else replace(plan, gather=GATHER_SECONDS)
-
-
-def _plan_of(charter: Charter, me: PeerId, parameters: int, fixed: int, max_step: float) -> Plan | GroupPlan:
-    """Return what a peer's protocol needs to know of the charter.
-
-    Args:
-        charter: the charter.
-        me: this peer's id.
-        parameters: the length of the averaged vector.
-        fixed: the number of extra values at its end.
-        max_step: the largest L2 norm by which a round's local steps move it; 0 for no limit.
-
-    Raises:
-        InvalidConfig: the topology does not exist for this many members, or nothing limits the norm of an update that
-            members have to prove.
-    """
-    if charter.averaging.topology == "groups" or charter.averaging.masks == "on":
-        plan = replace(GroupPlan.for_peer(charter, me), parameters=parameters, fixed=fixed, max_step=max_step)
-        if plan.are_measured and not max_step:
-            raise InvalidConfig(
-                "averaging.defense is norm-check, and the task's `measure` writes statistics into the model, which no "
-                "norm limits; remove `measure` from the task, or defense from the charter"
-            )
-        return plan
-    return replace(Plan.for_peer(charter, me), parameters=parameters, max_step=max_step)
-
-
-def _norm_bound_of(charter: Charter, task: Task, trainer: Trainer | MaskedTrainer, size: int) -> NormBound | None:
-    """Return the bound on how far an average may move the model, for an averaged vector of `size` values."""
-    # If the algorithm averages further vectors beside the model, the bound covers them too, because false ones would
-    # enter all later updates. Otherwise it covers only the model's values.
-    has_further_vectors = vectors_of(charter.training, charter.averaging) > 1
-    bounded_values = size if has_further_vectors else min(trainer.size, size - trainer.fixed)
-    # The bound follows from the charter if that limits a step, and otherwise from the steps that this peer measures.
-    bound = NormBound.of(charter, honest_step(task, charter), bounded_values)
-    bound = bound or NormBound.by_own_steps(charter, bounded_values)
-    if bound is not None and isinstance(trainer, MaskedTrainer) and trainer.places is not None:
-        # Measured values, such as the moments of batch norm, get a bound of their own. `places` says where they are.
-        return replace(bound, statistics=Statistics(*trainer.places))
-    return bound
-
-
-def _neighbors_of(plan: Plan | GroupPlan) -> tuple[str, ...]:
-    """Return the names of the members that a peer connects to."""
-    if isinstance(plan, GroupPlan):
-        return tuple(plan.names[place] for place in plan.neighbors)
-    return tuple(plan.names[peer] for peer in plan.weights)

@@ -28,7 +28,7 @@ from p2pfl.crypto.homomorphic.ring_lwe import N
 from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
 from p2pfl.node.jobs.vertical.files import load_json
 from p2pfl.node.jobs.vertical.lookups import Data, Fetch, Open, Preparing, Ready, Refused, receive, send, send_bytes

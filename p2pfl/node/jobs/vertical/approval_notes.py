@@ -10,7 +10,8 @@ for each person; or to `value` the partners' columns, which tells it how well ea
 from typing import TYPE_CHECKING
 
 from p2pfl.core.text import elapsed_text
-from p2pfl.node.jobs.kind import Checked, OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.node.jobs.vertical.score_limits import counted_scores
 from p2pfl.vertical.terms import VerticalCharter
 

@@ -26,7 +26,7 @@ from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
 from p2pfl.crypto.tag_table import read_table
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical.lookups import (
     SILENCE,
     Data,

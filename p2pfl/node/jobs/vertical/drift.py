@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.draws import Array
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical.files import load_model
 from p2pfl.node.jobs.vertical.monitor import Monitor
 from p2pfl.node.jobs.vertical.partner_rows import read_partner_rows

@@ -21,7 +21,9 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.settings import merged
 from p2pfl.core.verdict import Judgment
 from p2pfl.node.disk.store import replace_durably
-from p2pfl.node.jobs.kind import Checked, Job, JobFailed, Kind, OwnJob, Request, Result, Runtime, Summary, Values
+from p2pfl.node.jobs.kind import JobFailed, Kind
+from p2pfl.node.jobs.kind_inputs import Job, OwnJob, Request, Runtime, Values
+from p2pfl.node.jobs.kind_outputs import Checked, Result, Summary
 from p2pfl.node.jobs.vertical.approval_notes import VALUED, notes_and_warnings
 from p2pfl.node.jobs.vertical.drafting import draft_vertical
 from p2pfl.node.jobs.vertical.own_table import own_people, table_path

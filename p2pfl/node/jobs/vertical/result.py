@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.disk.table_files import Table
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical import files
 from p2pfl.node.jobs.vertical.deadline import Deadline
 from p2pfl.node.jobs.vertical.scorer import Scorer

@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.crypto.draws import Array
 from p2pfl.node.disk.table_files import Table
-from p2pfl.node.jobs.kind import OwnJob
+from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.vertical.asker import Asker
 from p2pfl.node.jobs.vertical.deadline import Deadline
 from p2pfl.node.jobs.vertical.monitor import Monitor

@@ -1,0 +1,169 @@
+"""Fetches other members' averages for a peer that looks for the model to begin with. `start_model.py` calls it.
+
+Members may lie about their last average, so there are only three ways to take one:
+
+- `take_named`: more members *name* it, by its rounds and its hash, than may lie together.
+- `take_proven`: it comes with a *proof*, the signatures of the group that computed it.
+- `take_median`: no two are equal, and the peer begins with the median of several.
+"""
+
+import tempfile
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import InvalidConfig, P2pflError, RemoteError, TransportError
+from p2pfl.core.ids import PeerId
+from p2pfl.node.charter.averages import needed_for_median
+from p2pfl.node.charter.draft_exchange import DIAL_SECONDS
+from p2pfl.node.charter.protocol import PROTOCOL, fetch_file
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.run_files import OFFERED_FILE, PROOF_FILE, START_FILE
+from p2pfl.node.disk.run_owner import owner_of
+from p2pfl.node.disk.start_file import start_in, write_over, write_start
+from p2pfl.node.disk.versions import earlier_runs, home_of_run
+from p2pfl.node.jobs.training.start_answers import NO_AVERAGE, Answers, named_by_enough
+from p2pfl.node.network.transport import DuplexStream, PeerTransport
+
+PROOF_BYTES = 1 << 20
+"""The bytes that a received file may have beyond its tensors, for signatures and metadata."""
+
+
+@asynccontextmanager
+async def stream_to(transport: PeerTransport, member: Member) -> AsyncIterator[DuplexStream]:
+    """Connect to a member, and give a stream for questions about drafts and averages."""
+    await transport.connect(PeerId(member.peer_id), member.addresses, DIAL_SECONDS)
+    stream = await transport.open_stream(PeerId(member.peer_id), PROTOCOL)
+    try:
+        yield stream
+    finally:
+        await stream.reset()
+
+
+class AverageFetcher:
+    """Keeps a peer's latest average, and replaces it by later ones of other members.
+
+    Args:
+        home: the member, under the new charter.
+        charter: that charter.
+        transport: the connections to the other members.
+        others: these members, by their peer ids.
+        tell: shows a line to the operator.
+
+    Attributes:
+        latest: the latest average that this peer has. It is in `OFFERED_FILE`, from which others can fetch it.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        charter: Charter,
+        transport: PeerTransport,
+        others: Mapping[PeerId, Member],
+        tell: Callable[[str], None],
+    ) -> None:
+        self._home = home
+        self._charter = charter
+        self._transport = transport
+        self._others = others
+        self._tell = tell
+        self._offered = home.run_path / OFFERED_FILE
+        self._initial = home.charter_path.parent / charter.model.file
+        self._asked_for_proof: set[PeerId] = set()
+        self.latest = start_in(self._offered)
+
+    @property
+    def has_average(self) -> bool:
+        """Whether this peer has any average."""
+        return self.latest != NO_AVERAGE
+
+    async def take_named(self, answers: Answers) -> bool:
+        """Fetch a later average that enough members name, if any; return whether this peer is up to date now."""
+        agreed = named_by_enough(self._charter, self.latest, answers.by_peer)
+        if agreed.rounds <= self.latest.rounds:
+            return True
+        largest = self._initial.stat().st_size + PROOF_BYTES
+        for peer in [peer for peer, start in answers.by_peer.items() if start == agreed]:
+            try:
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    await fetch_file(stream, START_FILE, self._offered, agreed.sha256, largest)
+            except (RemoteError, TransportError, InvalidConfig):
+                # Ask this member anew. It may be starting its peer, or have a later average by now.
+                del answers.by_peer[peer]
+            else:
+                self.latest = agreed
+                return True
+        return False
+
+    async def take_proven(self, answers: Answers) -> None:
+        """Take a later average with its proof. Each member gets one try, so a false claim costs seconds."""
+        latest_first = sorted(answers.by_peer.items(), key=lambda answer: answer[1], reverse=True)
+        for peer, start in latest_first:
+            if start.rounds > self.latest.rounds and peer not in self._asked_for_proof:
+                self._asked_for_proof.add(peer)
+                await self._fetch_proof(peer)
+
+    async def _fetch_proof(self, peer: PeerId) -> None:
+        """Fetch a member's proof, which contains its average, and take that average if the proof is valid."""
+        proof = self._offered.with_name("received.proof")
+        try:
+            with trio.fail_after(self._charter.deadlines.start):
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    # A generous limit: as it was summed, the average can take more bytes than the model's file.
+                    largest = 2 * max(self._initial.stat().st_size, 16 * self._charter.model.parameters)
+                    await fetch_file(stream, PROOF_FILE, proof, None, largest + PROOF_BYTES)
+            await trio.to_thread.run_sync(self._take_if_proven, proof)
+        except (P2pflError, trio.TooSlowError):
+            name = self._others[peer].name
+            self._tell(f"{name} names a later average without a valid proof; this peer does not take it")
+        finally:
+            proof.unlink(missing_ok=True)
+
+    def _take_if_proven(self, proof: Path) -> None:
+        """Check a proof under the earlier charter, and take its average if that is later than this peer's."""
+        from p2pfl.node.jobs.training.last_average import write_proven  # noqa: PLC0415 - loads torch
+        from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
+
+        runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]
+        earlier_home = home_of_run(self._home, runs[0]) if runs else None
+        if earlier_home is None:
+            raise InvalidConfig("this member has not run under the earlier charter")
+        # This overwrites the file `proof` with the average that it proves.
+        rounds = write_proven(Peer.prepare(earlier_home, trains=False), proof.read_bytes(), proof)
+        if rounds > self.latest.rounds:
+            write_over(model=self._initial, average=proof, target=self._offered, metadata={"rounds": str(rounds)})
+            self.latest = start_in(self._offered)
+
+    async def take_median(self, answers: Answers) -> bool:
+        """Begin with the median of the members' averages, where no two are equal; return False if too few send one."""
+        needed = needed_for_median(self._charter)
+        largest = self._initial.stat().st_size + PROOF_BYTES
+        if len(answers.with_average()) < needed:
+            return False
+        with tempfile.TemporaryDirectory(prefix=".received-", dir=self._home.run_path) as folder:
+            rounds_of_file: dict[Path, int] = {}
+            for peer, start in answers.with_average().items():
+                with suppress(RemoteError, TransportError, InvalidConfig):  # others may have one
+                    path = Path(folder, peer)
+                    async with stream_to(self._transport, self._others[peer]) as stream:
+                        await fetch_file(stream, START_FILE, path, start.sha256, largest)
+                    # Rewriting the file in the form of the initial model fails if its tensors do not fit that model.
+                    write_over(model=self._initial, average=path, target=path, metadata={})
+                    rounds_of_file[path] = start.rounds
+                if len(rounds_of_file) == needed:
+                    await self._begin_with_median(rounds_of_file, Path(folder, "median"))
+                    return True
+        return False
+
+    async def _begin_with_median(self, rounds_of_file: Mapping[Path, int], median: Path) -> None:
+        """Write the median of the received averages to the file `median`, and make it the model to begin with."""
+        from p2pfl.node.jobs.training.last_average import write_median  # noqa: PLC0415 - loads torch
+
+        await trio.to_thread.run_sync(write_median, self._initial, list(rounds_of_file), median)
+        metadata = {"rounds": str(min(rounds_of_file.values()))}
+        write_over(model=self._initial, average=median, target=median, metadata=metadata)
+        write_start(self._charter, median, self._home.run_path)
+        self._tell(f"no two members have the same average; this peer begins with the median of {len(rounds_of_file)}")

@@ -1,0 +1,74 @@
+"""Reads a member's examples, and makes what depends on them: its trainer, and its weight in the average.
+
+The *charter* is the settings of the training, which all members have signed; the *task* is the code that defines the
+model and reads the data. `setup.py` calls these functions for a peer, and `p2pfl doctor` to try them beforehand.
+"""
+
+import os
+from dataclasses import replace
+
+from p2pfl.core.causes import Cause, caused_by
+from p2pfl.core.charter import Charter
+from p2pfl.gossip.contribution import weight_for
+from p2pfl.learning.devices import device_of
+from p2pfl.learning.task import Data, Task, read_data
+from p2pfl.learning.trainers.make_trainer import make_trainer
+from p2pfl.learning.trainers.private_trainer import ExampleNoise
+from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
+from p2pfl.learning.trainers.trainer import Trainer
+from p2pfl.learning.trainers.trial import verify_copies
+from p2pfl.node.disk.count_file import kept_count
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.kept_answers import notes_on_answers, with_kept_answers
+
+
+@caused_by(Cause.TABLE)
+def data_of(home: Home, charter: Charter, task: Task) -> Data:
+    """Return a member's examples, as its peer reads them.
+
+    Raises:
+        InvalidConfig: see `read_data`.
+    """
+    if not charter.task.is_tabular_3:
+        return read_data(task, home.data)
+    # Version 3 of the task `tabular` guesses a file's format only once. The guesses, or *answers*, are then stored.
+    data = read_data(task, with_kept_answers(home.path, home.data))
+    return replace(data, notes=(*notes_on_answers(home.path, home.data), *data.notes))
+
+
+def noisy_count(home: Home, charter: Charter, data: Data) -> int | None:
+    """Return the number of training examples plus noise; None if the charter does not hide that number.
+
+    The noise is drawn only once, and the run stores the result. A second draw after a restart would reveal more.
+    """
+    noise = ExampleNoise.of(charter, os.urandom)
+    if noise is None or not charter.hides_examples:
+        return None
+    return kept_count(home.run_path, charter.hash()) or noise.draw_count(len(data.train))
+
+
+def trainer_of(
+    home: Home, charter: Charter, task: Task, data: Data, seed: int = 0, count: int | None = None
+) -> Trainer | MaskedTrainer:
+    """Return the trainer of a member's peer; `seed` is its random seed, and `count` is from `noisy_count`.
+
+    Raises:
+        InvalidConfig: the terms conflict with each other, the task or the data; or `device` is not here.
+    """
+    verify_copies(task, data)
+    noise = ExampleNoise.of(charter, os.urandom, count)
+    device = device_of(home.config.device)
+    trainer = make_trainer(task, data, charter.training, charter.averaging, seed, noise, device)
+    return for_sums(trainer, charter)
+
+
+def member_weight(charter: Charter, count: int) -> int:
+    """Return the weight of a member with this count of examples, in units of 1 / WEIGHT_ONE.
+
+    Raises:
+        InvalidConfig: the count is above `averaging.samples_max`. If the charter hides examples, it is cut off there.
+    """
+    most = charter.averaging.samples_max
+    if charter.hides_examples and most is not None:
+        count = min(count, most)
+    return weight_for(charter.averaging, count)
