@@ -27,8 +27,8 @@ from p2pfl.demo.launcher import Launcher, LocalFederation, free_ports
 from p2pfl.demo.wire.capture import Endpoint
 from p2pfl.demo.wire.proxy import Link, Route
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import threshold
-from p2pfl.gossip.round.session import Outcome
 
 LINK = Link(latency=Seconds(0.04))
 """Each connection has a latency of 40 ms in each direction, as across the Atlantic. Without it, 60 rounds would be over

@@ -23,7 +23,7 @@ from p2pfl.core.metrics import less_is_better
 from p2pfl.core.trace import main_metric
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.topology import diameter, overlay_of
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.theory.consensus import metropolis_hastings, spectral_gap
 from p2pfl.learning.task import Data
 from p2pfl.report.baselines import Baselines, Curve, Share, measure

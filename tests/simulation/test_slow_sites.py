@@ -1,7 +1,7 @@
 """A site twenty times slower takes part all the same: its training is cut to the time that the charter gives."""
 
 from p2pfl.core.trace import RoundEnded
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.simulation.faults import Schedule, Slow
 from p2pfl.simulation.soak import Case, standard_network
 

@@ -17,8 +17,8 @@ from p2pfl.core.machine import Effect, Input, Persist, Persisted, Vector
 from p2pfl.core.trace import Entry, Evaluated, RoundEnded, encode_entry
 from p2pfl.core.upload_log import Uploading, Voted
 from p2pfl.gossip.group.machine import GroupMachine
-from p2pfl.gossip.round import session
 from p2pfl.gossip.round.chunks import averaged
+from p2pfl.gossip.round.output import Output
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.simulation import soak
 from p2pfl.simulation.faults import (
@@ -156,13 +156,13 @@ def test_a_wrong_sum_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_average_that_nobody_computed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = session.Session.average
+    right = Output.average
 
-    def wrong(self: session.Session) -> Vector | None:
+    def wrong(self: Output) -> Vector | None:
         vector = right(self)
         return None if vector is None else vector * np.float32(1.001)
 
-    monkeypatch.setattr(session.Session, "average", wrong)
+    monkeypatch.setattr(Output, "average", wrong)
     assert "adopts a base in round 0 that nobody computed" in run_case(Case(1, "none"))
 
 

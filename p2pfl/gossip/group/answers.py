@@ -23,8 +23,9 @@ from p2pfl.core.wire import Chunk, Part, Proof, Want
 from p2pfl.gossip.group.members import MESSAGE_BURST, Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import NO_SESSION, Session
+from p2pfl.gossip.round.session import Session
 
 ROUNDS_AHEAD = 2
 """The number of rounds after this peer's own of which statements are kept."""
@@ -103,7 +104,7 @@ class PastRounds:
         newest = self._newest_release() if self.last is None else self.last.released.round
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
-        proof = self._sessions[newest].proof() if self.last is None else self.last.released.proof
+        proof = self._sessions[newest].output.proof() if self.last is None else self.last.released.proof
         return [Send(self._plan.roster[place], Proof(self._plan.charter, newest, proof))] if proof else []
 
     def _send_average(self, place: int, want: Want, now: Seconds) -> list[Effect]:
@@ -116,7 +117,7 @@ class PastRounds:
             return []
         if not self._members.may_send(place, now, AVERAGE_COST) or not past.is_released:
             return []
-        return self._average_message(place, want, past.released())
+        return self._average_message(place, want, past.output.released())
 
     def _average_message(self, place: int, want: Want, values: Payload) -> list[Effect]:
         message = Chunk(self._plan.charter, want.round, want.session, Part.AVERAGE, 0, values.nbytes)
@@ -158,7 +159,7 @@ class Announcements:
 
     def _send_chunk(self, place: int, want: Want, session: Session | None, now: Seconds) -> list[Effect]:
         """Send one chunk of the average, if the request names this session and the chunk exists."""
-        results = () if session is None or session.id != want.session else session.results()
+        results = () if session is None or session.id != want.session else session.output.results()
         if want.chunk >= len(results):
             return []
         result = results[want.chunk]
@@ -175,7 +176,7 @@ class Announcements:
 
     def _proof(self, place: int, round: Round, session: Session | None) -> Effect:
         """Send the proof of a session's average, or an empty one, which says that this peer has none to announce."""
-        statements = session.proof() if session is not None and session.is_released else ()
+        statements = session.output.proof() if session is not None and session.is_released else ()
         return Send(self._plan.roster[place], Proof(self._plan.charter, round, statements))
 
 

@@ -26,8 +26,8 @@ from p2pfl.core.wire import Chunk, Part, Want
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.membership import NO_ROUND
+from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import NO_SESSION
 from p2pfl.gossip.round.traffic import MIN_RATE, usual_seconds
 
 

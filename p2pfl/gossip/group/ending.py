@@ -19,8 +19,9 @@ from p2pfl.core.wire import Bye, Message, Proof, StatementMessage
 from p2pfl.gossip.group.holders import Holders
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import Session
 
 
 class Ending:
@@ -62,12 +63,12 @@ class Ending:
         self._rounds_after_training += 1
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
-        self.common = session.release() if is_adopted and self.is_common(round) else None
+        self.common = session.output.release() if is_adopted and self.is_common(round) else None
         # With committees a signature is not enough, because those outside need the whole proof.
         if self.common is None or self._plan.combines:
             self._signed_adoption = None
         else:
-            self._signed_adoption = session.adopted_by_me(self.common)
+            self._signed_adoption = session.output.adopted_by_me(self.common)
 
     def is_over(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether no further round can bring the members together.

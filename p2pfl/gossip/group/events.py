@@ -23,7 +23,8 @@ from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import Standing
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.conviction import Conviction
-from p2pfl.gossip.round.session import NO_SESSION, Session
+from p2pfl.gossip.round.enrolled import NO_SESSION
+from p2pfl.gossip.round.session import Session
 
 
 class MovedBack(Note):
@@ -45,8 +46,8 @@ def round_ended(
     names = plan.names
     me = plan.me
     round_number = session.terms.round
-    leader = session.leader()
-    totals = session.totals
+    leader = session.findings.leader()
+    totals = session.output.totals
     heard = tuple(names[who] for who in session.survivors or () if who != me)
     absence_reasons = {names[who]: f"{why}; {standing[who]}" for who, why in session.absent().items() if who != me}
     reason = _why_alone(plan, round_number) if len(session.terms.group) <= 1 else ""
@@ -69,8 +70,8 @@ def round_ended(
         group_steps=None if totals is None else totals.steps,
         weight=0.0 if totals is None else totals.weight / WEIGHT_ONE,
         clipped=session.clipped,
-        distance=session.distance,
-        audit=session.audit,
+        distance=session.output.distance,
+        audit=session.findings.audit,
     )
 
 
@@ -100,7 +101,7 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
         Verdict.AGREED: "; another member got the same sum",
         Verdict.SETTLED: "; the others checked and adopted it",
     }
-    for chunk, refuted, verdict in session.refutations:
+    for chunk, refuted, verdict in session.findings.refutations:
         finding = "could not be checked" if refuted.is_unchecked else "was refuted"
         text = f"the sum of chunk {chunk} that {plan.names[refuted.signer]} signed {finding}: {refuted.why}"
         if verdict in confirmations:

@@ -34,12 +34,14 @@ from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.source_search import LAST_STAGES, SourceSearch
 from p2pfl.gossip.round.chunks import bounds, digest
+from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session
+from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.traffic import MIN_RATE
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
@@ -132,7 +134,7 @@ class GroupMedian:
             is_late: whether the others are so far ahead that this peer will catch up with a later median instead.
         """
         plan = self._plan
-        average = None if session is None else session.average()
+        average = None if session is None else session.output.average()
         self.round = round
         self.is_over = is_late
         self._now = now
@@ -153,12 +155,12 @@ class GroupMedian:
     def _take_own_average(self, session: Session, average: Vector) -> None:
         """Enter the average of this peer's own group, which need not be fetched."""
         # For a mean, all members must count the same averages, and the others cannot count one without a proof.
-        if not session.proof() and self._result.is_mean:
+        if not session.output.proof() and self._result.is_mean:
             return
         own_group = self._group_of[self._plan.me]
         own_group.parts = {0: average}  # one part with all values, from index 0 on
         own_group.requested = self._plan.parameters
-        own_group.weight = 0 if session.totals is None else session.totals.weight
+        own_group.weight = 0 if session.output.totals is None else session.output.totals.weight
         own_group.survivors = session.survivors or ()
 
     def is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:

@@ -92,10 +92,11 @@ from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import Session
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
@@ -436,7 +437,7 @@ class GroupMachine:
         if kept.update is not None:
             self._state.carried = replace(self._state.carried, update=read_only(kept.update))
         if kept.results is not None and self.session is not None and self.session.is_released:
-            self.session.keep_results(kept.results)
+            self.session.output.keep_results(kept.results)
         if self._between_rounds is not None:
             self._between_rounds.is_checkpoint_written = True
         return self._next_round(now) if self._may_enter_next(now) else []
@@ -538,7 +539,7 @@ class GroupMachine:
         Ordinarily the average is the session's. The median or mean over all groups replaces it in rounds that take
         one, and a base that a committee has settled replaces both.
         """
-        average = session.average()
+        average = session.output.average()
         in_mean = self._median.in_mean()  # who is in the mean over all groups, and their weight; None without one
         effects: list[Effect] = []
         if self._median.round is not None:
@@ -561,7 +562,7 @@ class GroupMachine:
         self._member_wait.reset()
         self._pace.enter_at = now + self._plan.deadlines.round
         effects += self._note_cut_values()
-        checkpoint = self._state.carried.checkpoint(Round(self.round + 1), session.results())
+        checkpoint = self._state.carried.checkpoint(Round(self.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 
     def _settled_base(self, session: Session) -> Released | None:
@@ -592,9 +593,9 @@ class GroupMachine:
         A failed check, a *mismatch*, does not show who lied. Once only one member was in all sessions with a mismatch,
         that member is convicted.
         """
-        effects: list[Effect] = [Emit(events.unmeasured(self.round))] if session.is_unmeasured else []
+        effects: list[Effect] = [Emit(events.unmeasured(self.round))] if session.findings.is_unmeasured else []
         # If the average was released, some members found the lengths right. They count no mismatch, so nobody may.
-        self._elimination.note(self.round, {} if session.is_released else session.mismatches)
+        self._elimination.note(self.round, {} if session.is_released else session.findings.mismatches)
         if session.terms.max_update and (proof := self._elimination.proof()):
             effects += self._state.convict(convict((session.terms,), self._keyring, None, proof))
         return effects

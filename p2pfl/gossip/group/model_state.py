@@ -15,7 +15,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,8 @@ from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.norm_bound import FAR
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.round.session import Session
 
 
 class OwnModel:
@@ -171,7 +172,7 @@ class OwnModel:
         self._statistics.is_spent |= has_uploaded
 
         # If some chunks of the average are lost, the base's values stand in for them.
-        patched = session.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
+        patched = session.output.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
         received = patched if average is None else average
         bounded, bounds_away = self._within_bounds(received, session)
         effects: list[Effect] = []
@@ -186,7 +187,7 @@ class OwnModel:
             contribution=session.contribution,
             has_left=has_uploaded,
             average=None if average is None else bounded,
-            rounding_error=session.residual() if has_uploaded and outcome is not Outcome.SKIP else None,
+            rounding_error=session.output.residual() if has_uploaded and outcome is not Outcome.SKIP else None,
             patched=None if patched is None else bounded,
         )
         state.carried = after_part(state.carried, result, part, self._whole_model)
@@ -211,7 +212,7 @@ class OwnModel:
     def _distance_at_most(self, session: Session) -> float:
         """Return an upper bound of the average's L2 distance from the base, by way of this peer's trained model."""
         is_over_all_groups = self._plan.collects(self._state.round)  # The session knows only its own group's average.
-        if session.distance is None or is_over_all_groups:
+        if session.output.distance is None or is_over_all_groups:
             return math.inf
         return self._update_length + _distance_to_group_average(session)
 
@@ -228,7 +229,7 @@ class OwnModel:
 
 def _distance_to_group_average(session: Session) -> float:
     """Return the L2 distance from this peer's trained model to its group's average; 0 if it is not known."""
-    root_mean_square = session.distance or 0.0
+    root_mean_square = session.output.distance or 0.0
     return root_mean_square * math.sqrt(session.terms.parameters)
 
 

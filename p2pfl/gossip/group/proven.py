@@ -1,6 +1,6 @@
 """An average with the proof of its release, as bytes that can be stored and checked after the training.
 
-    the frame of a `Proof` in version 5 of the wire | what `Session.released` returns
+    the frame of a `Proof` in version 5 of the wire | what `Output.released` returns
 
 A proof shows that a group released the average. It does not show that members adopted it as it was: a liar can prove
 the far average that it has caused. So the receiver applies its norm bound, as in catching up.
@@ -31,10 +31,10 @@ def _is_provable(plan: GroupPlan, round: Round) -> bool:
 def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, ...]:
     """Return the pieces of a session's average with its proof; none if it has no proof."""
     round = session.terms.round
-    statements = session.proof() if session.is_released else ()
+    statements = session.output.proof() if session.is_released else ()
     if not statements or not _is_provable(plan, round):
         return ()
-    return encode_header(Proof(plan.charter, round, statements), _VERSION), session.released()
+    return encode_header(Proof(plan.charter, round, statements), _VERSION), session.output.released()
 
 
 def proven_last(plan: GroupPlan, released: Released, data: Payload) -> tuple[bytes | Payload, ...]:

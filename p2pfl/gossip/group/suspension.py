@@ -67,7 +67,7 @@ class Suspensions:
             far: its average if that was far; else None.
         """
         self._has_last_round_failed = not session.is_released
-        causes = session.causes_of_loss()
+        causes = session.findings.causes_of_loss()
         return [
             *self._note_standstill(session, far, has_cause=bool(causes)),
             *self._note_unready(session),
@@ -113,7 +113,7 @@ class Suspensions:
     def _note_losses(self, session: Session, causes: set[int]) -> list[Effect]:
         """Blame one of the `causes`, the members that may have caused the loss of a chunk, if there are any."""
         # This is empty if the session failed before this peer had acknowledged whose uploads it received.
-        members = session.acknowledged_for
+        members = session.findings.acknowledged_for
         has_vote_failed = session.survivors is None
         if has_vote_failed:
             # All peers must blame the same member, or their next vote on the survivors would fail as well.
@@ -136,9 +136,9 @@ class Suspensions:
             return []
         # A far average points to a survivor's update only if the sum was checked. Otherwise a member that summed a
         # chunk could have falsified it. And the median of several groups' averages is not this group's sum at all.
-        was_sum_checked = bool(session.audit)
+        was_sum_checked = bool(session.findings.audit)
         has_false_update = is_far and was_sum_checked and not plan.has_median
-        is_spoiled = has_false_update or session.has_wrong_checksums
+        is_spoiled = has_false_update or session.findings.has_wrong_checksums
         suspension = self._common_cause.note(session.terms, session.survivors, is_spoiled=is_spoiled)
         if suspension is None:
             return []

@@ -22,7 +22,7 @@ from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.model_state import Carried, read_only
 from p2pfl.gossip.group.outdated_member import OutdatedMember
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 
 
 class Syncing:

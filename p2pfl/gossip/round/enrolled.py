@@ -17,9 +17,13 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import (
     Enrollment,
 )
+from p2pfl.core.upload_log import SESSION_BYTES
 from p2pfl.gossip.round.chunks import Format, pair
 from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
+
+NO_SESSION = bytes(SESSION_BYTES)
+"""Stands for a session's id where there is no session."""
 
 
 def session_id(terms: Terms, enrollment: Enrollment) -> bytes:

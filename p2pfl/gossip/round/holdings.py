@@ -393,6 +393,11 @@ class Holdings:
 
     # Freeing memory
 
+    @property
+    def payload_count(self) -> int:
+        """How many uploads and results are in memory."""
+        return len(self.uploads) + len(self.results) + len(self.unchecked)
+
     def _awaits_verdict(self, chunk: int) -> bool:
         """Return whether a chunk's result still has to pass its check."""
         return self.context.is_checked and chunk not in self.verdicts

@@ -1,17 +1,84 @@
-"""Checks of a signed statement that another member has sent, before `Session.take_statement` keeps it.
+"""Checks each signed statement that another member sends in a round, and keeps those that count.
+
+`Session` calls `take`. A `Result` gets special care: it is the signed hash of one chunk's sum, which two members may
+sign, so the check of the sums must hear of each that differs.
 
 A member *equivocates* if it signs two different statements where one is expected, to tell members different things. For
 some kinds no honest member does that, even after a restart. Then the two signatures convict it for good. For the other
 kinds it only becomes a suspect, which is left out of this round.
 """
 
+from enum import Enum, auto
+
 from p2pfl.core.errors import Malformed
-from p2pfl.core.statements import Advert, Enrollment, Result, Statement
+from p2pfl.core.statements import Advert, Enrollment, Ready, Result, Statement
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import signed_once
+from p2pfl.gossip.round.session_stages import SessionStages
+from p2pfl.gossip.round.stages.enroll import Enroll
+
+_NO_DEALS = bytes(32)
+"""What a `Ready` has in place of the hash of the dealt key shares, in a round without masks."""
 
 
-def verify_belongs(context: Context, statement: Statement) -> None:
+class Taken(Enum):
+    """What became of a statement."""
+
+    KEPT = auto()
+    """It is new, and is now among the round's statements."""
+    NOTED = auto()
+    """It is not kept, but it contradicts another one, which gives the stages something to do."""
+    DROPPED = auto()
+    """It is not kept, and the stages need not run because of it."""
+
+
+def take(context: Context, enroll: Enroll, stages: SessionStages | None, statement: Statement) -> Taken:
+    """Check a statement, and keep it if it is new and of use.
+
+    Args:
+        context: keeps the round's statements, and the suspects.
+        enroll: the stage that checks the keys in an `Advert`.
+        stages: of the sum that this peer takes part in, or waits for; None if there is none.
+        statement: what has arrived.
+
+    Raises:
+        BadSignature: the signature is wrong.
+        WrongKeys: the statement is an advert without valid keys.
+        Malformed: the statement cannot belong to this round.
+    """
+    content = statement.content
+    _verify_belongs(context, statement)
+    if isinstance(content, Ready) and context.masks is None and content.deals != _NO_DEALS:
+        # Without masks, nobody deals keys. If this statement were kept, it would displace the signer's valid `Ready`,
+        # with which other members may have begun.
+        return Taken.DROPPED
+    convict_equivocator(context, statement)
+    if isinstance(content, Result) and stages is not None:
+        check = stages.summation.check
+        if check.contradicts(content, statement.signer):  # It differs from the result that is held.
+            context.verify(statement)
+            check.add_rival(statement)
+            return Taken.NOTED
+        if check.convicts(content, statement.signer):  # It differs from a refuted result of the same signer.
+            context.verify(statement)
+            check.convict(content.chunk)
+            return Taken.DROPPED
+    if context.statements.contradicts(statement):  # The signer has signed something else on the same matter.
+        return Taken.NOTED if _suspect_equivocator(context, statement) else Taken.DROPPED
+
+    # Checking a signature is expensive, so statements that would not be kept are dropped first.
+    if isinstance(content, Result) and (
+        stages is None or not stages.holdings.takes_result_of(content, statement.signer)
+    ):
+        return Taken.DROPPED
+    if not context.statements.takes(statement):
+        return Taken.DROPPED
+    context.verify(statement)
+    enroll.verify_keys(statement)
+    return Taken.KEPT if context.statements.add(statement) else Taken.DROPPED
+
+
+def _verify_belongs(context: Context, statement: Statement) -> None:
     """Check that a statement can belong to this round of this group.
 
     Raises:
@@ -51,7 +118,7 @@ def convict_equivocator(context: Context, statement: Statement) -> None:
         context.accuse((earlier, statement))
 
 
-def suspect_equivocator(context: Context, statement: Statement) -> bool:
+def _suspect_equivocator(context: Context, statement: Statement) -> bool:
     """Suspect the signer of a statement that contradicts one that is held. Return whether it is a new suspect.
 
     Raises:

@@ -58,7 +58,7 @@ class Released:
         return (self.session, self.digests) == (other.session, other.digests)
 
     def open(self, data: Bytes) -> Vector | None:
-        """Return the average, float32 [parameters], given the bytes that `Session.released` returns.
+        """Return the average, float32 [parameters], given the bytes that `Output.released` returns.
 
         Returns:
             None if the bytes are not those that the members signed.

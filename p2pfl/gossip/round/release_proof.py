@@ -67,7 +67,7 @@ def verified_release(
     Args:
         sessions: the terms of all groups or stars in the round of the proof.
         keyring: checks the signatures.
-        statements: the result of `Session.proof` at the peer that sent them. An enrollment comes first, unless nothing
+        statements: the result of `Output.proof` at the peer that sent them. An enrollment comes first, unless nothing
             was summed.
         masks: how vectors are masked in that round; None if they are summed in the clear.
 

@@ -26,15 +26,27 @@ class Resend:
     check: Check
     pull: Pull
 
-    def summands(self, sender: int, want: Want, now: float) -> list[Effect]:
-        """Send the uploads of a chunk, one after the other. The caller has checked that the sender is in the sum."""
+    def answer(self, sender: int, want: Want, now: float, survivors: tuple[int, ...]) -> list[Effect]:
+        """Send what a member wants, if it may have it. The `survivors` are those whose vectors are in the sum."""
+        is_chunk = want.chunk in self.holdings.chunks
+        match want.part:
+            case Part.SUMMANDS if sender in survivors:
+                return self._summands(sender, want, now)
+            case Part.RESULT if is_chunk:
+                return self._result(sender, want, now)
+            case Part.UPLOAD if is_chunk:
+                return self._own_upload(sender, want, now)
+        return []
+
+    def _summands(self, sender: int, want: Want, now: float) -> list[Effect]:
+        """Send the uploads of a chunk, one after the other."""
         uploads = self.holdings.to_show(want.chunk)
         if not uploads or not self.pull.may_answer_want(sender, want, self.holdings, now):
             return []
         joined: Payload = uploads[0] if len(uploads) == 1 else np.concatenate(uploads, dtype=np.float32)
         return self.holdings.context.send_chunk(sender, want.session, Part.SUMMANDS, want.chunk, joined)
 
-    def result(self, sender: int, want: Want, now: float) -> list[Effect]:
+    def _result(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a result, unless it is another member's and this peer doubts it."""
         holdings = self.holdings
         chunk = want.chunk
@@ -44,7 +56,7 @@ class Resend:
         result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
         return holdings.context.send_chunk(sender, want.session, Part.RESULT, chunk, result)
 
-    def own_upload(self, sender: int, want: Want, now: float) -> list[Effect]:
+    def _own_upload(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a chunk of this peer's vector again."""
         holdings = self.holdings
         # Amplification: only members that sum or check a chunk may ask for its upload.

@@ -25,56 +25,36 @@ A peer that is not enrolled can still *follow* a session, which means that it on
 Nothing here does I/O. Methods return *effects*, such as messages to send or computations to run, and the caller carries
 them out and reports back through `computed` and `persisted`.
 
-`Session` routes inputs to the stages, runs them in order (those from `unmask` on through `summation.py`), and says how
-the round ended. Its second half only answers questions about the round. Training, models and other rounds are the
-business of `p2pfl.gossip.group`.
+`Session` is what `p2pfl.gossip.group` sees of a round. It takes the inputs, finds a session, and runs that session's
+stages through `session_stages.py`. Its second half only answers questions about the round.
 """
 
 import math
 from collections.abc import Callable, Mapping
-from enum import StrEnum
-from typing import Any
 
-from p2pfl.core.errors import OutOfTurn
-from p2pfl.core.machine import Block, Bytes, Effect, Payload, Vector, WorkKey
-from p2pfl.core.statements import (
-    MAX_ATTEMPTS,
-    Acknowledged,
-    Advert,
-    Enrollment,
-    Mismatch,
-    Proposal,
-    Ready,
-    Result,
-    SecondVote,
-    Statement,
-    Vote,
-)
-from p2pfl.core.upload_log import SESSION_BYTES
-from p2pfl.core.wire import Chunk, Have, Part, Want, Withheld
+from p2pfl.core.machine import Block, Effect, Vector, WorkKey
+from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Enrollment, Ready, Statement
+from p2pfl.core.wire import Chunk, Have, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics, Totals
-from p2pfl.gossip.round import incoming_chunks
-from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
+from p2pfl.gossip.round import intake
 from p2pfl.gossip.round.checks.adopt import Adoption
-from p2pfl.gossip.round.checks.check import Check
-from p2pfl.gossip.round.chunks import Checksums, Hashed
+from p2pfl.gossip.round.conclusion import conclusion, with_average, without_average
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.gates import Began, Certificate
-from p2pfl.gossip.round.holdings import Holdings
-from p2pfl.gossip.round.intake import convict_equivocator, suspect_equivocator, verify_belongs
+from p2pfl.gossip.round.enrolled import NO_SESSION
+from p2pfl.gossip.round.findings import Findings
+from p2pfl.gossip.round.intake import Taken
 from p2pfl.gossip.round.keyring import Keyring
-from p2pfl.gossip.round.loss_causes import causes_of_loss
+from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.release import Released, adopters
-from p2pfl.gossip.round.release_proof import proof_of
 from p2pfl.gossip.round.resend import Resend
 from p2pfl.gossip.round.rules import Terms
+from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.common_base import CommonBase
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.stages.forward import Forward, say_withheld
@@ -82,30 +62,8 @@ from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.steps import Step
-from p2pfl.gossip.round.summation import Summation
 from p2pfl.gossip.round.survivors import absent
 from p2pfl.gossip.round.suspended import NOBODY, Suspended
-from p2pfl.gossip.round.traffic import MIN_RATE, Transfer
-
-NO_SESSION = bytes(SESSION_BYTES)
-"""Stands for a session's id where there is no session."""
-_NO_DEALS = bytes(32)
-"""What a `Ready` has in place of the hash of the dealt key shares, in a round without masks."""
-
-
-class Outcome(StrEnum):
-    """How a round ended for this peer.
-
-    FULL: the peer's update is in the average that it adopted. PARTIAL: a chunk of that average is lost. LATE: the peer
-    adopted the others' average, which its update is not in. SKIP: nothing was averaged, and nothing left the peer.
-    VOID: the peer's update left it, and nobody knows whether a sum with it was released.
-    """
-
-    FULL = "full"
-    PARTIAL = "partial"
-    LATE = "late"
-    SKIP = "skip"
-    VOID = "void"
 
 
 class Session:
@@ -149,11 +107,8 @@ class Session:
         self._enroll = Enroll(self._context)
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
         self._pull = Pull(self._context)
-        # These are made when the session reaches them, and dropped if this peer changes sessions; see `_open`.
-        self._holdings: Holdings | None = None
-        self._forward: Forward | None = None
-        self._agree: Agree | None = None
-        self._summation: Summation | None = None
+        self._stages: SessionStages | None = None
+        """The stages of the session that this peer is in, or follows; None while there is none."""
         self._base_search = CommonBase(self._context) if terms.after_training else None
         """After training, looks for a base that the members have in common. If it finds one, that is `_common_base`."""
         self.outcome: Outcome | None = None
@@ -192,53 +147,14 @@ class Session:
             WrongKeys: the statement is an advert without valid keys.
             Malformed: the statement cannot belong to this round.
         """
-        content = statement.content
-        signer = statement.signer
-        context = self._context
-        verify_belongs(context, statement)
-        if isinstance(content, Ready) and context.masks is None and content.deals != _NO_DEALS:
-            # Without masks, nobody deals keys. If this statement were kept, it would displace the signer's valid
-            # `Ready`, with which other members may have begun.
+        taken = intake.take(self._context, self._enroll, self._stages, statement)
+        if taken is not Taken.DROPPED:
+            self._note_news()
+        if taken is not Taken.KEPT:
             return False
-        self.compare(statement)
-        if isinstance(content, Result) and self._take_rival(statement, content):
-            return False
-        if context.statements.contradicts(statement):  # The signer has signed something else on the same matter.
-            if suspect_equivocator(context, statement):
-                self._note_news()
-            return False
-        # Checking a signature is expensive, so statements that would not be kept are dropped first.
-        if isinstance(content, Result) and not self._wants_result(content, signer):
-            return False
-        if not context.statements.takes(statement):
-            return False
-        context.verify(statement)
-        self._enroll.verify_keys(statement)
-        if not context.statements.add(statement):
-            return False
-        self._note_news()
-        if isinstance(content, Ready) and content.session == self.id:
+        if isinstance(statement.content, Ready) and statement.content.session == self.id:
             self._enroll.measure(now)
         return True
-
-    def _wants_result(self, result: Result, signer: int) -> bool:
-        return self._holdings is not None and self._holdings.takes_result_of(result, signer)
-
-    def _take_rival(self, statement: Statement, result: Result) -> bool:
-        """Give a result to the check if it contradicts another one of its chunk; return whether it does."""
-        check = self._check
-        if check is None:
-            return False
-        if check.contradicts(result, statement.signer):  # It differs from the result that is held.
-            self._context.verify(statement)
-            check.add_rival(statement)
-            self._note_news()
-            return True
-        if check.convicts(result, statement.signer):  # It differs from a refuted result of the same signer.
-            self._context.verify(statement)
-            check.convict(result.chunk)
-            return True
-        return False
 
     def compare(self, statement: Statement) -> None:
         """Convict a member that signed another statement than the one that is held, if no honest member would.
@@ -248,7 +164,7 @@ class Session:
         Raises:
             BadSignature: the statement contradicts the one that is held, and its signature is wrong.
         """
-        convict_equivocator(self._context, statement)
+        intake.convict_equivocator(self._context, statement)
 
     def convict(self, conviction: Conviction) -> None:
         """Let no session of this round have a member that is proven to have lied."""
@@ -262,28 +178,16 @@ class Session:
             TooLarge: it is longer than such a chunk can be.
             Malformed: it has another wrong length, or the sender may not send it.
         """
-        refusal: str | None = "it belongs to another session"
-        if self._holdings is not None:
-            refusal = incoming_chunks.refusal(self._holdings, sender, chunk)
-        if refusal and self._forward is not None and self._forward.awaits(sender, chunk):
-            return None  # an upload that this peer is to forward
-        return refusal
+        return "it belongs to another session" if self._stages is None else self._stages.refusal(sender, chunk)
 
     def accepted(self, sender: int, chunk: Chunk, now: float) -> None:
         """Note that an accepted chunk is coming in."""
-        until = now + self.patience.seconds + chunk.length / MIN_RATE
-        self._context.traffic.coming[sender] = Transfer(chunk.part, chunk.chunk, until)
-        self._context.traffic.has_new_payload = True
+        self._context.traffic.accept(sender, chunk, now + self.patience.seconds)
 
     def received(self, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
         """Take an accepted chunk that arrived."""
-        self._context.traffic.coming.pop(sender, None)
-        self._context.traffic.has_new_payload = True
-        if self._holdings is not None and incoming_chunks.refusal(self._holdings, sender, chunk) is None:
-            return incoming_chunks.receive(self._holdings, sender, chunk, payload)
-        if self._forward is not None and self._forward.awaits(sender, chunk):
-            return self._forward.receive(sender, chunk, payload)
-        return []  # it is not wanted any more
+        self._context.traffic.arrive(sender)
+        return [] if self._stages is None else self._stages.receive(sender, chunk, payload)
 
     def take_withheld(self, sender: int, withheld: Withheld) -> None:
         """Take a member's word that it cannot forward an upload."""
@@ -301,59 +205,17 @@ class Session:
         The stage may be gone by now, because this peer has changed sessions. The result is then dropped.
         """
         self._note_news()
-        chunk = key.chunk or 0  # Steps that concern no chunk have None, and ignore this.
-        summation = self._summation
-        match key.step:
-            case Step.BASE if isinstance(result, bytes):
-                self._context.base_digest = result
-            case Step.MASK if isinstance(result, MaskedVector) and self._enroll.began is not None:
-                return self._upload.hide(result, self.id)
-            case Step.DECODE if self._reduce is not None:
-                self._reduce.decoded(chunk, result)
-            case Step.RECOUNT if summation is not None and summation.recount is not None:
-                run = key.peer or 0  # This step stores the run of the check in the key's field for a member.
-                summation.recount.compared(chunk, run, is_right=result is True)
-            case _ if self._holdings is not None and isinstance(result, tuple):
-                return self._computed_from_payload(self._holdings, key, result)
-        return []
-
-    def _computed_from_payload(self, holdings: Holdings, key: WorkKey, result: tuple[Any, ...]) -> list[Effect]:
-        """Do `computed` for the steps that work on chunks. Most of their results are a payload and its hash."""
-        chunk = key.chunk or 0
-        member = key.peer or 0
-        summation = self._summation
-        match key.step:
-            case Step.CUT if self._enroll.began is not None:
-                return self._upload.send(holdings, chunk, *result)
-            case Step.AGAIN:
-                return self._upload.masked_again(holdings, chunk, *result)
-            case Step.UPLOAD:
-                holdings.take_upload(chunk, member, *result)
-            case Step.FORWARD if self._forward is not None:
-                return self._forward.hashed(member, chunk, *result)
-            case Step.SUMMANDS:
-                holdings.take_summands(chunk, result)
-            case Step.SHOWN:
-                holdings.shown[member] = Hashed(*result)
-            case Step.RESULT:
-                holdings.take_result(chunk, *result)
-            case Step.REDUCE if self._reduce is not None:
-                return self._reduce.release(chunk, *result)
-            case Step.MULTIPLY | Step.MULTIPLY_AGAIN if self._check is not None:
-                self._check.multiplied(key.step, chunk, Checksums(*result))
-            case Step.PROJECT if summation is not None and summation.lengths is not None:
-                return summation.lengths.projected(key.chunk, *result)
-        return []
+        if key.step == Step.BASE and isinstance(result, bytes):
+            self._context.base_digest = result
+            return []
+        if key.step == Step.MASK and isinstance(result, MaskedVector) and self._enroll.began is not None:
+            return self._upload.hide(result, self.id)
+        return [] if self._stages is None else self._stages.computed(key, result)
 
     def persisted(self, key: WorkKey) -> list[Effect]:
         """Go on once a record is on the disk."""
         self._note_news()
-        # This peer may have begun to follow another session meanwhile.
-        if key.step == Step.UPLOADING and self._enroll.began is not None and self._holdings is not None:
-            return self._upload.cut_next(self._holdings)
-        if key.step == Step.VOTED and self._agree is not None:
-            return self._agree.sign_vote()
-        return []
+        return [] if self._stages is None else self._stages.persisted(key)
 
     def answer_have(self, sender: int, have: Have, now: float) -> list[Effect]:
         """Send a member of the group the statements that it does not have."""
@@ -361,23 +223,15 @@ class Session:
 
     def answer_want(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a chunk or result again to a member that may have it, unless it may still be under way."""
-        is_in_group = sender in self.terms.group
-        if want.uploader is not None:  # It wants this peer to fetch a third member's upload.
-            return self._fetch_for(sender, want, want.uploader, now) if is_in_group and self.terms.forwards else []
-        summation = self._summation
         # Members of other groups get no chunks of this sum, which they could only use to snoop.
-        if summation is None or want.session != self.id or not is_in_group:
+        if sender not in self.terms.group:
             return []
-        resend = Resend(summation.holdings, self._upload, summation.check, self._pull)
-        is_chunk = want.chunk in summation.holdings.chunks
-        match want.part:
-            case Part.SUMMANDS if sender in (self.survivors or ()):
-                return resend.summands(sender, want, now)
-            case Part.RESULT if is_chunk:
-                return resend.result(sender, want, now)
-            case Part.UPLOAD if is_chunk:
-                return resend.own_upload(sender, want, now)
-        return []
+        if want.uploader is not None:  # It wants this peer to fetch a third member's upload.
+            return self._fetch_for(sender, want, want.uploader, now) if self.terms.forwards else []
+        if self._stages is None or want.session != self.id:
+            return []
+        resend = Resend(self._stages.holdings, self._upload, self._stages.summation.check, self._pull)
+        return resend.answer(sender, want, now, self.survivors or ())
 
     def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
         """Take the request to forward an upload. If this peer is not active in that session, it declines at once."""
@@ -397,20 +251,33 @@ class Session:
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        context = self._context
-        enroll = self._enroll
         # This is asked before the clock moves on, because it ignores deadlines that have passed.
         next_deadline = None if self._last_view is None or self.outcome is not None else self.wakes_at
-        context.deadlines.now = now
-        context.linked = self.linked
-        context.heard_at = self.heard_at
-        context.traffic.advance(now)
+        self._update_context(now)
         view = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
         is_deadline_due = next_deadline is not None and now >= next_deadline
         if self.outcome is not None or (view == self._last_view and not is_deadline_due):
             return []  # No stage could do anything.
-        session_before = (enroll.attempt, self._followed)
-        effects = enroll.advertise() + enroll.show_suspects()
+
+        session_before = (self.attempt, self._followed)
+        effects = self._advance_once(expected, lagging)
+        self._last_view = view
+        if (self.attempt, self._followed) != session_before:
+            # This peer has moved on to another attempt or session. It may hold statements for that already.
+            self._note_news()
+            effects += self.advance(now, expected, lagging)
+        return effects
+
+    def _update_context(self, now: float) -> None:
+        """Tell the stages the time, and who is there."""
+        self._context.deadlines.now = now
+        self._context.linked = self.linked
+        self._context.heard_at = self.heard_at
+        self._context.traffic.advance(now)
+
+    def _advance_once(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
+        """Let each stage act once, and set `outcome` if the round has ended."""
+        effects = self._enroll.advertise() + self._enroll.show_suspects()
         has_adopted_sum = self._adoption is not None and self._adoption.is_signed
         if self._base_search is not None and not has_adopted_sum:
             effects += self._base_search.advance(expected)
@@ -421,11 +288,6 @@ class Session:
             self.outcome = Outcome.FULL if self._common_base.is_released else None
         if self.outcome is None and self._is_left_alone():
             self.outcome = Outcome.SKIP
-        self._last_view = view
-        if (enroll.attempt, self._followed) != session_before:
-            # This peer has moved on to another attempt or session. It may hold statements for that already.
-            self._note_news()
-            effects += self.advance(now, expected, lagging)
         return effects
 
     def _advance_sum(self, expected: frozenset[int], lagging: frozenset[int]) -> list[Effect]:
@@ -435,7 +297,9 @@ class Session:
         self._follow()
         effects += enroll.get_ready()
         effects += self._run_stages()
-        self.outcome = self._conclusion()
+        self.outcome = conclusion(
+            self._context, self._upload, self._stages, is_short=self.is_short, may_skip=self.may_skip
+        )
         # Before it ends, this peer signs what it has adopted, and waits for the others to do so.
         if self.outcome is not None and self._adoption is not None:
             effects += self._adoption.sign()
@@ -463,107 +327,39 @@ class Session:
         for attempt in range(MAX_ATTEMPTS):
             for enrollment in self._context.statements.of(Enrollment, attempt).values():
                 enrolled = self._context.enrolled(enrollment)
-                if enrolled.id != self.id and self._certificate_of(enrolled) is not None:
+                if enrolled.id != self.id and certificate_of(self._context, enrolled, is_member=self.is_member):
                     self._enroll.follow(enrolled)
                     self._upload.stop()
                     return
 
-    def _certificate_of(self, enrolled: Enrolled) -> Certificate | None:
-        """Return the votes that fix a session's survivors. A second vote, which drops liars, replaces the first."""
-        votes = self._context.statements.of
-        first = Certificate.find(enrolled, votes(Vote, enrolled.id))
-        second = Certificate.find(enrolled, votes(SecondVote, enrolled.id)) if self.terms.guards.proves_lies else None
-        if second is None or first is None or not self.is_member:
-            return second or first
-        # Going on without a member reveals its update. So the second vote counts only if it drops proven liars alone.
-        dropped = set(first.survivors).difference(second.survivors)
-        return second if dropped <= self._context.self_convicted else first
-
     def _run_stages(self) -> list[Effect]:
         """Run the stages after enrolling, as far as the session has come."""
-        began = self._enroll.began
-        holdings = self._open()
-        effects: list[Effect] = []
-        if holdings is not None:
-            if began is not None:
-                effects += self._upload_and_agree(holdings, began)
-            self._update_certificate(holdings)
-            if holdings.certificate is not None and self._summation is not None:
-                voted = None if self._agree is None else self._agree.voted
-                effects += self._summation.advance(holdings.certificate, voted, has_begun=began is not None)
-        return effects + self._pull.advance(self.attempt, self.id, holdings, began=began is not None)
+        stages = self._open()
+        has_begun = self._enroll.began is not None
+        effects = [] if stages is None else stages.advance()
+        holdings = None if stages is None else stages.holdings
+        return effects + self._pull.advance(self.attempt, self.id, holdings, began=has_begun)
 
-    def _upload_and_agree(self, holdings: Holdings, began: Began) -> list[Effect]:
-        self._agree = agree = self._agree or Agree(self._context, holdings, began)
-        effects = self._upload.begin(began, holdings, self._enroll.secrets)
-        if self.terms.forwards:
-            self._forward = self._forward or Forward(self._context, holdings)
-            effects += self._forward.advance()
-        return [*effects, *agree.acknowledge(), *agree.propose(), *agree.vote(), *agree.compare()]
-
-    def _update_certificate(self, holdings: Holdings) -> None:
-        """Look for the votes that certify the survivors. If they change, the sum begins anew, and so do its waits."""
-        if holdings.certificate is not None and not self._may_change(holdings):
-            return
-        certificate = self._certificate_of(holdings.enrolled)
-        if holdings.certificate is not None and certificate != holdings.certificate:
-            self._summation = Summation(holdings, self._upload, self._enroll.secrets)
-            self._context.deadlines.cancel(Wait.REVEALS, Wait.DEPUTY, Wait.ORPHANED, Wait.RESULTS, Wait.HOPELESS)
-        holdings.certificate = certificate
-
-    def _may_change(self, holdings: Holdings) -> bool:
-        """Return whether the survivors may still vote to go on without one of them, because nothing is summed yet."""
-        is_first = holdings.certificate is not None and not holdings.certificate.is_second
-        return self.terms.guards.proves_lies and is_first and not holdings.summing and not holdings.results
-
-    def _open(self) -> Holdings | None:
+    def _open(self) -> SessionStages | None:
         """Make the stages anew if this peer has joined, left, or begun to follow a session."""
         enrolled = self._enroll.enrolled
-        before = None if self._holdings is None else self._holdings.enrolled
-        if enrolled is not before:
-            self._holdings = self._forward = self._agree = self._summation = None
-            if enrolled is not None:
-                self._context.statements.session = enrolled.id
-                self._holdings = Holdings(self._context, enrolled, is_member=self._enroll.is_member)
-                self._summation = Summation(self._holdings, self._upload, self._enroll.secrets)
-        return self._holdings
+        if enrolled is None:
+            self._stages = None
+        elif self._stages is None or self._stages.holdings.enrolled is not enrolled:
+            self._context.statements.session = enrolled.id
+            self._stages = SessionStages(self._context, enrolled, self._enroll, self._upload)
+        return self._stages
 
     # How it ends
 
-    def _conclusion(self) -> Outcome | None:
-        """Return how the round has ended; None while a stage may still bring more of the average."""
-        summation = self._summation
-        if summation is None or summation.reduce is None:
-            return self._conclusion_without_survivors()
-        if summation.reduce.is_released:
-            return self._with_average(summation.reduce)
-        if summation.may_bring_more():
-            return None
-        return Outcome.PARTIAL if summation.holdings.results else self._without_average()
-
-    def _conclusion_without_survivors(self) -> Outcome | None:
-        """Return how a round has ended in which no survivors are certified; None while they still may be."""
-        deadlines = self._context.deadlines
-        if deadlines.is_due(Wait.CERTIFY) or (self._agree is not None and self._agree.are_votes_missing()):
-            return self._without_average()
-        # `may_skip` has to hold for a while, so that a member that has only just arrived has time to advert.
-        may_skip = deadlines.lasts(Wait.SKIP, self.may_skip, self.terms.patience)
-        return Outcome.SKIP if deadlines.is_due(Wait.FAILED) or (self.is_short and may_skip) else None
-
-    def _without_average(self) -> Outcome:
-        return Outcome.VOID if self.spent else Outcome.SKIP
-
-    def _with_average(self, reduce: Reduce) -> Outcome:
-        is_in_sum = self.terms.me in reduce.certificate.survivors and self._upload.is_sent
-        return Outcome.FULL if is_in_sum else Outcome.LATE
-
     def give_up(self) -> None:
         """End the round as it is, because the others are in a later one."""
-        if self.outcome is None:
-            if self._reduce is not None and self._common_base is None and self._reduce.is_released:
-                self.outcome = self._with_average(self._reduce)
-            else:
-                self.outcome = self._without_average()
+        if self.outcome is not None:
+            return
+        if self._reduce is not None and self._common_base is None and self._reduce.is_released:
+            self.outcome = with_average(self._context, self._upload, self._reduce.certificate)
+        else:
+            self.outcome = without_average(self._upload)
 
     def pull(self) -> None:
         """Ask for what the others hold at the next `advance`, even if this peer has no part in the round yet."""
@@ -572,14 +368,13 @@ class Session:
 
     def retire(self) -> None:
         """Forget all that only the round itself needed, above all the secrets. Others may still ask for the average."""
-        self._enroll.secrets = self._agree = self._forward = None
+        self._enroll.secrets = None
         self._enroll.given_up.clear()
         self._upload.retire()
-        for stage in (self._holdings, self._summation):
-            if stage is not None:
-                stage.retire()
+        if self._stages is not None:
+            self._stages.retire()
         # The base stays only if the average cannot be given without it: as a sum of changes, or as the base itself.
-        if self._holdings is None or not self._holdings.enrolled.base:
+        if self._stages is None or not self._stages.holdings.enrolled.base:
             self._context.base = None
         if self._common_base is None:
             self._context.last_average = None
@@ -593,15 +388,15 @@ class Session:
 
     @property
     def _reduce(self) -> Reduce | None:
-        return None if self._summation is None else self._summation.reduce
+        return None if self._stages is None else self._stages.summation.reduce
 
     @property
-    def _check(self) -> Check | None:
-        return None if self._summation is None else self._summation.check
+    def _forward(self) -> Forward | None:
+        return None if self._stages is None else self._stages.forward
 
     @property
     def _adoption(self) -> Adoption | None:
-        return None if self._summation is None else self._summation.adoption
+        return None if self._stages is None else self._stages.summation.adoption
 
     @property
     def _common_base(self) -> CommonBase | None:
@@ -667,13 +462,12 @@ class Session:
     @property
     def held(self) -> int:
         """How many statements and payloads are in memory."""
-        holdings = self._holdings
-        payloads = 0 if holdings is None else len(holdings.uploads) + len(holdings.results) + len(holdings.unchecked)
+        payloads = 0 if self._stages is None else self._stages.holdings.payload_count
         return len(self._context.statements) + payloads
 
     def holds(self, statement: Statement) -> bool:
         """Return whether this very statement is here, or was before it was refuted."""
-        was_refuted = self._check is not None and self._check.has_refuted(statement)
+        was_refuted = self._stages is not None and self._stages.summation.check.has_refuted(statement)
         return was_refuted or self._context.statements.holds(statement)
 
     def took_part(self, who: int) -> bool:
@@ -702,11 +496,6 @@ class Session:
         return absent(statements, self.terms.group, self.attempt, enrolled, self.survivors or ())
 
     @property
-    def acknowledged_for(self) -> tuple[int, ...]:
-        """The session's members, if this peer has said whose uploads it holds; else nobody."""
-        return self.enrolled if self.terms.me in self._context.statements.of(Acknowledged, self.id) else ()
-
-    @property
     def failed_attempts(self) -> Mapping[int, int] | None:
         """By member, how many attempts to enroll it has made fail; None where nobody is left out for that."""
         return self._enroll.blame.failed_by if self._context.remembers_unready else None
@@ -717,26 +506,6 @@ class Session:
         terms = self.terms
         unready = self._context.suspended.unready
         return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})
-
-    def causes_of_loss(self) -> set[int]:
-        """Return the members of which one has cost the round a chunk, unless a bad link did."""
-        return set() if self._holdings is None else causes_of_loss(self._context, self._holdings)
-
-    @property
-    def has_wrong_checksums(self) -> bool:
-        """Whether a survivor has signed checksums that failed a right sum, and nobody knows which one."""
-        is_liar_known = not self.convictions.keys().isdisjoint(self.survivors or ())
-        if not self.terms.checks_all or is_liar_known:
-            return False
-        if self.terms.center == self.terms.me and not self.is_released:
-            # This peer made the sum itself, and knows that it is right. So a refutation comes from wrong checksums.
-            return bool(self.refutations) and not self.causes_of_loss()
-        # Checksums alone refuted a result, which then turned out to be right.
-        found_right = Verdict.AGREED, Verdict.SETTLED
-        return any(
-            verdict in found_right and not refuted.is_unchecked and refuted.rival is None
-            for _, refuted, verdict in self.refutations
-        )
 
     # The own update
 
@@ -765,16 +534,6 @@ class Session:
         """How many of its values were beyond the clip."""
         return self._upload.clipped
 
-    def residual(self) -> Vector | None:
-        """Return what of a spent change did not fit into the words that were summed, float32 [parameters].
-
-        Returns:
-            None if nothing is left: of a whole model, or of a change that is not in the sum. Zeros in chunks whose
-            average is lost. None with noise, too: what the bound on an update keeps out must stay out, and noise that
-            is taken back later would hide nothing.
-        """
-        return None if self._reduce is None else self._reduce.residual(self._upload.contribution)
-
     # The average
 
     @property
@@ -782,13 +541,8 @@ class Session:
         """Whose vectors are in the sum, or who has the common base; None before that is certain."""
         if self._common_base is not None:
             return self._common_base.holders
-        certificate = None if self._holdings is None else self._holdings.certificate
+        certificate = None if self._stages is None else self._stages.holdings.certificate
         return None if certificate is None else certificate.survivors
-
-    def leader(self) -> int | None:
-        """Return who proposed the survivors."""
-        proposals = self._context.by_rank(Proposal, self.id)
-        return next((who for who, proposal in proposals if proposal.survivors == self.survivors), None)
 
     @property
     def is_released(self) -> bool:
@@ -797,102 +551,14 @@ class Session:
             return self._common_base.is_released
         return self._reduce is not None and self._reduce.is_released
 
-    def average(self) -> Vector | None:
-        """Return the average, float32 [parameters], once all its chunks are here."""
-        if self._common_base is not None:
-            return self._context.last_average if self._common_base.is_released else None
-        return None if self._reduce is None else self._reduce.average
-
-    def patch(self, base: Vector) -> Vector:
-        """Return a copy of the base, float32 [parameters], with those chunks of the average that are here."""
-        return base.copy() if self._reduce is None else self._reduce.patch(base, self._upload.contribution)
+    @property
+    def output(self) -> Output:
+        """The average as it is now, with its proof."""
+        return Output(self._context, self._upload, self._reduce, self._common_base)
 
     @property
-    def totals(self) -> Totals | None:
-        """What the results say of all survivors together: their weight, loss and steps."""
-        return None if self._reduce is None else self._reduce.totals
-
-    @property
-    def distance(self) -> float | None:
-        """The root mean square, over the parameters, of the own contribution less the average.
-
-        None if one of the two is missing, if one is a whole model and the other a change, or if there is noise.
-        """
-        if self._common_base is not None:
-            return 0.0 if self._common_base.is_released else None
-        return None if self._reduce is None else self._reduce.distance(self._upload.contribution)
-
-    @property
-    def audit(self) -> str:
-        """How the check of the results ended, see `Check.summary`; empty if there was none."""
-        if self._check is None or not self._context.is_checked or self.survivors is None:
-            return ""
-        return self._check.summary
-
-    @property
-    def is_unmeasured(self) -> bool:
-        """Whether this peer is in a session that sums without the norm check; known until the round is retired."""
-        summation = self._summation
-        if summation is None or summation.reduce is None:
-            return False
-        return bool(self.terms.max_update) and summation.lengths is None
-
-    @property
-    def mismatches(self) -> Mapping[int, Statement]:
-        """Who has signed that a member lied about the length of its update."""
-        return self._context.statements.signed(Mismatch, self.id)
-
-    @property
-    def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
-        """Each chunk whose result was refuted, that result, and the verdict; see `Check.refutations`."""
-        return () if self._check is None else self._check.refutations
-
-    # The average, for others
-
-    def results(self) -> tuple[Payload, ...]:
-        """Return the results of all chunks, once all are here: sums of models, or of changes."""
-        return () if self._reduce is None else self._reduce.results()
-
-    def keep_results(self, data: Bytes) -> None:
-        """Replace `results` in memory by the same bytes, one result after the other, for example mapped from a file."""
-        if self._reduce is not None:
-            self._reduce.keep_results(data)
-
-    def released(self) -> Payload:
-        """Return what `Released.open` reads: all results, one after the other, behind the base if they are changes."""
-        if self._common_base is not None and self._context.last_average is not None:
-            return self._context.last_average
-        if self._holdings is None:
-            raise OutOfTurn("a session without an average has nothing to give")
-        parts = [result.data.cast("B") for result in self.results()]
-        if self._context.base is not None and self._holdings.enrolled.base:
-            parts = [self._context.base.data.cast("B"), *parts]
-        return self._holdings.enrolled.format.read(b"".join(parts))
-
-    def proof(self) -> tuple[Statement, ...]:
-        """Return the statements that prove the average to others; none without an average, or while the proof is short.
-
-        See `verified_release`.
-        """
-        if self._common_base is not None:
-            return self._common_base.release().proof
-        return () if self._reduce is None else proof_of(self._reduce.certificate, self._context.statements)
-
-    def release(self) -> Released | None:
-        """Return the average as signed statements describe it, once all its chunks are here."""
-        holdings = self._holdings
-        reduce = self._reduce
-        if self._common_base is not None:
-            return self._common_base.release() if self._common_base.is_released else None
-        if holdings is None or reduce is None or not reduce.is_released:
-            return None
-        enrolled = holdings.enrolled
-        survivors = reduce.certificate.survivors
-        digests = holdings.result_digests()
-        round = self.terms.round
-        return Released(round, enrolled.id, enrolled.members, survivors, digests, enrolled.format, self.proof())
-
-    def adopted_by_me(self, released: Released) -> Statement | None:
-        """Return what this peer has signed if it says that it adopted this average; else None."""
-        signed = adopters(self._context.statements, released.session, released.results)
-        return next((each for each in signed if each.signer == self.terms.me), None)
+    def findings(self) -> Findings:
+        """What the round has found out so far about lies and losses."""
+        return Findings(
+            self._context, self._stages, self.id, self.enrolled, self.survivors, is_released=self.is_released
+        )

@@ -9,7 +9,7 @@ Members are named by their index in the roster, the list of all members.
 
 from dataclasses import dataclass, field
 
-from p2pfl.core.wire import Part
+from p2pfl.core.wire import Chunk, Part
 
 MIN_RATE = 64 * 1024.0
 """Bytes a second below which a transfer counts as failed; a guess."""
@@ -57,6 +57,16 @@ class Traffic:
     sent: set[Request] = field(default_factory=set)
     signed_at: dict[int, float] = field(default_factory=dict)
     fallback_requests: int = 0
+
+    def accept(self, sender: int, chunk: Chunk, begins_by: float) -> None:
+        """Note that a payload is coming in. It must keep the lowest rate from the time `begins_by` on."""
+        self.coming[sender] = Transfer(chunk.part, chunk.chunk, begins_by + chunk.length / MIN_RATE)
+        self.has_new_payload = True
+
+    def arrive(self, sender: int) -> None:
+        """Note that a sender's payload has arrived."""
+        self.coming.pop(sender, None)
+        self.has_new_payload = True
 
     def advance(self, now: float) -> None:
         """Date what was sent and received since the last call, and give up transfers that took too long."""

@@ -18,9 +18,9 @@ from dataclasses import replace
 from p2pfl.core.machine import Effect, Send, SendBulk, WorkKey
 from p2pfl.core.statements import Acknowledged, Content, Proposal, Vote
 from p2pfl.core.wire import Chunk, Part, StatementMessage, Want
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.session import Session
+from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import acknowledged, shared
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned
@@ -155,13 +155,13 @@ class Selecting(Session):
 
     stage: type[Agree] = _SelectsFew
 
-    def _open(self) -> Holdings | None:
+    def _open(self) -> SessionStages | None:
         """Once the session has begun, put the lying stage where `Session` would put an honest `Agree`."""
-        holdings = super()._open()
+        stages = super()._open()
         began = self._enroll.began
-        if holdings is not None and began is not None and self._agree is None:
-            self._agree = self.stage(self._context, holdings, began)
-        return holdings
+        if stages is not None and began is not None and stages.agree is None:
+            stages.agree = self.stage(self._context, stages.holdings, began)
+        return stages
 
 
 class WithoutDeputy(Selecting):

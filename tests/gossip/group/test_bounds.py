@@ -16,8 +16,8 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.machine import PeerMachine
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.total_bound import TotalBound
 from tests.pump import GroupPump, OverlayPump, charter_for
 

@@ -6,7 +6,7 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Vector
 from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 
 BASE, UPDATE, AVERAGE, ERROR = (np.full(4, value, np.float32) for value in (1.0, 0.5, 3.0, 0.25))
 PATCHED = np.array([3, 3, 1, 1], np.float32)

@@ -12,8 +12,10 @@ from p2pfl.core.wire import Chunk, Message, Part, Proof, Want
 from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.enrolled import NO_SESSION
+from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.release import released_base
-from p2pfl.gossip.round.session import NO_SESSION, Outcome, Session
 from p2pfl.gossip.round.traffic import MIN_RATE
 from tests.pump import GroupPump, Node
 
@@ -195,14 +197,14 @@ def test_asking_again_and_again_for_an_average_costs_nobody_a_copy_of_it(monkeyp
     pump.start()
     pump.run(until=lambda: pump.nodes[0].machine.round == 2)
     copies = 0
-    released = Session.released
+    released = Output.released
 
-    def counted(session: Session) -> object:
+    def counted(output: Output) -> object:
         nonlocal copies
         copies += 1
-        return released(session)
+        return released(output)
 
-    monkeypatch.setattr(Session, "released", counted)
+    monkeypatch.setattr(Output, "released", counted)
     for _ in range(200):
         want = Want(pump.charter.hash(), Round(0), NO_SESSION, Part.AVERAGE, 0)
         pump.feed(0, Received(pump.roster[3], want))

@@ -12,8 +12,9 @@ from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
+from p2pfl.gossip.round.enrolled import NO_SESSION
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release_proof import verified_release
-from p2pfl.gossip.round.session import NO_SESSION, Outcome
 from p2pfl.simulation.soak import Case, run_case
 from tests.pump import FastKeyring, GroupPump, Node
 
@@ -202,7 +203,7 @@ def test_an_enrollment_that_names_another_base_than_the_adverts_begins_nothing()
     pump.run(until=lambda: all(node.rounds for node in pump.nodes.values()))
     # In its turn each member proposes the right one itself.
     assert [outcomes(node)[0] for node in pump.nodes.values()] == [Outcome.FULL] * 4
-    assert all(node.machine._inbox.past.get(Round(0)).release().format.base for node in pump.nodes.values())
+    assert all(node.machine._inbox.past.get(Round(0)).output.release().format.base for node in pump.nodes.values())
 
 
 def average_of(pump: Changing, place: int, round: Round) -> tuple[Proof, Bytes]:

@@ -264,8 +264,14 @@ class OwnLimits(GroupPump):
                 self.own = vector + np.float32(30)
                 super().trained(self.own.copy(), *given)
 
-            def average(self):
-                if (found := super().average()) is not None and self.terms.round < pump.rounds:
+            @property
+            def output(self):
+                output = super().output
+                output.average = lambda average=output.average: self.noted(average())
+                return output
+
+            def noted(self, found):
+                if found is not None and self.terms.round < pump.rounds:
                     total = len(self.survivors) * found - (self.own if liar in self.survivors else 0)
                     pump.sums[self.terms.round] = self.survivors, total
                 return found

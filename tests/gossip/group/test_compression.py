@@ -17,7 +17,7 @@ from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
 from p2pfl.gossip.group.part import ModelPart, after_part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.gossip.group.test_changes import Changing, checkpoint, outcomes
 from tests.pump import Node, charter_for
 

@@ -12,7 +12,7 @@ from p2pfl.core.statements import Acknowledged, Commitments, Ready, Result, Vote
 from p2pfl.core.upload_log import Checkpoint, Resume, Uploading, Voted
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.gossip.round import secure_sum
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.pump import GroupPump, Node
 
 

@@ -14,7 +14,7 @@ from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.gossip.group import group_average
 from p2pfl.gossip.group.group_median import GroupMedian
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.total_bound import TotalBound
 from p2pfl.gossip.vectors import write_median
 from tests.gossip.group.test_group_machine import chain, says
@@ -285,7 +285,7 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     peer = median.advance(0.0)[0].peer
     liar = pump.plan(0).roster.index(peer)
-    proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).proof())
+    proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).output.proof())
 
     def is_asked_for_chunks(now: float) -> bool:
         median.on_proof(liar, proof)
@@ -308,7 +308,7 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     group = next(each for each in median._groups if 0 not in each.members)
     liar = group.members[0]
-    proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).proof())
+    proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).output.proof())
     for other in median._groups:
         other.requested = 0 if other is group else plan.parameters
     median.advance(0.0)
@@ -331,10 +331,10 @@ def test_a_group_has_the_weight_of_its_first_chunk_whichever_comes_first() -> No
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     source = plan.roster.index(median.advance(0.0)[0].peer)
     session = pump.nodes[source].machine._inbox.past.get(Round(0))
-    median.on_proof(source, Proof(plan.charter, Round(0), session.proof()))
+    median.on_proof(source, Proof(plan.charter, Round(0), session.output.proof()))
     median.advance(0.1)
     for number in (1, 0, 2):
-        result = session.results()[number]
+        result = session.output.results()[number]
         chunk = Chunk(plan.charter, Round(0), session.id, Part.ANNOUNCED, number, result.nbytes)
         (opening,) = median.received(source, chunk, bytearray(result.tobytes()), 0.2)
         median.computed(opening.key, replace(opening.work(), weight=10 + number))

@@ -11,7 +11,7 @@ from p2pfl.core.machine import Trained
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.pump import GroupPump, Node, OverlayPump, charter_for
 
 

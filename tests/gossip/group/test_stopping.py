@@ -6,7 +6,7 @@ from p2pfl.core.machine import StopRequested
 from p2pfl.core.statements import Advert, Commitments
 from p2pfl.core.trace import PeerFinished
 from p2pfl.core.wire import Bye, Message, StatementMessage
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.pump import GroupPump, Node
 
 

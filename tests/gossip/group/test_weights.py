@@ -14,7 +14,7 @@ from p2pfl.core.wire import Chunk, Message, Part, Update, encode_header
 from p2pfl.crypto.masking.sum_header import MAX_LOSS, WEIGHT_ONE, Metrics, header_of, read_header
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.gossip.group.test_group_machine import mean
 from tests.pump import GroupPump, Node, OverlayPump, charter_for
 

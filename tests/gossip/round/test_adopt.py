@@ -23,9 +23,10 @@ from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, StatementMessage, encode_header
 from p2pfl.gossip.round.enrolled import Enrolled, session_id
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.release_proof import proof_of, verified_release
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.statement_store import Statements
 from tests.gossip.group.test_group_machine import die_at
 from tests.gossip.round.test_audit import Star
@@ -127,9 +128,9 @@ def signed_by(place: int, content: Adopted | Result) -> Statement:
 @pytest.mark.parametrize("protection", [None, 2])
 def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refused(protection: int | None) -> None:
     pump, past = ended(protection)
-    proof, terms, keyring = past.proof(), pump.plan(3).all_terms(Round(0)), FastKeyring(3)
+    proof, terms, keyring = past.output.proof(), pump.plan(3).all_terms(Round(0)), FastKeyring(3)
     honest = verified_release(terms, keyring, proof, pump.masks(3))
-    assert honest.digests == past.release().digests  # type: ignore[union-attr]
+    assert honest.digests == past.output.release().digests  # type: ignore[union-attr]
     liar, wrong = 1, bytes(32)
     forged = [
         signed_by(liar, replace(each.content, digest=wrong))
@@ -151,12 +152,12 @@ def test_an_aggregator_that_falsifies_its_chunk_for_one_that_catches_up_is_refus
 
 def test_a_round_with_a_lost_chunk_proves_no_average() -> None:
     pump, past = ended(2)
-    partial = results_digest([bytes(32), *past.release().digests[1:]])
+    partial = results_digest([bytes(32), *past.output.release().digests[1:]])
     said = [
         (0, Result(Round(0), past.id, 0, bytes(32))),
         *((who, Adopted(Round(0), past.id, partial, 0)) for who in (1, 2)),
     ]
-    proof = [*past.proof(), *(signed_by(*each) for each in said)]
+    proof = [*past.output.proof(), *(signed_by(*each) for each in said)]
     with pytest.raises(Malformed, match="a chunk is lost"):
         verified_release(pump.plan(3).all_terms(Round(0)), FastKeyring(3), proof, pump.masks(3))
 

@@ -136,7 +136,9 @@ def test_checksums_count_that_come_in_time_only_for_the_center(monkeypatch):
     def take_late(session, statement, now):
         is_late = isinstance(statement.content, Products) and statement.signer == 1 and session.terms.me != 5
         return (
-            False if is_late and getattr(session._summation, "recount", None) is None else take(session, statement, now)
+            False
+            if is_late and not (session._stages and session._stages.summation.recount)
+            else take(session, statement, now)
         )
 
     def tell(liar, sent):

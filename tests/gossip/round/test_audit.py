@@ -34,8 +34,8 @@ from p2pfl.gossip.round.audit import verdict_of
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk, sum_chunk
-from p2pfl.gossip.round.session import Outcome
 from tests.gossip.group.test_group_machine import chain, die_at, mean, says
 from tests.pump import FastKeyring, GroupPump, Node
 

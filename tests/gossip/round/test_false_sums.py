@@ -12,7 +12,7 @@ from p2pfl.core.statements import Content, FalseSum, Result, SecondVote, Stateme
 from p2pfl.core.wire import Proof, StatementMessage
 from p2pfl.gossip.round.accusations import convict
 from p2pfl.gossip.round.conviction import Lie
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.simulation import faults
 from p2pfl.simulation.liars import LyingMachine
 from tests.gossip.group.test_group_machine import chain, says

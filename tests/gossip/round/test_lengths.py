@@ -113,8 +113,8 @@ class SignsWhatItDid(Overlong):
     """Contributes a long update, and signs its true projection."""
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
-        if self._summation is not None and self._summation.lengths is not None:
-            self._summation.lengths._longest = math.inf
+        if self._stages is not None and self._stages.summation.lengths is not None:
+            self._stages.summation.lengths._longest = math.inf
         return super().computed(key, result)
 
 
@@ -292,7 +292,7 @@ class Cancels(Long):
         key = effect.key if isinstance(effect, Compute) else None
         if key and place == LIAR == key.chunk and key.step == Step.REDUCE and key.round in self.long:
             lengths, masked = (
-                getattr(node.machine.session._summation, "lengths", None),
+                node.machine.session._stages.summation.lengths,
                 node.machine.session._upload.masked,
             )
             projector = lengths._projector
@@ -433,7 +433,7 @@ def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
     session = pump.nodes[4].machine.session
     tell(pump, 4, Mismatch(held[0].round, held[0].session, tuple(range(5))))
     tell(pump, 4, held[0])
-    assert session.mismatches.keys() == {LIAR, 4}
+    assert session.findings.mismatches.keys() == {LIAR, 4}
     pump.run(until=lambda: pump.round_of(4) > 0)
     assert pump.nodes[4].rounds[0].outcome == "full"
     assert not pump.nodes[4].machine._elimination.suspended(Round(1))

@@ -13,7 +13,7 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Compute, Effect, Input, Key, Persisted, Vector
 from p2pfl.core.upload_log import Checkpoint, Record
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.pump import GroupPump, Node
 
 PARAMETERS = 2_000_000

@@ -303,7 +303,7 @@ def test_a_false_forwarded_copy_blames_nobody_and_blocks_no_right_one(masked):
 
     def forges(sender, receiver, message):
         if receiver == LIAR and isinstance(message, Want) and message.part is Part.FORWARDED:
-            size = pump.nodes[sender].machine.session._holdings.size(message.chunk)
+            size = pump.nodes[sender].machine.session._stages.holdings.size(message.chunk)
             copy = Chunk(message.charter, message.round, message.session, Part.FORWARDED, message.chunk, size)
             forged = BulkReceived(pump.roster[LIAR], replace(copy, uploader=message.uploader), bytearray(size))
             pump.queue.append((sender, forged))
@@ -382,7 +382,7 @@ def test_a_member_fetches_from_one_uploader_at_a_time_for_an_asker_and_not_at_ev
     pump.deliver()
     assert not any(ask(LIAR, uploader) for uploader in range(2, 8))
     assert [message.uploader for _, _, message in sent] == list(range(2, 8))
-    assert {chunk for chunk, _ in session._holdings.uploads} == {0, 7}, "it keeps only what it may have to sum"
+    assert {chunk for chunk, _ in session._stages.holdings.uploads} == {0, 7}, "it keeps only what it may have to sum"
 
 
 def test_endless_requests_make_a_member_fetch_an_upload_only_a_few_times():

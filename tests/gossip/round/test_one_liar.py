@@ -32,9 +32,9 @@ from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
@@ -258,7 +258,7 @@ def chooses_survivors(liar: int, chosen: tuple[int, ...]) -> type[Agree]:
 def test_nobody_chooses_a_few_survivors(monkeypatch: pytest.MonkeyPatch, members: int, dead: int | None) -> None:
     liar = members - 1
     chosen = (0, 1, liar)
-    monkeypatch.setattr("p2pfl.gossip.round.session.Agree", chooses_survivors(liar, chosen))
+    monkeypatch.setattr("p2pfl.gossip.round.session_stages.Agree", chooses_survivors(liar, chosen))
     pump = Federation(members, rounds=2)
     pump.lies_told[liar] = lambda said: replace(said, uploaders=chosen) if isinstance(said, Acknowledged) else said
     if dead is not None:

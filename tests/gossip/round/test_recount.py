@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import Adopted, Challenge, Content, Products, Recount, SecondProducts, Vote
-from p2pfl.gossip.round.session import Outcome
+from p2pfl.gossip.round.outcome import Outcome
 from tests.gossip.group.test_group_machine import chain, die_at, mean, says
 from tests.gossip.round.test_audit import added
 from tests.gossip.round.test_blame import Protected

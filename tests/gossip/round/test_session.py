@@ -19,12 +19,12 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.wire import MAX_MESSAGE_BYTES, Proof, encode_header
-from p2pfl.gossip.round.enrolled import Enrolled, session_id
+from p2pfl.gossip.round.enrolled import NO_SESSION, Enrolled, session_id
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.release_proof import proof_of, verified_release
 from p2pfl.gossip.round.rules import Terms
-from p2pfl.gossip.round.session import NO_SESSION, Session
+from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.statement_store import Statements
 from tests.pump import FastKeyring, GroupPump
 
@@ -131,7 +131,7 @@ def test_a_vote_of_one_who_is_no_member_of_a_session_spoils_no_proof() -> None:
     pump.run(until=meddle)
     assert session.survivors is not None
     assert session.holds(signed(4, Vote(Round(0), session.id, session.survivors)))
-    released = verified_release(pump.plan(0).all_terms(Round(0)), FastKeyring(1), session.proof())
+    released = verified_release(pump.plan(0).all_terms(Round(0)), FastKeyring(1), session.output.proof())
     assert released.session == session.id
 
 

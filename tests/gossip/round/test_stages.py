@@ -10,9 +10,9 @@ from p2pfl.core.statements import Proposal, Ready, Vote
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session import Outcome
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.agree import Agree
 from tests.pump import GroupPump
@@ -98,7 +98,7 @@ def test_nobody_votes_for_survivors_that_do_not_follow_from_the_acknowledgements
             proposed.append(session)
             return self.context.publish(Proposal(terms.round, session, self.enrolled.members, (1, 2, 3)))
 
-    monkeypatch.setattr("p2pfl.gossip.round.session.Agree", Lying)
+    monkeypatch.setattr("p2pfl.gossip.round.session_stages.Agree", Lying)
     pump = type("Masked", (GroupPump,), {"masked": True})(4, rounds=1)
     pump.start()
     pump.run()

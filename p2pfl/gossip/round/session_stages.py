@@ -1,0 +1,171 @@
+"""Runs the stages of one session, from the uploads to the checked sum.
+
+A *session* is one attempt of a group to sum its members' vectors. `session.py` makes a `SessionStages` when this peer
+joins one, or only *follows* one to get its average. If the peer changes sessions, all of it is dropped.
+
+The stages share the session's `Holdings`, which store its large payloads. They run in this order:
+
+    upload      send a chunk of this peer's vector to each member that sums one
+    forward     have third members fetch the uploads that are missing
+    agree       vote on the *survivors*, whose vectors are summed. Enough equal votes are a *certificate*
+    summation   take the masks off, sum, and check the sum; see `summation.py`
+
+The first three run only once all members are ready, and never for a follower. Stages do no I/O, but return *effects*,
+such as messages to send.
+"""
+
+from typing import Any
+
+from p2pfl.core.machine import Block, Effect, WorkKey
+from p2pfl.core.wire import Chunk
+from p2pfl.gossip.round import incoming_chunks
+from p2pfl.gossip.round.chunks import Checksums, Hashed
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.second_vote import certificate_of
+from p2pfl.gossip.round.stages.agree import Agree
+from p2pfl.gossip.round.stages.enroll import Enroll
+from p2pfl.gossip.round.stages.forward import Forward
+from p2pfl.gossip.round.stages.upload import Upload
+from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.summation import Summation
+
+
+class SessionStages:
+    """The stages that this peer runs in one session.
+
+    Attributes:
+        holdings: the session's payloads, and its certificate.
+        forward: None until the session has begun, and where nobody forwards.
+        agree: None until the session has begun.
+        summation: is replaced if the members vote again without a liar.
+    """
+
+    def __init__(self, context: Context, enrolled: Enrolled, enroll: Enroll, upload: Upload) -> None:
+        """Prepare a session's stages. `enroll` and `upload` are stages that last for the whole round."""
+        self._context = context
+        self._enroll = enroll
+        self._upload = upload
+        self.holdings = Holdings(context, enrolled, is_member=enroll.is_member)
+        self.forward: Forward | None = None
+        self.agree: Agree | None = None
+        self.summation = Summation(self.holdings, upload, enroll.secrets)
+
+    def advance(self) -> list[Effect]:
+        """Run the stages, as far as the session has come."""
+        began = self._enroll.began
+        effects = [] if began is None else self._upload_and_agree(began)
+        self._update_certificate()
+        certificate = self.holdings.certificate
+        if certificate is not None:
+            voted = None if self.agree is None else self.agree.voted
+            effects += self.summation.advance(certificate, voted, has_begun=began is not None)
+        return effects
+
+    def _upload_and_agree(self, began: Began) -> list[Effect]:
+        if self.agree is None:
+            self.agree = Agree(self._context, self.holdings, began)
+        agree = self.agree
+        effects = self._upload.begin(began, self.holdings, self._enroll.secrets)
+        if self._context.terms.forwards:
+            self.forward = self.forward or Forward(self._context, self.holdings)
+            effects += self.forward.advance()
+        return [*effects, *agree.acknowledge(), *agree.propose(), *agree.vote(), *agree.compare()]
+
+    def _update_certificate(self) -> None:
+        """Look for the votes that certify the survivors. If they change, the sum begins anew, and so do its waits."""
+        holdings = self.holdings
+        before = holdings.certificate
+        if before is not None and not self._may_be_replaced(before):
+            return
+        certificate = certificate_of(self._context, holdings.enrolled, is_member=self._enroll.is_member)
+        if before is not None and certificate != before:
+            self.summation = Summation(holdings, self._upload, self._enroll.secrets)
+            self._context.deadlines.cancel(Wait.REVEALS, Wait.DEPUTY, Wait.ORPHANED, Wait.RESULTS, Wait.HOPELESS)
+        holdings.certificate = certificate
+
+    def _may_be_replaced(self, certificate: Certificate) -> bool:
+        """Return whether the survivors may still vote to go on without one of them, because nothing is summed yet."""
+        has_summed = bool(self.holdings.summing or self.holdings.results)
+        return self._context.terms.guards.proves_lies and not certificate.is_second and not has_summed
+
+    def refusal(self, sender: int, chunk: Chunk) -> str | None:
+        """Return why a payload that a member offers is refused; None to accept it.
+
+        Raises:
+            TooLarge: it is longer than such a chunk can be.
+            Malformed: it has another wrong length, or the sender may not send it.
+        """
+        refusal = incoming_chunks.refusal(self.holdings, sender, chunk)
+        if refusal and self.forward is not None and self.forward.awaits(sender, chunk):
+            return None  # an upload that this peer is to forward
+        return refusal
+
+    def receive(self, sender: int, chunk: Chunk, payload: Block) -> list[Effect]:
+        """Take an accepted payload that has arrived."""
+        if incoming_chunks.refusal(self.holdings, sender, chunk) is None:
+            return incoming_chunks.receive(self.holdings, sender, chunk, payload)
+        if self.forward is not None and self.forward.awaits(sender, chunk):
+            return self.forward.receive(sender, chunk, payload)
+        return []  # it is not wanted any more
+
+    def computed(self, key: WorkKey, result: object) -> list[Effect]:
+        """Hand the result of a background computation to the stage that asked for it; drop it if that is gone."""
+        chunk = key.chunk or 0  # Steps that concern no chunk have None, and ignore this.
+        summation = self.summation
+        match key.step:
+            case Step.DECODE if summation.reduce is not None:
+                summation.reduce.decoded(chunk, result)
+            case Step.RECOUNT if summation.recount is not None:
+                run = key.peer or 0  # This step stores the run of the check in the key's field for a member.
+                summation.recount.compared(chunk, run, is_right=result is True)
+            case _ if isinstance(result, tuple):
+                return self._computed_from_payload(key, result)
+        return []
+
+    def _computed_from_payload(self, key: WorkKey, result: tuple[Any, ...]) -> list[Effect]:
+        """Do `computed` for the steps that work on chunks. Most of their results are a payload and its hash."""
+        chunk = key.chunk or 0
+        member = key.peer or 0
+        holdings = self.holdings
+        summation = self.summation
+        match key.step:
+            case Step.CUT if self._enroll.began is not None:
+                return self._upload.send(holdings, chunk, *result)
+            case Step.AGAIN:
+                return self._upload.masked_again(holdings, chunk, *result)
+            case Step.UPLOAD:
+                holdings.take_upload(chunk, member, *result)
+            case Step.FORWARD if self.forward is not None:
+                return self.forward.hashed(member, chunk, *result)
+            case Step.SUMMANDS:
+                holdings.take_summands(chunk, result)
+            case Step.SHOWN:
+                holdings.shown[member] = Hashed(*result)
+            case Step.RESULT:
+                holdings.take_result(chunk, *result)
+            case Step.REDUCE if summation.reduce is not None:
+                return summation.reduce.release(chunk, *result)
+            case Step.MULTIPLY | Step.MULTIPLY_AGAIN:
+                summation.check.multiplied(key.step, chunk, Checksums(*result))
+            case Step.PROJECT if summation.lengths is not None:
+                return summation.lengths.projected(key.chunk, *result)
+        return []
+
+    def persisted(self, key: WorkKey) -> list[Effect]:
+        """Go on once a record is on the disk. It may be of a session that this peer has left meanwhile."""
+        if key.step == Step.UPLOADING and self._enroll.began is not None:
+            return self._upload.cut_next(self.holdings)
+        if key.step == Step.VOTED and self.agree is not None:
+            return self.agree.sign_vote()
+        return []
+
+    def retire(self) -> None:
+        """Forget everything but the sum, which others may still ask for."""
+        self.agree = None
+        self.forward = None
+        self.holdings.retire()
+        self.summation.retire()
