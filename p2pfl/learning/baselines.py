@@ -15,7 +15,8 @@ from p2pfl.learning.examples import joined
 from p2pfl.learning.loading.task_loader import copy_of
 from p2pfl.learning.nested import tensors
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
+from p2pfl.learning.trainers.stopping_rule import Stopping
+from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector
 

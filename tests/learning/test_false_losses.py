@@ -10,8 +10,10 @@ from torch import nn
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.shared_losses import VETO
-from p2pfl.learning.trainers.stopping_trainer import OBJECTS, VETOED, Stopping, StoppingTrainer
+from p2pfl.learning.trainers.stopping_rule import Stopping
+from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
+from p2pfl.learning.trainers.veto import OBJECTS, VETOED
 
 ROUNDS, PATIENCE, MEMBERS = 60, 5, 4
 BEST = 0.5

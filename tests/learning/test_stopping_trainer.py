@@ -8,7 +8,8 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.baselines import Training, alone
 from p2pfl.learning.task import Data, Examples, Task
-from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
+from p2pfl.learning.trainers.stopping_rule import Stopping
+from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.vector import flatten
 
 ROUNDS, PATIENCE = 30, 4

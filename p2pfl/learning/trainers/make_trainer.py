@@ -29,7 +29,8 @@ from p2pfl.learning.tasks.tabular_guards import with_guards
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
 from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
-from p2pfl.learning.trainers.stopping_trainer import Stopping, StoppingTrainer
+from p2pfl.learning.trainers.stopping_rule import Stopping
+from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.training_terms import algorithm_of
 

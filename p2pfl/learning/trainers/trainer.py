@@ -17,8 +17,7 @@ The optimizer steps are made by `TaskSteps`, or by `LoopSteps` for a task with a
 
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,18 +26,19 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.learning.constants import constants_of, fingerprints
 from p2pfl.learning.devices import CPU, moved
 from p2pfl.learning.evaluation import score
 from p2pfl.learning.loading.task_loader import EVALUATION_BATCH, is_built_in
 from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.task import Data, Task, blame, make_model
+from p2pfl.learning.task import Data, Task, make_model
 from p2pfl.learning.tensor_codec import DECODE_ERRORS, Encoding, decode
+from p2pfl.learning.trainers.constant_check import ConstantCheck
 from p2pfl.learning.trainers.kept_state import HeldTensors
 from p2pfl.learning.trainers.loop_steps import LoopSteps, refusal
+from p2pfl.learning.trainers.statistics_round import write_statistics
 from p2pfl.learning.trainers.task_steps import TaskSteps, verify_finite
-from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding, share_the_rest
+from p2pfl.learning.vector import Vector, assign, flatten, layout, lost_by_rounding
 
 STATE_FORMAT = 1
 
@@ -116,8 +116,7 @@ class Trainer:
         """Whether `Task.measure` is called before a round's steps."""
         self._held_tensors = HeldTensors(task, self._model)
         """The model's tensors that are not averaged, such as integer counters. `state` must save them."""
-        self._constant_checksums: dict[str, int] | None = None
-        """The checksums, before the first steps, of the tensors that must never change, such as frozen parameters."""
+        self._constant_check = ConstantCheck(task, self._model)
         self._work: TaskSteps | LoopSteps
         """Makes the optimizer steps and the evaluations, and owns the optimizer."""
         if isinstance(task, LoopTask) and isinstance(data.train, LoopData):
@@ -182,7 +181,7 @@ class Trainer:
                 return self._without_steps(round, vector)
             # A model in half precision rounds the vector. The difference is added back after the steps.
             rounding_error = lost_by_rounding(self._model, vector)
-            with seeded(round_seed(self._seed, round), self._device), self._verifying_constants(round):
+            with seeded(round_seed(self._seed, round), self._device), self._constant_check.during(round):
                 loss, steps = self._steps(round, until)
             trained = flatten(self._model)
             if rounding_error is not None:
@@ -270,22 +269,9 @@ class Trainer:
             raise InvalidConfig(f"round {number}: the time to train is {seconds}; it must be a number of seconds")
         return self._clock() + seconds
 
-    def _writes_statistics(self, number: int) -> bool:
+    def _writes_statistics(self, round: int) -> bool:
         """Let the task write statistics into the model; return whether it did."""
-        overrides_measure = type(self._task).measure is not Task.measure
-        if not overrides_measure or not self.may_measure:
-            return False
-        model = self._model
-        if self._device != CPU:  # The examples are on the CPU, so the task gets a copy of the model there.
-            model = make_model(self._task)
-            assign(model, flatten(self._model))
-            share_the_rest(self._model, model)
-        with blame(self._task, "measure", RoundFailed, f"round {number}: "), torch.no_grad():
-            has_written = self._task.measure(model, self._data.train)
-        if model is not self._model:
-            assign(self._model, flatten(model))
-            share_the_rest(model, self._model)
-        return has_written
+        return self.may_measure and write_statistics(self._task, self._model, self._data, self._device, round)
 
     def _without_steps(self, number: int, vector: Vector) -> Trained:
         """Return the model with the statistics that the task wrote into its buffers."""
@@ -295,26 +281,6 @@ class Trainer:
         verify_finite(number, "loss", loss)
         verify_finite(number, "model", norm)
         return Trained(measured, loss, norm, clipped=False, steps=0)
-
-    @contextmanager
-    def _verifying_constants(self, number: int) -> Iterator[None]:
-        """Check that the steps do not change constant tensors. These are not averaged, so members' models would differ.
-
-        Raises:
-            RoundFailed: the steps have changed one.
-        """
-        names = constants_of(self._task)
-        if self._constant_checksums is None:
-            self._constant_checksums = fingerprints(self._model, names)
-        yield
-        after = fingerprints(self._model, names)
-        changed = [name for name in names if self._constant_checksums[name] != after[name]]
-        if changed:
-            raise RoundFailed(
-                f"round {number}: training changes {changed[0]}, which stays as in the initial model under this "
-                "charter; make it a buffer if it is a frozen parameter, name it in the task's changing_buffers, and "
-                "draw the model again: p2pfl charter model"
-            )
 
     def _extra_state(self) -> dict[str, object]:
         """Return what a subclass saves in addition."""
