@@ -30,7 +30,7 @@ def conclusion(
             return with_average(context, upload, stages.summation.reduce.certificate)
         if stages.summation.may_bring_more():
             return None
-        return Outcome.PARTIAL if stages.holdings.results else without_average(upload)
+        return Outcome.PARTIAL if stages.holdings.results.decoded else without_average(upload)
 
     deadlines = context.deadlines
     agree = None if stages is None else stages.agree

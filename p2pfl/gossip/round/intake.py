@@ -54,23 +54,23 @@ def take(context: Context, enroll: Enroll, stages: SessionStages | None, stateme
         return Taken.DROPPED
     convict_equivocator(context, statement)
     if isinstance(content, Result) and stages is not None:
-        check = stages.summation.check
-        if check.contradicts(content, statement.signer):  # It differs from the result that is held.
+        rivals = stages.summation.check.rivals
+        if rivals.contradicts(content, statement.signer):  # It differs from the result that is held.
             context.verify(statement)
-            check.add_rival(statement)
+            rivals.add(statement)
             return Taken.NOTED
-        if check.convicts(content, statement.signer):  # It differs from a refuted result of the same signer.
+        if rivals.convicts(content, statement.signer):  # It differs from a refuted result of the same signer.
             context.verify(statement)
-            check.convict(content.chunk)
+            rivals.convict(content.chunk)
             return Taken.DROPPED
     if context.statements.contradicts(statement):  # The signer has signed something else on the same matter.
         return Taken.NOTED if _suspect_equivocator(context, statement) else Taken.DROPPED
 
     # Checking a signature is expensive, so statements that would not be kept are dropped first.
-    if isinstance(content, Result) and (
-        stages is None or not stages.holdings.takes_result_of(content, statement.signer)
-    ):
-        return Taken.DROPPED
+    if isinstance(content, Result):
+        holdings = None if stages is None else stages.holdings
+        if holdings is None or not holdings.choice.counts(content, statement.signer, holdings.certificate):
+            return Taken.DROPPED
     if not context.statements.takes(statement):
         return Taken.DROPPED
     context.verify(statement)

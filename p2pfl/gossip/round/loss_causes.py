@@ -18,7 +18,7 @@ After each round, `group/suspension.py` asks `causes_of_loss` who may be respons
 
 from p2pfl.core.statements import Challenge, Products, Result, Reveal, Vote
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.survivors import acknowledged
 
 
@@ -30,7 +30,7 @@ def causes_of_loss(context: Context, holdings: Holdings) -> set[int]:
         holdings: the uploads and results that this peer has got in the session.
     """
     terms = context.terms
-    lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results]
+    lost = [chunk for chunk in holdings.chunks if chunk not in holdings.results.decoded]
     if not terms.guards.suspends_for_losses or not lost or not holdings.is_member:
         return set()
     survivors = set(holdings.survivors)
@@ -61,7 +61,9 @@ def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
     for aggregator, received in acknowledged(context.statements, enrolled.id).items():
         for uploader in disputed - received:
             causes.add(uploader)
-            if uploader not in holdings.withholders:  # Unless this peer saw it withhold, either of the two may lie.
+            if (
+                uploader not in holdings.forwarding.withholders
+            ):  # Unless this peer saw it withhold, either of the two may lie.
                 causes.add(aggregator)
     return causes
 
@@ -72,7 +74,7 @@ def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[
     received_by = acknowledged(context.statements, enrolled.id)
     # Chunk and signer of each result that was signed, whether it counts or was refuted.
     summed = {(chunk, each.signer) for chunk, each in context.statements.signed(Result, enrolled.id).items()}
-    summed |= {(chunk, each.signer) for chunk, each in holdings.refuted.items()}
+    summed |= {(chunk, each.signer) for chunk, each in holdings.results.refuted.items()}
     causes: set[int] = set()
     for chunk in lost:
         aggregator, deputy = enrolled.holders(chunk)
@@ -89,7 +91,7 @@ def _causes_in_star(context: Context, holdings: Holdings, leaves: set[int]) -> s
     """Return the leaves that may have spoiled the sum of this peer, their center, which knows that its sum is right."""
     if not context.terms.checks_all:
         # With the older protections, only the leaves' checksums test the sum. If they refuted it, any may be false.
-        was_refuted_by_checksums = any(not each.is_unchecked for each in holdings.refuted.values())
+        was_refuted_by_checksums = any(not each.is_unchecked for each in holdings.results.refuted.values())
         return leaves if was_refuted_by_checksums else set()
     # Each leaf must sign these three statements in this order. Blame the leaves that were the first to fall silent.
     for kind in (Reveal, Challenge, Products):

@@ -11,7 +11,7 @@ from p2pfl.core.statements import Result, ReturnedShares, Reveal
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, is_summable
 
@@ -32,7 +32,9 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     if is_data_arriving:
         return deadlines.lasts(Wait.HOPELESS, holds=False, seconds=0.0)  # This resets the timer, and returns False.
 
-    missing = [chunk for chunk in holdings.chunks if not holdings.has_result(chunk) and not holdings.is_lost(chunk)]
+    missing = [
+        chunk for chunk in holdings.chunks if not holdings.results.has(chunk) and not holdings.results.is_lost(chunk)
+    ]
     signed_chunks = context.statements.signed(Result, enrolled.id)
     uploads_at_aggregators = acknowledged(context.statements, enrolled.id)
 

@@ -121,7 +121,7 @@ class Output:
             return None
         enrolled = reduce.certificate.enrolled
         survivors = reduce.certificate.survivors
-        digests = reduce.holdings.result_digests()
+        digests = reduce.holdings.results.digests()
         round = self._context.terms.round
         return Released(round, enrolled.id, enrolled.members, survivors, digests, enrolled.format, self.proof())
 

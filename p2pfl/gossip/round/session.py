@@ -45,19 +45,20 @@ from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.findings import Findings
+from p2pfl.gossip.round.forwarding.fetching import say_withheld
 from p2pfl.gossip.round.intake import Taken
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.resend import Resend
+from p2pfl.gossip.round.payloads.resend import Resend
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.common_base import CommonBase
 from p2pfl.gossip.round.stages.enroll import Enroll
-from p2pfl.gossip.round.stages.forward import Forward, say_withheld
+from p2pfl.gossip.round.stages.forward import Forward
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.upload import Upload
@@ -230,7 +231,7 @@ class Session:
             return self._fetch_for(sender, want, want.uploader, now) if self.terms.forwards else []
         if self._stages is None or want.session != self.id:
             return []
-        resend = Resend(self._stages.holdings, self._upload, self._stages.summation.check, self._pull)
+        resend = Resend(self._stages.holdings, self._upload, self._stages.summation.check.rulings, self._pull)
         return resend.answer(sender, want, now, self.survivors or ())
 
     def _fetch_for(self, asker: int, want: Want, uploader: int, now: float) -> list[Effect]:
@@ -467,7 +468,7 @@ class Session:
 
     def holds(self, statement: Statement) -> bool:
         """Return whether this very statement is here, or was before it was refuted."""
-        was_refuted = self._stages is not None and self._stages.summation.check.has_refuted(statement)
+        was_refuted = self._stages is not None and self._stages.summation.check.rulings.has_refuted(statement)
         return was_refuted or self._context.statements.holds(statement)
 
     def took_part(self, who: int) -> bool:

@@ -18,13 +18,13 @@ from typing import Any
 
 from p2pfl.core.machine import Block, Effect, WorkKey
 from p2pfl.core.wire import Chunk
-from p2pfl.gossip.round import incoming_chunks
 from p2pfl.gossip.round.chunks import Checksums, Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began, Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads import incoming_chunks
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
@@ -89,7 +89,7 @@ class SessionStages:
 
     def _may_be_replaced(self, certificate: Certificate) -> bool:
         """Return whether the survivors may still vote to go on without one of them, because nothing is summed yet."""
-        has_summed = bool(self.holdings.summing or self.holdings.results)
+        has_summed = bool(self.holdings.summing or self.holdings.results.decoded)
         return self._context.terms.guards.proves_lies and not certificate.is_second and not has_summed
 
     def refusal(self, sender: int, chunk: Chunk) -> str | None:
@@ -138,17 +138,17 @@ class SessionStages:
             case Step.AGAIN:
                 return self._upload.masked_again(holdings, chunk, *result)
             case Step.UPLOAD:
-                holdings.take_upload(chunk, member, *result)
+                holdings.uploads.take(chunk, member, *result)
             case Step.FORWARD if self.forward is not None:
                 return self.forward.hashed(member, chunk, *result)
             case Step.SUMMANDS:
-                holdings.take_summands(chunk, result)
+                incoming_chunks.take_summands(holdings, chunk, result)
             case Step.SHOWN:
-                holdings.shown[member] = Hashed(*result)
+                holdings.recounts.shown[member] = Hashed(*result)
             case Step.RESULT:
-                holdings.take_result(chunk, *result)
+                incoming_chunks.take_result(holdings, chunk, *result)
             case Step.REDUCE if summation.reduce is not None:
-                return summation.reduce.release(chunk, *result)
+                return summation.reduce.sums.release(chunk, *result)
             case Step.MULTIPLY | Step.MULTIPLY_AGAIN:
                 summation.check.multiplied(key.step, chunk, Checksums(*result))
             case Step.PROJECT if summation.lengths is not None:

@@ -32,7 +32,7 @@ from p2pfl.gossip.round.checks.recount import Recount
 from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import STAR_CHUNK, Holdings
+from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.unmask import Unmask
@@ -140,7 +140,7 @@ class Summation:
         In a *star*, one member, the center, sums all uploads. Nobody else would see the center's own upload, so before
         the sum it sends that to one other member, the *witness*, who checks it.
         """
-        summing = reduce.sum(masks, self._add_own_upload)
+        summing = reduce.sums.sum(masks, self._add_own_upload)
         witness = self.holdings.own_witness
         if summing and witness is not None:
             return self._upload.send_again(self.holdings, STAR_CHUNK, witness) + summing
@@ -202,11 +202,11 @@ class Summation:
         holdings = self.holdings
         if context.base_digest is not None and context.lacks_base(holdings.enrolled):
             return False  # These are sums of changes from a model that this peer does not have.
-        if context.is_checked and (self._is_checking() or holdings.decoding):
+        if context.is_checked and (self._is_checking() or holdings.results.decoding):
             return True
-        if self.lengths is not None and self.lengths.is_open and holdings.unchecked:
+        if self.lengths is not None and self.lengths.is_open and holdings.results.unchecked:
             return True  # Results wait for the check of the lengths.
-        if all(chunk in holdings.results or holdings.is_lost(chunk) for chunk in holdings.chunks):
+        if all(chunk in holdings.results.decoded or holdings.results.is_lost(chunk) for chunk in holdings.chunks):
             return False  # No result is missing that could still come.
         if context.deadlines.is_over(Wait.RESULTS):
             return False

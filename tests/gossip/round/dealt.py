@@ -12,8 +12,8 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deals import about_attempt
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began, Certificate
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
 from p2pfl.gossip.round.session_secrets import Secrets

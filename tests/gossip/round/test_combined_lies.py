@@ -38,7 +38,7 @@ def test_a_deputy_that_starves_its_aggregator_is_suspended_although_it_signs_a_s
         def computed(self, key, result):
             effects = super().computed(key, result)
             if key.step == "reduce" and key.chunk == 0:
-                self._stages.holdings.arrived.pop(0, None)
+                self._stages.holdings.results.arrived.pop(0, None)
             return effects
 
     for peer in beside(lambda _, sent: summing._without(summing._without(sent, 0), 0, Part.RESULT), Forgetful):
@@ -80,7 +80,7 @@ def test_a_common_base_needs_no_liar_s_signature_if_a_member_missed_the_last_sum
             session.terms.me == 3
             and session.terms.round == 1
             and session.survivors
-            and session._stages.holdings.verdicts
+            and session._stages.holdings.results.verdicts
         ):
             session.give_up()
         return advance(session, *given)

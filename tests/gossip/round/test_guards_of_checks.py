@@ -67,10 +67,10 @@ def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_sti
     assert not check.rivals.contradicts(result.content, AGGREGATOR)
     assert not check.rivals.contradicts(replace(rival, chunk=2), 2)
 
-    dealt.holdings.verdicts[CHUNK] = Verdict.PASSED
+    dealt.holdings.results.verdicts[CHUNK] = Verdict.PASSED
     assert not check.rivals.contradicts(rival, AGGREGATOR)
 
-    dealt.holdings.verdicts.clear()
+    dealt.holdings.results.verdicts.clear()
     check._end_run()
     assert not check.rivals.contradicts(rival, AGGREGATOR)
 
@@ -84,7 +84,7 @@ def test_an_aggregator_cannot_push_out_its_deputys_result_with_a_late_one(first,
     check.rivals.add(changed(signed(second, result.content), digest=FALSE))
     check.rivals.advance()
     assert (dealt.context.statements.of(Result, dealt.id).get(CHUNK) == result.content) == stays
-    assert dealt.holdings.refuted[CHUNK].digest == (FALSE if stays else OTHER)
+    assert dealt.holdings.results.refuted[CHUNK].digest == (FALSE if stays else OTHER)
 
 
 def test_a_signer_is_blamed_for_its_missing_part_only_by_a_holder_that_told_its_own_product():

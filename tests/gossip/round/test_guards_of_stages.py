@@ -27,9 +27,9 @@ from p2pfl.gossip.round.checks.check import Check
 from p2pfl.gossip.round.checks.headers import HeaderCheck
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
-from p2pfl.gossip.round.incoming_chunks import receive, refusal
 from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.payloads.incoming_chunks import receive, refusal, take_result
 from p2pfl.gossip.round.second_vote import vote_again
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.agree import Agree
@@ -148,24 +148,24 @@ def test_a_member_delivers_a_result_only_one_at_a_time_and_a_few_times(dealt):
         assert refusal(holdings, 1, result) is None
         (hashing,) = receive(holdings, 1, result, bytearray(result.length))
         assert refusal(holdings, 1, result) == "it has already arrived"
-        holdings.take_result(1, *hashing.work())
+        take_result(holdings, 1, *hashing.work())
     assert refusal(holdings, 1, result) == "it has already arrived"
     assert refusal(holdings, 2, result) is None, "the deputy still may"
 
 
 def test_commitments_to_too_few_chunks_cover_no_upload(dealt):
     dealt.hold(signed(1, Commitments(ROUND, dealt.id, (OTHER,))), dealt.headers(1))
-    assert dealt.holdings.is_committed(3, 1, np.zeros(24, np.uint8), OTHER) is None
+    assert dealt.holdings.uploads.is_committed(3, 1, np.zeros(24, np.uint8), OTHER) is None
 
 
 def test_a_result_counts_only_from_a_holder_of_its_chunk(dealt):
     follower, result = Holdings(dealt.context, dealt.enrolled, is_member=False), Result(ROUND, dealt.id, 1, OTHER)
-    assert [who for who in MEMBERS if follower.takes_result_of(result, who)] == [1, 2]
+    assert [who for who in MEMBERS if follower.choice.counts(result, who, None)] == [1, 2]
     for wrong in (replace(result, chunk=5), replace(result, session=OTHER)):
-        assert not any(follower.takes_result_of(wrong, who) for who in MEMBERS)
-    follower.settled[1] = OTHER
-    assert [who for who in MEMBERS if follower.takes_result_of(result, who)] == [1, 2]
-    assert not follower.takes_result_of(replace(result, digest=bytes(32)), 1)
+        assert not any(follower.choice.counts(wrong, who, None) for who in MEMBERS)
+    follower.choice.settled[1] = OTHER
+    assert [who for who in MEMBERS if follower.choice.counts(result, who, None)] == [1, 2]
+    assert not follower.choice.counts(replace(result, digest=bytes(32)), 1, None)
 
 
 def test_a_member_cannot_contradict_the_result_of_a_chunk_that_it_does_not_hold(dealt):
@@ -178,9 +178,9 @@ def test_a_member_cannot_contradict_the_result_of_a_chunk_that_it_does_not_hold(
 def test_no_summands_are_named_while_a_survivor_s_commitments_are_missing(dealt):
     dealt.holdings.certificate = dealt.certificate()
     for who in MEMBERS:
-        assert dealt.holdings.summands(0) is None
+        assert dealt.holdings.choice.summands(0, dealt.holdings.certificate) is None
         dealt.hold(signed(who, Commitments(ROUND, dealt.id, (OTHER,) * 4)), dealt.headers(who))
-    assert dealt.holdings.summands(0)
+    assert dealt.holdings.choice.summands(0, dealt.holdings.certificate)
 
 
 @pytest.mark.parametrize("count", [4, 3])
@@ -238,14 +238,14 @@ def test_a_deputy_s_early_result_counts_only_if_an_honest_member_checks_it(dealt
     for who in MEMBERS:
         dealt.hold(signed(who, Commitments(ROUND, dealt.id, (OTHER,) * 4)), dealt.headers(who))
     dealt.context.deadlines.set(Wait.DEPUTY, 100.0)
-    result = Result(ROUND, dealt.id, 1, OTHER, dealt.holdings.summands(1))
-    assert dealt.holdings.takes_result_of(result, 1)
+    result = Result(ROUND, dealt.id, 1, OTHER, dealt.holdings.choice.summands(1, dealt.holdings.certificate))
+    assert dealt.holdings.choice.counts(result, 1, dealt.holdings.certificate)
     for checker in (2, 3):
-        assert not dealt.holdings.takes_result_of(result, 2)
+        assert not dealt.holdings.choice.counts(result, 2, dealt.holdings.certificate)
         dealt.hold(signed(checker, Challenge(ROUND, dealt.id, (OTHER,) * 4, OTHER, 0)))
-    assert dealt.holdings.takes_result_of(result, 2)
-    dealt.holdings.verdicts[1] = Verdict.LOST
-    assert not dealt.holdings.takes_result_of(result, 1)
+    assert dealt.holdings.choice.counts(result, 2, dealt.holdings.certificate)
+    dealt.holdings.results.verdicts[1] = Verdict.LOST
+    assert not dealt.holdings.choice.counts(result, 1, dealt.holdings.certificate)
 
 
 def test_nobody_proposes_or_votes_for_too_few_survivors(dealt):

@@ -12,7 +12,7 @@ from p2pfl.core.statements import Acknowledged, Commitments, Proposal, Vote
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want, Withheld
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Timeouts
-from p2pfl.gossip.round.holdings import MAX_COPIES
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest
@@ -382,7 +382,9 @@ def test_a_member_fetches_from_one_uploader_at_a_time_for_an_asker_and_not_at_ev
     pump.deliver()
     assert not any(ask(LIAR, uploader) for uploader in range(2, 8))
     assert [message.uploader for _, _, message in sent] == list(range(2, 8))
-    assert {chunk for chunk, _ in session._stages.holdings.uploads} == {0, 7}, "it keeps only what it may have to sum"
+    assert {chunk for chunk, _ in session._stages.holdings.uploads.hashed} == {0, 7}, (
+        "it keeps only what it may have to sum"
+    )
 
 
 def test_endless_requests_make_a_member_fetch_an_upload_only_a_few_times():

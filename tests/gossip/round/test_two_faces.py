@@ -113,7 +113,7 @@ def test_only_equal_mismatches_void_a_round_and_no_confirmation_undoes_that(name
     pump = Measured(5, rounds=1)
     said = until_challenged(pump)
     session = pump.nodes[4].machine.session
-    pump.run(until=lambda: bool(session._stages.summation.check.doubts))
+    pump.run(until=lambda: bool(session._stages.summation.check.rulings.doubts))
     chain(pump, lambda s, r, m: bool(named) and r == 4 and says(m, Adopted))
     tell(pump, 4, Mismatch(said.round, said.session, (0, 1, 2, 3, 4)), signer=3)
     tell(pump, 4, Mismatch(said.round, said.session, named))

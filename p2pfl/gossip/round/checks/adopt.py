@@ -22,7 +22,7 @@ from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.statement_store import content_as
 
@@ -81,15 +81,15 @@ class Adoption:
         It prefers its own check, and relies on the others only if that check has failed or is stuck.
         """
         holdings = self.holdings
-        is_adopted = chunk in holdings.results or chunk in holdings.decoding
+        is_adopted = chunk in holdings.results.decoded or chunk in holdings.results.decoding
         if is_adopted:
             return False
-        has_check_ended = chunk in holdings.verdicts
+        has_check_ended = chunk in holdings.results.verdicts
         if has_check_ended:
-            return holdings.is_lost(chunk)
+            return holdings.results.is_lost(chunk)
         # Two members may sign a result of a chunk. `spare` has a second signature while the payload is awaited.
-        is_overdue = not holdings.has_result(chunk) and chunk in holdings.spare
-        is_disputed = chunk in holdings.refuted or chunk in self._rulings.doubts
+        is_overdue = not holdings.results.has(chunk) and chunk in holdings.choice.spare
+        is_disputed = chunk in holdings.results.refuted or chunk in self._rulings.doubts
         # The check begins with a random challenge from each member. A false one, sent to this peer alone, would hold it
         # up until the others are rounds ahead.
         return self.is_signed or is_overdue or is_disputed or self._rulings.lacks_challenges(chunk)
@@ -131,7 +131,7 @@ class Adoption:
         for each in self._rulings.results_of(chunk):
             yield _Voucher(each.signer, chunk, content_as(Result, each).digest)
         doubt = self._rulings.doubts.get(chunk)
-        local_digest = self.holdings.result_digests()[chunk]
+        local_digest = self.holdings.results.digests()[chunk]
         for run, kind in enumerate(RECOUNTS):  # Each of the check's two runs has its own kind of statement.
             for who, recount in self.context.statements.of(kind, self.enrolled.id).items():
                 digest = recount.digests[chunk] if chunk < len(recount.digests) else b""
@@ -146,8 +146,8 @@ class Adoption:
     @property
     def _adopted_digests(self) -> tuple[bytes, ...]:
         """The digest of each result that this peer has adopted; zeros where there is none."""
-        digests = enumerate(self.holdings.result_digests())
-        return tuple(each if chunk in self.holdings.results else bytes(DIGEST_BYTES) for chunk, each in digests)
+        digests = enumerate(self.holdings.results.digests())
+        return tuple(each if chunk in self.holdings.results.decoded else bytes(DIGEST_BYTES) for chunk, each in digests)
 
     def sign(self) -> list[Effect]:
         """Sign what this peer has adopted, once it cannot find out more by itself."""
@@ -160,7 +160,9 @@ class Adoption:
             return []
         # A bit for each result that was taken without a complete check. Settled results are not among them: this peer
         # vouches for those too, since others may not have seen the signatures that settled them.
-        unchecked = sum(1 << chunk for chunk, verdict in holdings.verdicts.items() if verdict is Verdict.INCOMPLETE)
+        unchecked = sum(
+            1 << chunk for chunk, verdict in holdings.results.verdicts.items() if verdict is Verdict.INCOMPLETE
+        )
         return context.publish(
             Adopted(context.terms.round, self.enrolled.id, results_digest(self._adopted_digests), unchecked)
         )
@@ -172,7 +174,7 @@ class Adoption:
         session = self.enrolled.id
         adopted = adopters(context.statements, session, results_digest(self._adopted_digests))
         adopting_members = [each for each in adopted if each.signer in self.enrolled.members]
-        has_all_results = len(self.holdings.results) == len(self.holdings.chunks)
+        has_all_results = len(self.holdings.results.decoded) == len(self.holdings.chunks)
         is_proven = has_all_results and len(adopting_members) > context.terms.colluders
         if is_proven or context.lacks_base(self.enrolled):
             return True

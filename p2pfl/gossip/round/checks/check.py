@@ -21,17 +21,17 @@ A *star* is a group in which one member, the center, sums everything.
 from collections.abc import Callable
 
 from p2pfl.core.machine import Effect
-from p2pfl.core.statements import Acknowledged, Result, Statement
+from p2pfl.core.statements import Acknowledged
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round.audit import Finding, is_bound, is_own_part_missing
 from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN, MULTIPLY, Exchange
 from p2pfl.gossip.round.checks.rivals import Rivals
-from p2pfl.gossip.round.checks.rulings import Doubt, Rulings
+from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
 
 
@@ -84,7 +84,7 @@ class Check:
         effects = self.rivals.advance()
         if exchange.chunks is None:  # This run has not begun.
             awaited = self._awaited_chunks()
-            arrived = awaited & self.holdings.unchecked.keys()
+            arrived = awaited & self.holdings.results.unchecked.keys()
             # Wait for all results: a holder that saw the nonces before it signed could make a false sum pass.
             if arrived != awaited and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
                 return effects
@@ -102,8 +102,8 @@ class Check:
 
     def _awaited_chunks(self) -> set[int]:
         """Return the chunks that this run has to check. What replaces a refuted result is left to the second."""
-        undecided = set(self.holdings.chunks) - self.holdings.verdicts.keys() - self.rulings.doubts.keys()
-        return undecided - self.holdings.refuted.keys() if self._exchange.run == FIRST_RUN else undecided
+        undecided = set(self.holdings.chunks) - self.holdings.results.verdicts.keys() - self.rulings.doubts.keys()
+        return undecided - self.holdings.results.refuted.keys() if self._exchange.run == FIRST_RUN else undecided
 
     def _end_run(self) -> None:
         """Go on to the second run. That is the last one, so it stays the current run when it ends."""
@@ -118,7 +118,7 @@ class Check:
     @property
     def is_over(self) -> bool:
         """Whether all chunks have a verdict."""
-        return len(self.holdings.verdicts) == len(self.holdings.chunks)
+        return len(self.holdings.results.verdicts) == len(self.holdings.chunks)
 
     def retire(self) -> None:
         """Forget the secrets."""
@@ -172,7 +172,7 @@ class Check:
         - The result replaces a refuted one. A liar may have had the first one refuted, to get this one adopted.
         """
         rulings = self.rulings
-        refuted = self.holdings.refuted.get(chunk)
+        refuted = self.holdings.results.refuted.get(chunk)
         is_replacement = refuted is not None and not refuted.is_proven
         if self.context.is_recounted:  # the ordinary case in groups
             rulings.doubt(chunk, signer)
@@ -205,47 +205,20 @@ class Check:
     @property
     def summary(self) -> str:
         """The worst verdict of all chunks, for the trace: "passed", or "refuted, passed" if a result was refuted."""
-        verdicts = set(self.holdings.verdicts.values())
+        verdicts = set(self.holdings.results.verdicts.values())
         if not self.is_over:
-            is_replaced = self.holdings.refuted.keys() <= self.holdings.verdicts.keys()
+            is_replaced = self.holdings.results.refuted.keys() <= self.holdings.results.verdicts.keys()
             verdicts.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
         worst = next(each for each in reversed(Verdict) if each in verdicts)  # `Verdict` goes from best to worst.
-        is_refuted = any(not each.is_unchecked for each in self.holdings.refuted.values())
+        is_refuted = any(not each.is_unchecked for each in self.holdings.results.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)
 
     @property
     def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
         """Each chunk whose result was refuted, that result, and the verdict; None if another result took its place."""
-        verdicts = self.holdings.verdicts
-        digests = self.holdings.result_digests()
+        verdicts = self.holdings.results.verdicts
+        digests = self.holdings.results.digests()
         return tuple(
             (chunk, each, verdicts.get(chunk) if each.digest == digests[chunk] else None)
-            for chunk, each in sorted(self.holdings.refuted.items())
+            for chunk, each in sorted(self.holdings.results.refuted.items())
         )
-
-    # For the session
-
-    @property
-    def doubts(self) -> dict[int, Doubt]:
-        """See `Rulings.doubts`."""
-        return self.rulings.doubts
-
-    def has_refuted(self, statement: Statement) -> bool:
-        """See `Rulings.has_refuted`."""
-        return self.rulings.has_refuted(statement)
-
-    def contradicts(self, content: Result, signer: int) -> bool:
-        """See `Rivals.contradicts`."""
-        return self.rivals.contradicts(content, signer)
-
-    def add_rival(self, statement: Statement) -> None:
-        """See `Rivals.add`."""
-        self.rivals.add(statement)
-
-    def convicts(self, content: Result, signer: int) -> bool:
-        """See `Rivals.convicts`."""
-        return self.rivals.convicts(content, signer)
-
-    def convict(self, chunk: int) -> None:
-        """See `Rivals.convict`."""
-        self.rivals.convict(chunk)

@@ -19,8 +19,8 @@ from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import is_bound
 from p2pfl.gossip.round.chunks import Checksums
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.session_secrets import Secrets
 
@@ -43,7 +43,7 @@ def checksum_work(
     if masks is None or ring is None:
         return _plain_work(holdings, chunk, key, signer)
     layout = Layout(holdings.context.terms.parameters, len(holdings.chunks), ring.bits)
-    result = np.asarray(holdings.unchecked[chunk], np.uint8)
+    result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
     own_upload = None
     signers_upload = None
     if masked is not None and secrets is not None:
@@ -58,11 +58,11 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
     if terms.takes_median:
         return Checksums  # All are empty. A median is not linear, so members compute it again instead.
     signers_upload = None
-    if holdings.other_holder(chunk, signer) == terms.me and holdings.is_whole(chunk, signer):
-        signers_upload = holdings.uploads[chunk, signer].payload
+    if holdings.other_holder(chunk, signer) == terms.me and holdings.uploads.is_whole(chunk, signer):
+        signers_upload = holdings.uploads.hashed[chunk, signer].payload
     form = holdings.enrolled.format
-    result = holdings.unchecked[chunk]
-    own_upload = holdings.sent.get(chunk)
+    result = holdings.results.unchecked[chunk]
+    own_upload = holdings.uploads.sent.get(chunk)
     return partial(plain_sum.multiply, form, chunk, len(holdings.survivors), key, result, own_upload, signers_upload)
 
 
@@ -83,11 +83,13 @@ def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets)
     certificate = holdings.certificate
     if certificate is None or signer not in certificate.survivors:
         return None
-    if holdings.other_holder(chunk, signer) != holdings.context.terms.me or not holdings.is_whole(chunk, signer):
+    if holdings.other_holder(chunk, signer) != holdings.context.terms.me or not holdings.uploads.is_whole(
+        chunk, signer
+    ):
         return None
     # From the secrets that members revealed for unmasking, get the masks to take off the signer's upload.
     reveals, returned = unmasking_statements(holdings.context.statements, certificate)
     masks = secrets.recovery.leftover(reveals, returned, of=signer)
     if masks is None:
         return None
-    return SignersUpload(np.asarray(holdings.uploads[chunk, signer].payload, np.uint8), masks)
+    return SignersUpload(np.asarray(holdings.uploads.hashed[chunk, signer].payload, np.uint8), masks)

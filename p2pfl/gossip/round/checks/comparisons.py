@@ -24,7 +24,7 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.plain_sum import is_result
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.statement_store import content_as
@@ -87,13 +87,13 @@ class Comparisons:
         holdings = self.holdings
         if self.state(chunk, run) is not State.WAITING or self._signed(chunk).signer == context.terms.me:
             return []
-        if chunk not in holdings.recounting:
+        if chunk not in holdings.recounts.chunks:
             # `stages/pull.py` requests the uploads of the chunks in this set, when `Wait.REPEAT` ends: at once.
-            holdings.recounting.add(chunk)
+            holdings.recounts.chunks.add(chunk)
             context.deadlines.restart(Wait.REPEAT)
-        if (chunk, context.terms.me) not in holdings.uploads:
+        if (chunk, context.terms.me) not in holdings.uploads.hashed:
             return own_chunk(chunk)
-        if chunk not in holdings.unchecked:  # The result itself is not here.
+        if chunk not in holdings.results.unchecked:  # The result itself is not here.
             return []
         if context.masks is None:
             return self._compare_plain(chunk, run)
@@ -102,7 +102,7 @@ class Comparisons:
     def end(self, chunk: int, run: int, state: State) -> None:
         """End a comparison, and free its uploads unless this peer may have to sum the chunk itself."""
         self._states[chunk, run] = state
-        self.holdings.recounting.discard(chunk)
+        self.holdings.recounts.chunks.discard(chunk)
         may_have_to_sum = state is not State.RIGHT and chunk in self.enrolled.own_chunks
         if not may_have_to_sum:
             self.holdings.forget_uploads(chunk)
@@ -120,7 +120,7 @@ class Comparisons:
         context = self.context
         holdings = self.holdings
         enrolled = self.enrolled
-        missing = {who for who in self.survivors if not holdings.is_whole(chunk, who)}
+        missing = {who for who in self.survivors if not holdings.uploads.is_whole(chunk, who)}
         if len(missing) > 1 and self._may_still_come(missing, run):
             return []
         committed = context.statements.of(Commitments, enrolled.id)
@@ -135,9 +135,9 @@ class Comparisons:
             commitment = digests[chunk] if chunk < len(digests) else b""
         layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
         ring = terms.ring(len(enrolled.members))
-        result = np.asarray(holdings.unchecked[chunk], np.uint8)
+        result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
         uploaders = [who for who in self.survivors if who not in missing]
-        uploads = [np.asarray(holdings.uploads[chunk, who].payload, np.uint8) for who in uploaders]
+        uploads = [np.asarray(holdings.uploads.hashed[chunk, who].payload, np.uint8) for who in uploaders]
         task = partial(is_sum, terms, ring, layout, chunk, result, uploads, masks, commitment)
         return self._start(chunk, run, task, input_bytes=(len(uploads) + 1) * result.nbytes)
 
@@ -151,8 +151,8 @@ class Comparisons:
 
     def _compare_plain(self, chunk: int, run: int) -> list[Effect]:
         """Compute a result again from unmasked uploads. If their senders are slow, ask members that have them all."""
-        if uploads := self.holdings.plain_uploads(chunk):
-            result = self.holdings.unchecked[chunk]
+        if uploads := self.holdings.uploads.plain(chunk, self.holdings.survivors):
+            result = self.holdings.results.unchecked[chunk]
             takes_median = self.context.terms.takes_median
             task = partial(is_result, self.enrolled.format, chunk, result, uploads, takes_median=takes_median)
             return self._start(chunk, run, task, input_bytes=(len(uploads) + 1) * result.nbytes)
@@ -175,8 +175,8 @@ class Comparisons:
         for who in sorted(holders - {terms.me}):
             may_ask_again = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
             is_sending = who in context.traffic.coming
-            if may_ask_again and not is_sending and (chunk, who) not in self.holdings.answered:
-                self.holdings.asked.add((chunk, who))
+            if may_ask_again and not is_sending and (chunk, who) not in self.holdings.recounts.answered:
+                self.holdings.recounts.asked.add((chunk, who))
                 want = Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, chunk)
                 effects.append(Send(terms.roster[who], want))
         return effects

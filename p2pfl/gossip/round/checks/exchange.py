@@ -23,7 +23,7 @@ from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Finding, c
 from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.steps import Step
 
@@ -101,7 +101,7 @@ class Exchange:
         signed = context.statements.signed(Result, session)
         # A bit for each chunk whose result here is not signed by its aggregator.
         by_deputy = sum(1 << chunk for chunk, each in signed.items() if each.signer != self.enrolled.holders(chunk)[0])
-        challenge = kind(context.terms.round, session, self.holdings.result_digests(), bytes(DIGEST_BYTES), by_deputy)
+        challenge = kind(context.terms.round, session, self.holdings.results.digests(), bytes(DIGEST_BYTES), by_deputy)
         if context.masks is None:
             # A sum in the clear has no source of entropy. But nobody can predict a signature that is never sent.
             nonce = hashlib.sha256(context.sign(challenge).signature).digest()
@@ -127,7 +127,7 @@ class Exchange:
                 continue
             key, signer = key_and_signer
             self.signers[chunk] = signer
-            size = 2 * self.holdings.unchecked[chunk].nbytes
+            size = 2 * self.holdings.results.unchecked[chunk].nbytes
             work = checksum_work(self.holdings, chunk, key, signer, masked, self._secrets)
             effects.append(Compute(self.context.key(MULTIPLY[self.run], chunk), work, size))
         return effects

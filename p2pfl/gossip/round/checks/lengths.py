@@ -34,8 +34,8 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.longest_update import longest_projection
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -88,7 +88,7 @@ class Lengths:
         self.enrolled = certificate.enrolled
         self.survivors = certificate.survivors
         self.is_open = True
-        holdings.are_held_back = True
+        holdings.results.are_held_back = True
         self._masks = masks
         self._secrets = secrets if holdings.is_member else None
         self._certificate = certificate
@@ -138,7 +138,7 @@ class Lengths:
         return Mismatch(self.context.terms.round, self.enrolled.id, self.enrolled.members)
 
     def _have_all_verdicts(self) -> bool:
-        return len(self.holdings.verdicts) == len(self.holdings.chunks)
+        return len(self.holdings.results.verdicts) == len(self.holdings.chunks)
 
     def _accepted_chunks(self) -> tuple[int, ...]:
         """Return the chunks whose results are here and have passed the other check.
@@ -147,7 +147,11 @@ class Lengths:
         """
         holdings = self.holdings
         # While results are held back they stay in `unchecked`, even if they have a verdict.
-        return tuple(each for each in holdings.unchecked if each in holdings.verdicts and not holdings.is_lost(each))
+        return tuple(
+            each
+            for each in holdings.results.unchecked
+            if each in holdings.results.verdicts and not holdings.results.is_lost(each)
+        )
 
     # Projecting
 
@@ -172,7 +176,7 @@ class Lengths:
         # After a second vote on the survivors the key differs, and signing other projections would look like a lie.
         is_signed = context.terms.me in context.statements.signed(Projection, session)
         # Adopted results are decoded into the vector's memory. Then it is unknown which values were projected.
-        may_be_overwritten = self.holdings.results or self.holdings.decoding
+        may_be_overwritten = self.holdings.results.decoded or self.holdings.results.decoding
         if is_signed or may_be_overwritten or self._is_too_long(add_up(projections)):
             return []
         encoded = tuple(each.astype("<u4").tobytes() for each in projections)
@@ -235,7 +239,7 @@ class Lengths:
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Pass if more members than may collude have adopted the results that this peer has; fail at a deadline."""
         context = self.context
-        digests = self.holdings.result_digests()
+        digests = self.holdings.results.digests()
         # A missing result has a digest of zeros, which is also what members sign for a chunk that they did not adopt.
         adoptable = [chunk for chunk, each in enumerate(digests) if any(each)]
         all_results = results_digest(digests)
@@ -255,15 +259,15 @@ class Lengths:
         self.is_open = False
         for chunk in self.holdings.chunks:
             if chunk not in adoptable:
-                self.holdings.verdicts[chunk] = Verdict.LOST
-                self.holdings.unchecked.pop(chunk, None)
-        self.holdings.let_go()
+                self.holdings.results.verdicts[chunk] = Verdict.LOST
+                self.holdings.results.unchecked.pop(chunk, None)
+        self.holdings.results.let_go()
 
     def _fail(self) -> list[Effect]:
         """Give up all results. Only what enough others have checked and adopted can still count."""
         self.is_open = False
-        self.holdings.are_held_back = False
-        self.holdings.unchecked = {}
-        self.holdings.arrived = {}
-        self.holdings.verdicts.update(dict.fromkeys(self.holdings.chunks, Verdict.LOST))
+        self.holdings.results.are_held_back = False
+        self.holdings.results.unchecked = {}
+        self.holdings.results.arrived = {}
+        self.holdings.results.verdicts.update(dict.fromkeys(self.holdings.chunks, Verdict.LOST))
         return []

@@ -21,7 +21,7 @@ from p2pfl.crypto.masking.projections import Words, add_up
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.checks.projector import Projector
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.second_vote import unmasking_statements
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
@@ -69,8 +69,8 @@ class Measurement:
     def project_results(self) -> list[Effect]:
         """Start to project each result that is new, or that has replaced an earlier one."""
         effects: list[Effect] = []
-        digests = self.holdings.result_digests()
-        for chunk, payload in self.holdings.unchecked.items():
+        digests = self.holdings.results.digests()
+        for chunk, payload in self.holdings.results.unchecked.items():
             if self._digests.get(chunk) != digests[chunk]:
                 self._digests[chunk] = digests[chunk]
                 self._projections.pop(chunk, None)

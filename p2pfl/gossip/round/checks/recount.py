@@ -35,7 +35,7 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 
 COMPARE_STAGES = 4
 """The stages after which a recounter signs what it has found so far."""
@@ -87,7 +87,7 @@ class Recount:
                 effects += self._recounter.advance(chunks, run, masks, own_chunk)
             for chunk in chunks:
                 effects += self._decide(chunk, run)
-        self.holdings.recounting &= self._rulings.doubts.keys()  # Decided chunks need no more uploads.
+        self.holdings.recounts.chunks &= self._rulings.doubts.keys()  # Decided chunks need no more uploads.
         return effects
 
     def _set_deadlines(self, run: int) -> None:
@@ -168,7 +168,7 @@ class Recount:
     def _answers(self, chunk: int, run: int) -> _Answers:
         """Return what the recounters have signed about a result."""
         recounts = self.context.statements.of(RECOUNTS[run], self.enrolled.id)
-        digest = self.holdings.result_digests()[chunk]
+        digest = self.holdings.results.digests()[chunk]
         # The signer of a result cannot confirm it.
         judges = set(self.enrolled.members) - {self._signed(chunk).signer}
         of_judges = {who: each for who, each in recounts.items() if who in judges}
@@ -180,7 +180,7 @@ class Recount:
     def _adopt(self, chunk: int, run: int, confirming: set[int]) -> list[Effect]:
         """Let a result count that these members have found right. If checksums contradicted it, the verdict says so."""
         context = self.context
-        replaces_refuted_result = chunk in self.holdings.refuted
+        replaces_refuted_result = chunk in self.holdings.results.refuted
         overrules_checksums = chunk in self._rulings.contradicted and not replaces_refuted_result
         self._rulings.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
         # This peer compares no more. So the others need these signatures, which a liar may have sent only here.

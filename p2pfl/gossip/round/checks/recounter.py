@@ -18,7 +18,7 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.statement_store import content_as
 
 
@@ -125,7 +125,7 @@ class Recounter:
         summands = content_as(Result, signed).summands
         # A result has a digest of the uploads that it sums. Testify only if this peer has added up the same ones: an
         # uploader that gave different uploads to different members would make an honest sum look false.
-        if not summands or summands != self.holdings.summands(chunk):
+        if not summands or summands != self.holdings.choice.summands(chunk, self.holdings.certificate):
             return []
         return context.publish(FalseSum(context.terms.round, session, signed.digest()))
 
@@ -141,7 +141,7 @@ class Recounter:
             return []
         right = []  # By chunk, the digest of its result if that is right, else zeros.
         unchecked = 0  # One bit for each chunk, which is set if uploads were missing to compare it.
-        for chunk, digest in enumerate(self.holdings.result_digests()):
+        for chunk, digest in enumerate(self.holdings.results.digests()):
             state = self._comparisons.state(chunk, run)
             right.append(digest if state is State.RIGHT else bytes(DIGEST_BYTES))
             if state is State.LACKS_OTHERS:

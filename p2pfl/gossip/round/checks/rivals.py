@@ -49,7 +49,11 @@ class Rivals:
     def _is_rival(self, content: Result, held: Result) -> bool:
         """Return whether a result differs from the one that is held, while nothing is decided on its chunk."""
         chunk = content.chunk
-        is_decided = chunk in self.holdings.verdicts or chunk in self.holdings.refuted or chunk in self._rulings.doubts
+        is_decided = (
+            chunk in self.holdings.results.verdicts
+            or chunk in self.holdings.results.refuted
+            or chunk in self._rulings.doubts
+        )
         return self._exchange.run == FIRST_RUN and not is_decided and held.digest != content.digest
 
     def add(self, statement: Statement) -> None:
@@ -58,20 +62,20 @@ class Rivals:
         held = self.context.statements.signed(Result, self.enrolled.id)[chunk]
         if self.context.is_recounted and held.signer != statement.signer:
             # The two holders disagree, and the check will show which of them lies. Until then the rival is a reserve.
-            self.holdings.spare[chunk] = statement
+            self.holdings.choice.spare[chunk] = statement
         else:
             self._new[chunk] = statement
 
     def convicts(self, content: Result, signer: int) -> bool:
         """Return whether a newly arrived result proves a lie: its signer also signed the refuted one of that chunk."""
-        refuted = self.holdings.refuted.get(content.chunk)
+        refuted = self.holdings.results.refuted.get(content.chunk)
         is_new_proof = refuted is not None and not refuted.is_proven and refuted.is_contradicted_by(content, signer)
         return is_new_proof and content.session == self.enrolled.id
 
     def convict(self, chunk: int) -> None:
         """Record the proof of `convicts`: the signer of the refuted result is also the signer of its rival."""
-        refuted = self.holdings.refuted[chunk]
-        self.holdings.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
+        refuted = self.holdings.results.refuted[chunk]
+        self.holdings.results.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
 
     def advance(self) -> list[Effect]:
         """Refute the results that have got a rival, and show members the results that they have not seen."""
@@ -96,7 +100,7 @@ class Rivals:
         self._rulings.refute_by_rival(chunk, held.signer, rival)
         if rival.signer != held.signer:
             context.statements.add(rival)  # The other holder's result becomes the held one.
-        if not self.holdings.refuted[chunk].is_proven:
+        if not self.holdings.results.refuted[chunk].is_proven:
             return []
         # One member signed both results: show that to all others.
         return context.pass_on([held, rival], [who for who in context.terms.group if who != rival.signer])
@@ -112,7 +116,7 @@ class Rivals:
         effects: list[Effect] = []
         results = context.statements.signed(Result, session)
         evidence = self._rulings.evidence
-        digests = self.holdings.result_digests()
+        digests = self.holdings.results.digests()
         for who, challenge in context.statements.of(CHALLENGES[FIRST_RUN], session).items():
             if challenge.digests == digests and not evidence:
                 continue

@@ -5,8 +5,8 @@ Vectors are summed in chunks. A chunk's *aggregator* signs its sum, the *result*
 A chunk of a run is `pending` until one of these is called:
 
     method    the chunk is then in    what follows
-    `close`   `holdings.verdicts`     its result is decoded, unless the verdict is `LOST`
-    `refute`  `holdings.refuted`      the deputy sums it again, for the second run; if nobody can, it is lost
+    `close`   `holdings.results.verdicts`  its result is decoded, unless the verdict is `LOST`
+    `refute`  `holdings.results.refuted`   the deputy sums it again, for the second run; if nobody can, it is lost
     `doubt`   `doubts`                members *recount* it: they compare the result with the uploads themselves.
                                       Then `recount.py` or `star_recount.py` calls `close` or `give_up`
 
@@ -56,7 +56,7 @@ class Rulings:
     @property
     def pending(self) -> set[int]:
         """The chunks that are being checked by checksums."""
-        return (self._exchange.chunks or set()) - self.holdings.verdicts.keys() - self.doubts.keys()
+        return (self._exchange.chunks or set()) - self.holdings.results.verdicts.keys() - self.doubts.keys()
 
     def lacks_challenges(self, chunk: int) -> bool:
         """Return whether a result is here to be checked, and its random words are not known."""
@@ -74,12 +74,12 @@ class Rulings:
         signer, run = self.doubts[chunk]
         products = self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
         finding = self._exchange.finding(chunk, signer, run, products)
-        return finding == Finding(Verdict.PASSED, is_consistent=True) and chunk in self.holdings.unchecked
+        return finding == Finding(Verdict.PASSED, is_consistent=True) and chunk in self.holdings.results.unchecked
 
     def results_of(self, chunk: int) -> list[Statement]:
         """Return all signed results of a chunk that this peer knows, whether they count or not."""
         held = self.context.statements.signed(Result, self.enrolled.id).get(chunk)
-        spare = self.holdings.spare.get(chunk)
+        spare = self.holdings.choice.spare.get(chunk)
         refuted = self.evidence.get(chunk, [])
         return [each for each in (held, spare, *refuted) if each is not None]
 
@@ -93,17 +93,19 @@ class Rulings:
         """Record the verdict on a chunk, and hand its result on to be decoded."""
         holdings = self.holdings
         doubt = self.doubts.pop(chunk, None)
-        if holdings.is_lost(chunk) and verdict is not Verdict.SETTLED:
+        if holdings.results.is_lost(chunk) and verdict is not Verdict.SETTLED:
             return  # The sum may be right, but `lengths.py` has found an update in it that exceeds the allowed norm.
         if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
-            holdings.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
-        holdings.verdicts[chunk] = verdict
+            holdings.results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
+        holdings.results.verdicts[chunk] = verdict
         holdings.forget(chunk)
         # If members prove the norms of their updates, `lengths.py` hands the results on after that check.
-        awaits_lengths = holdings.are_held_back and chunk not in holdings.settled
-        if chunk in holdings.unchecked and not awaits_lengths:
-            holdings.arrived[chunk] = Hashed(holdings.unchecked.pop(chunk), holdings.result_digests()[chunk])
+        awaits_lengths = holdings.results.are_held_back and chunk not in holdings.choice.settled
+        if chunk in holdings.results.unchecked and not awaits_lengths:
+            holdings.results.arrived[chunk] = Hashed(
+                holdings.results.unchecked.pop(chunk), holdings.results.digests()[chunk]
+            )
 
     def doubt(self, chunk: int, signer: int) -> None:
         """Leave a result to the recount."""
@@ -112,7 +114,7 @@ class Rulings:
     def give_up(self, chunk: int) -> None:
         """End the recount of a result that too few found right. It is made again if its signer may be to blame."""
         is_signer_suspect = chunk in self.contradicted or chunk in self.withheld
-        is_replacement = chunk in self.holdings.refuted
+        is_replacement = chunk in self.holdings.results.refuted
         if not is_signer_suspect or is_replacement:
             self.close(chunk, Verdict.LOST)
             return
@@ -137,9 +139,9 @@ class Rulings:
 
     def note_refuted(self, chunk: int, refuted: Refuted, result: Statement) -> None:
         """Record that a result is refuted, and end its check."""
-        self.holdings.refuted.setdefault(chunk, refuted)
+        self.holdings.results.refuted.setdefault(chunk, refuted)
         self.doubts.pop(chunk, None)
-        self.holdings.rejected.add((chunk, refuted.signer))
+        self.holdings.choice.rejected.add((chunk, refuted.signer))
         self.evidence.setdefault(chunk, []).append(result)
         if self._exchange.chunks is not None:
             self._exchange.chunks.discard(chunk)
@@ -152,8 +154,8 @@ class Rulings:
         self.note_refuted(chunk, Refuted(signer, content_as(Result, signed).digest, rival, is_unchecked), signed)
         context.statements.forget(Result, self.enrolled.id, chunk)
         context.traffic.signed_at.pop(chunk, None)
-        holdings.arrived.pop(chunk, None)
-        holdings.unchecked.pop(chunk, None)
+        holdings.results.arrived.pop(chunk, None)
+        holdings.results.unchecked.pop(chunk, None)
         holdings.summing.discard(chunk)
 
     def _await_replacement(self, chunk: int, signer: int) -> None:
@@ -178,18 +180,18 @@ class Rulings:
         context = self.context
         holdings = self.holdings
         session = self.enrolled.id
-        holdings.settled[chunk] = digest
+        holdings.choice.settled[chunk] = digest
         stored = context.statements.of(Result, session).get(chunk)
         if stored is not None and chunk in self.doubts and chunk in self.contradicted:
-            holdings.refuted.setdefault(chunk, Refuted(self.doubts[chunk].signer, stored.digest))
+            holdings.results.refuted.setdefault(chunk, Refuted(self.doubts[chunk].signer, stored.digest))
         if stored is None or stored.digest != digest:  # Drop it, and store the settled result if it is known.
             context.statements.forget(Result, session, chunk)
-            holdings.unchecked.pop(chunk, None)
-            holdings.arrived.pop(chunk, None)
+            holdings.results.unchecked.pop(chunk, None)
+            holdings.results.arrived.pop(chunk, None)
             with_digest = (each for each in self.results_of(chunk) if content_as(Result, each).digest == digest)
             for each in with_digest:
                 context.statements.add(each)
-        is_here = chunk in holdings.unchecked
+        is_here = chunk in holdings.results.unchecked
         self.close(chunk, Verdict.SETTLED)
         if not is_here:  # Only then: waiting longer than the others for lost chunks would cost the next round.
             self._await_results_anew()

@@ -32,7 +32,7 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import is_sum
 from p2pfl.gossip.round.steps import Step
@@ -107,15 +107,15 @@ class StarRecount:
         context = self.context
         holdings = self.holdings
         enrolled = self.enrolled
-        if missing := [who for who in self._others if who not in holdings.shown]:
+        if missing := [who for who in self._others if who not in holdings.recounts.shown]:
             return self._request(missing[0])
         committed = context.statements.of(Commitments, enrolled.id)
         has_all_commitments = committed.keys() >= set(self.certificate.survivors)
         if context.masks is None or not has_all_commitments:
             return []
         self._has_seen_uploads = True
-        shown = holdings.shown  # By uploader, its upload and the hash of that.
-        holdings.shown = {}
+        shown = holdings.recounts.shown  # By uploader, its upload and the hash of that.
+        holdings.recounts.shown = {}
         # The center could show invented uploads that add up to its false sum. But a leaf could also have signed two
         # commitments. So this peer signs nothing, and sends the center the commitments that it has.
         if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
@@ -125,7 +125,7 @@ class StarRecount:
         ring = terms.ring(len(enrolled.members))
         chunk_count = 1
         layout = Layout(context.terms.parameters, chunk_count, terms.bits)
-        result = np.asarray(holdings.unchecked[CHUNK], np.uint8)
+        result = np.asarray(holdings.results.unchecked[CHUNK], np.uint8)
         uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
         # The own upload is not shown. The result less the others must match this peer's commitment to it.
         task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own_commitment)
@@ -140,12 +140,12 @@ class StarRecount:
         deadlines = self.context.deadlines
         center = self._center
         is_center_sending = center in context.traffic.coming
-        if is_center_sending or (number, center) in self.holdings.answered:
+        if is_center_sending or (number, center) in self.holdings.recounts.answered:
             return []
         may_ask_again = context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds)
         if not may_ask_again:
             return []
-        self.holdings.asked.add((number, center))
+        self.holdings.recounts.asked.add((number, center))
         return [Send(terms.roster[center], Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, number))]
 
     def compared(self, _chunk: int, _run: int, *, is_right: bool) -> None:
@@ -160,7 +160,7 @@ class StarRecount:
             return []
         self._unsigned_finding = None
         if finding is _Finding.RIGHT:
-            digests = self.holdings.result_digests()
+            digests = self.holdings.results.digests()
             return context.publish(Recount(context.terms.round, self.enrolled.id, digests, unchecked=0))
         if self.certificate.is_second:
             # The members have voted on the survivors twice. An honest center may have summed those of the first vote.
@@ -223,7 +223,7 @@ class StarRecount:
         """Return the members that have found the result right, or have adopted it."""
         statements = self.context.statements
         session = self.enrolled.id
-        digests = self.holdings.result_digests()
+        digests = self.holdings.results.digests()
         have_compared = {who for who, each in statements.of(Recount, session).items() if each.digests == digests}
         have_adopted = {each.signer for each in adopters(statements, session, results_digest(digests))}
         return have_compared | have_adopted

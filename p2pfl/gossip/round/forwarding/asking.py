@@ -2,7 +2,7 @@
 
 An *upload* is one chunk of a member's vector. A *third member* is any other than the uploader and this peer. It fetches
 the upload (`fetching.py`) and forwards it, or says that it is withheld. While that may still happen, this peer does not
-sign whose uploads it has (`holdings.is_asking`). `stages/forward.py` says why, and calls this file.
+sign whose uploads it has (`holdings.forwarding.is_asking`). `stages/forward.py` says why, and calls this file.
 """
 
 from p2pfl.core.machine import Effect, Send
@@ -10,7 +10,7 @@ from p2pfl.core.wire import Part, Want
 from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 
 
 class Asking:
@@ -49,13 +49,15 @@ class Asking:
                 effects += self._ask_thirds(chunk, uploader)
             elif not is_asked and (is_over or self._is_overdue(chunk, uploader)):
                 self._asked.add((chunk, uploader))
-                deadlines.set(Wait.FORWARD, holdings.answered_at - deadlines.now)
+                deadlines.set(Wait.FORWARD, holdings.forwarding.answered_at - deadlines.now)
                 await_askers(holdings)
                 effects += self._ask_thirds(chunk, uploader)
         # A member that has not uploaded itself may never have begun the session, and then it does not answer.
         thirds = {who for _, uploader in self._asked for who in self._thirds(uploader)}
-        is_awaited = any(context.is_here(who) and holdings.has_signed(who) for who in thirds)
-        holdings.is_asking = is_awaited and holdings.certificate is None and not deadlines.is_due(Wait.FORWARD)
+        is_awaited = any(context.is_here(who) and holdings.uploads.has_signed(who) for who in thirds)
+        holdings.forwarding.is_asking = (
+            is_awaited and holdings.certificate is None and not deadlines.is_due(Wait.FORWARD)
+        )
         return effects
 
     def _is_overdue(self, chunk: int, uploader: int) -> bool:
@@ -64,7 +66,7 @@ class Asking:
         now = self.context.deadlines.now
         if uploader not in context.linked:
             return True
-        if not self.holdings.has_signed(uploader) or uploader in context.traffic.coming:
+        if not self.holdings.uploads.has_signed(uploader) or uploader in context.traffic.coming:
             self._idle_since.pop((chunk, uploader), None)
             return False
         return now >= self._idle_since.setdefault((chunk, uploader), now) + usual_wait(self.holdings, chunk)
@@ -95,7 +97,7 @@ class Asking:
         """Return whether this peer wants a third member's copy. No member's copy stands in the way of another's."""
         if (sender, chunk, uploader) in self.hashing or (chunk, uploader) not in self._asked:
             return False
-        return sender in self._thirds(uploader) and self.holdings.has_signed(uploader)
+        return sender in self._thirds(uploader) and self.holdings.uploads.has_signed(uploader)
 
     def take_copy(self, sender: int, chunk: int, uploader: int, copy: Hashed | None) -> None:
         """Keep a third member's copy, now that it is hashed. None stands for one that the uploader has not signed."""
@@ -104,4 +106,4 @@ class Asking:
             # Substitution, and framing: a false copy neither enters the sum nor counts against the uploader.
             self._asked_in_vain.add((sender, uploader))
         elif (chunk, uploader) in self.holdings.lacking():  # It replaces a false one that the uploader has sent.
-            self.holdings.uploads[chunk, uploader] = copy
+            self.holdings.uploads.hashed[chunk, uploader] = copy

@@ -2,7 +2,7 @@
 
 An *upload* is one chunk of a member's vector. The member that has to sum that chunk, the *asker*, turns to all others
 if it does not get the upload (`asking.py`). This peer then requests it from the uploader, sends it on and forgets it.
-If it does not come, or is not what the uploader has signed, this peer notes that in `holdings.withholders`, and tells
+If it does not come, or is not what the uploader has signed, this peer notes that in `holdings.forwarding`, and tells
 the asker. `stages/forward.py` says why, and calls this file.
 
 Small requests cause large transfers here. The comments marked "amplification" say how that is limited.
@@ -18,7 +18,7 @@ from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.waits import await_askers, usual_wait
-from p2pfl.gossip.round.holdings import MAX_COPIES, Holdings
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, Holdings
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, MIN_RATE, usual_seconds
 
 
@@ -63,7 +63,7 @@ class Fetching:
         if not is_third or chunk not in holdings.chunks or asker not in self.enrolled.holders(chunk):
             return []
         await_askers(holdings)
-        if uploader in holdings.withholders:
+        if uploader in holdings.forwarding.withholders:
             return say_withheld(context, asker, self.enrolled.id, uploader, now)
         request = _Request(asker, chunk, uploader)
         # Amplification: endless small requests for one large upload.
@@ -92,14 +92,14 @@ class Fetching:
         now = context.deadlines.now
         if (chunk, uploader) in self.hashing:  # It has just come.
             return []
-        if uploader in holdings.withholders or self._is_withheld(chunk, uploader, since):
-            holdings.withholders.add(uploader)
+        if uploader in holdings.forwarding.withholders or self._is_withheld(chunk, uploader, since):
+            holdings.forwarding.withholders.add(uploader)
             del self._fetches[request]
             return say_withheld(context, asker, session, uploader, now)
         ask_uploader = Send(terms.roster[uploader], Want(terms.charter, terms.round, session, Part.UPLOAD, chunk))
         if since is not None:  # The uploader was asked before.
             return [ask_uploader] if is_repeated and uploader not in context.traffic.coming else []
-        if not holdings.has_signed(uploader) or not self._has_room_for(request):
+        if not holdings.uploads.has_signed(uploader) or not self._has_room_for(request):
             return []
         self._fetches[request] = now
         # The asker needs these to check the copy. If the uploader has signed others for it, they convict the uploader.
@@ -120,7 +120,7 @@ class Fetching:
         if uploader not in context.linked:
             return True
         if since is None:
-            return not self.holdings.has_signed(uploader) and deadlines.is_over(Wait.COLLECT)
+            return not self.holdings.uploads.has_signed(uploader) and deadlines.is_over(Wait.COLLECT)
         if uploader in context.traffic.coming:  # Another chunk may be ahead of this one.
             return deadlines.now >= since + deadlines.stage + 2 * self.enrolled.format.size(chunk) / MIN_RATE
         return deadlines.now >= since + usual_wait(self.holdings, chunk)
@@ -143,7 +143,7 @@ class Fetching:
         terms = context.terms
         self.hashing.discard((chunk, uploader))
         if copy is None:
-            self.holdings.withholders.add(uploader)
+            self.holdings.forwarding.withholders.add(uploader)
             return []
         data = copy.payload
         message = Chunk(terms.charter, terms.round, self.enrolled.id, Part.FORWARDED, chunk, data.nbytes, uploader)

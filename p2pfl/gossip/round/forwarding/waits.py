@@ -1,7 +1,7 @@
 """The waits that both roles in forwarding use. A *stage* is the time for one exchange of messages."""
 
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.traffic import usual_seconds
 
 
@@ -13,4 +13,4 @@ def usual_wait(holdings: Holdings, chunk: int) -> float:
 def await_askers(holdings: Holdings) -> None:
     """Put off proposing whose uploads are summed, until members that have asked for an upload have given it up."""
     deadlines = holdings.context.deadlines
-    deadlines.put_off(Wait.PROPOSE_ANYWAY, holdings.answered_at + 2 * deadlines.stage)
+    deadlines.put_off(Wait.PROPOSE_ANYWAY, holdings.forwarding.answered_at + 2 * deadlines.stage)

@@ -16,7 +16,7 @@ from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.traffic import forwarding_seconds
 
 
@@ -26,16 +26,16 @@ def acknowledge(holdings: Holdings, anonymity_sets: AnonymitySets) -> list[Effec
     enrolled = holdings.enrolled
     if holdings.is_closed:
         return []
-    has_timed_out = context.deadlines.is_over(Wait.COLLECT) and not holdings.is_asking
+    has_timed_out = context.deadlines.is_over(Wait.COLLECT) and not holdings.forwarding.is_asking
     missing: set[int] = set()
     for chunk, who in holdings.wanted():
-        if not holdings.is_whole(chunk, who):
+        if not holdings.uploads.is_whole(chunk, who):
             if not has_timed_out:
                 return []
             missing.add(who)
     holdings.is_closed = True
     if context.terms.forwards:
-        holdings.withholders |= missing - {context.terms.me}
+        holdings.forwarding.withholders |= missing - {context.terms.me}
     _set_deadlines(holdings)
     if context.terms.me not in enrolled.aggregators:
         return []
@@ -62,7 +62,7 @@ def _set_deadlines(holdings: Holdings) -> None:
     deadlines.set(Wait.CERTIFY, others_done_in + voting_stages(holdings.enrolled) * deadlines.longest_stage)
     if forwards:
         # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
-        deadlines.put_off(Wait.CERTIFY, holdings.answered_at + 5 * deadlines.longest_stage)
+        deadlines.put_off(Wait.CERTIFY, holdings.forwarding.answered_at + 5 * deadlines.longest_stage)
 
 
 def voting_stages(enrolled: Enrolled) -> int:

@@ -27,7 +27,7 @@ from p2pfl.gossip.round.anonymity_sets import AnonymitySets
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Began
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.stages.acknowledge import acknowledge, voting_stages
 from p2pfl.gossip.round.stages.proposals import Acknowledgements, Proposals, Survivors, preferred

@@ -21,12 +21,10 @@ from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.forwarding.asking import Asking
-from p2pfl.gossip.round.forwarding.fetching import Fetching, say_withheld
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.forwarding.fetching import Fetching
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import forwarding_seconds
-
-__all__ = ["Forward", "say_withheld"]
 
 
 class Forward:
@@ -41,7 +39,7 @@ class Forward:
         deadlines = context.deadlines
         # Two longest stages until every member's wait for uploads is over, one to fetch, and one to ask and answer.
         seconds = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage + 4 * deadlines.longest_stage
-        holdings.answered_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
+        holdings.forwarding.answered_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
 
     def advance(self) -> list[Effect]:
         """Ask for what this peer lacks, and fetch what others lack. This must come before `Pull.advance`."""
@@ -69,7 +67,7 @@ class Forward:
         """Take a copy that this peer `awaits`, and have it hashed. The answer goes to `hashed`."""
         uploader = sender if offered.uploader is None else offered.uploader
         data = self.enrolled.format.read(payload)
-        commit = self.holdings.commitment_to
+        commit = self.holdings.uploads.commitment_to
         if sender == uploader:
             self._fetching.hashing.add((offered.chunk, uploader))
         else:
@@ -80,7 +78,7 @@ class Forward:
     def hashed(self, sender: int, chunk: int, uploader: int, data: Payload, commitment: bytes | None) -> list[Effect]:
         """Send an uploader's copy on, or keep that of a third member, if it is what the uploader has committed to."""
         copy = None
-        if commitment is not None and self.holdings.is_committed(chunk, uploader, data, commitment):
+        if commitment is not None and self.holdings.uploads.is_committed(chunk, uploader, data, commitment):
             copy = Hashed(data, commitment)
         if sender == uploader:
             return self._fetching.forward(chunk, uploader, copy)

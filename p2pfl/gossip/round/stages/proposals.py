@@ -14,7 +14,7 @@ from functools import partial
 
 from p2pfl.core.statements import Proposal
 from p2pfl.gossip.round.anonymity_sets import AnonymitySets
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.rules import threshold
 from p2pfl.gossip.round.survivors import acknowledged, largest, shared
 
@@ -45,7 +45,13 @@ class Proposals:
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
         return largest(
-            lists, members, aggregators, here, self._anonymity_sets, lot=lot, withholders=self.holdings.withholders
+            lists,
+            members,
+            aggregators,
+            here,
+            self._anonymity_sets,
+            lot=lot,
+            withholders=self.holdings.forwarding.withholders,
         )
 
     def is_justified(self, proposal: Proposal) -> bool:

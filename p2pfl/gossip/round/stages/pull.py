@@ -23,7 +23,7 @@ from p2pfl.core.statements import Advert, Commitments, Content, Deal, Enrollment
 from p2pfl.core.wire import Have, Part, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 _KINDS_BEFORE_SESSION = (Advert, Enrollment)
@@ -83,7 +83,7 @@ class Pull:
             # Where members check results against the uploads, a second member may sign a result for the same chunk.
             # The payload of the first may never come. So the bit stays 0 until a payload is here, and the others keep
             # sending the statement that they have.
-            return sum(1 << chunk for chunk in signed if holdings.has_result(chunk))
+            return sum(1 << chunk for chunk in signed if holdings.results.has(chunk))
         return sum(1 << self._bit_number(kind, key) for key in signed)
 
     def _bit_number(self, kind: type[Content], key: int) -> int:
@@ -96,7 +96,7 @@ class Pull:
         results = context.statements.signed(Result, holdings.enrolled.id)
         under_way = {each.chunk for each in context.traffic.coming.values() if each.part is Part.RESULT}
         for chunk in results:
-            has_arrived = holdings.has_result(chunk) or holdings.is_result_coming(chunk)
+            has_arrived = holdings.results.has(chunk) or holdings.results.is_coming(chunk)
             # A sum of changes is of no use to a peer that lacks the model to which they apply, the base.
             if not has_arrived and chunk not in under_way and not context.lacks_base(holdings.enrolled):
                 member = self._whom_to_ask(holdings, chunk, results[chunk].signer)
@@ -134,7 +134,7 @@ class Pull:
             has_stopped_sending = uploader in committed and uploader not in context.traffic.coming
             # Once this peer has told the group which uploads it got, it needs only those that were voted into the sum.
             is_needed = not holdings.is_closed or holdings.is_missing(chunk, uploader)
-            is_lost = has_stopped_sending and not holdings.has_upload(chunk, uploader)
+            is_lost = has_stopped_sending and not holdings.uploads.has(chunk, uploader)
             if self._can_ask(uploader) and is_lost and is_needed:
                 yield _Request(uploader, Part.UPLOAD, chunk)
 

@@ -13,7 +13,6 @@ A session sums whole models, or their changes from the last average, the *base*.
 What that loses of this peer's change is its *residual*.
 """
 
-from collections.abc import Callable
 from functools import partial
 
 import numpy as np
@@ -21,7 +20,6 @@ import numpy as np
 from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Bytes, Compute, Effect, Payload, Vector
 from p2pfl.core.statements import Result
-from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import Totals
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.chunks import Format, bounds
@@ -29,8 +27,8 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.missing_results import is_hopeless
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.stages.sums import Sums
 from p2pfl.gossip.round.steps import Step
 
@@ -55,18 +53,6 @@ class Reduce:
         context.set_for_transfer(Wait.DEPUTY, self.enrolled, unmasking + 2 * deadlines.stage, vectors=0.5)
         context.await_results(self.enrolled)
 
-    # Sums
-
-    def sum(self, masks: tuple[Mask, ...] | None, add_upload: Callable[[int], list[Effect]]) -> list[Effect]:
-        """See `Sums.sum`."""
-        return self.sums.sum(masks, add_upload)
-
-    def release(self, chunk: int, result: Payload, commitment: bytes) -> list[Effect]:
-        """See `Sums.release`."""
-        return self.sums.release(chunk, result, commitment)
-
-    # Decoding
-
     def decode(self, own: Contribution) -> list[Effect]:
         """Decode the results that are here, are what was signed, and need no check or have passed it.
 
@@ -85,15 +71,19 @@ class Reduce:
         base = context.base if enrolled.base else None
         compared = own.vector if self._is_comparable(own) else None
         for chunk, result in context.statements.of(Result, enrolled.id).items():
-            if chunk not in holdings.arrived or chunk in holdings.decoding or chunk in holdings.results:
+            if (
+                chunk not in holdings.results.arrived
+                or chunk in holdings.results.decoding
+                or chunk in holdings.results.decoded
+            ):
                 continue
-            payload, commitment = holdings.arrived.pop(chunk)
+            payload, commitment = holdings.results.arrived.pop(chunk)
             # Anybody may pass on a result, so only the signed bytes count.
-            if commitment != result.digest or holdings.is_lost(chunk):
+            if commitment != result.digest or holdings.results.is_lost(chunk):
                 continue
             if self._hold_for_check(chunk, payload, commitment):
                 continue
-            holdings.decoding.add(chunk)
+            holdings.results.decoding.add(chunk)
             out = self._average_array(own)
             decode = partial(
                 _decoded, enrolled.format, out, chunk, payload, len(survivors), compared, base, residual_weight
@@ -113,15 +103,15 @@ class Reduce:
     def _hold_for_check(self, chunk: int, result: Payload, commitment: bytes) -> bool:
         """Put a result among the unchecked ones if it still has to pass a check; return whether it has to."""
         holdings = self.holdings
-        is_adopted_by_others = chunk in holdings.settled
+        is_adopted_by_others = chunk in holdings.choice.settled
         if not self.context.is_checked or is_adopted_by_others:
             return False
         if self._is_confirmed_by_deputy(chunk, commitment):
-            holdings.verdicts.setdefault(chunk, Verdict.AGREED)
+            holdings.results.verdicts.setdefault(chunk, Verdict.AGREED)
         # Results are also held back until members have proven that their updates are not too long.
-        if chunk in holdings.verdicts and not holdings.are_held_back:
+        if chunk in holdings.results.verdicts and not holdings.results.are_held_back:
             return False
-        holdings.unchecked[chunk] = result
+        holdings.results.unchecked[chunk] = result
         holdings.forget(chunk)
         return True
 
@@ -130,7 +120,7 @@ class Reduce:
 
         Then the result is right, and some member has sent a false checksum.
         """
-        refuted = self.holdings.refuted.get(chunk)
+        refuted = self.holdings.results.refuted.get(chunk)
         if refuted is None or refuted.rival is not None:  # `rival` is who signed a different result.
             return False
         aggregator, _ = self.enrolled.holders(chunk)
@@ -148,12 +138,12 @@ class Reduce:
     def decoded(self, chunk: int, answer: object) -> None:
         """Take the answer of `_decoded`: keep the result, or reject it if it is no valid sum."""
         holdings = self.holdings
-        holdings.decoding.discard(chunk)
+        holdings.results.decoding.discard(chunk)
         if not isinstance(answer, tuple):
             self._reject(chunk)
             return
         result, totals, distance = answer
-        holdings.results[chunk] = result
+        holdings.results.decoded[chunk] = result
         self._decoded[chunk] = (totals, distance)
         holdings.forget(chunk)
 
@@ -163,9 +153,9 @@ class Reduce:
         session = self.enrolled.id
         signed = self.context.statements.signed(Result, session).get(chunk)
         if self.context.is_recounted:  # The chunk has its verdict, so another result would pass without a check.
-            holdings.rejected |= {(chunk, who) for who in self.enrolled.holders(chunk)}
+            holdings.choice.rejected |= {(chunk, who) for who in self.enrolled.holders(chunk)}
         if signed is not None:
-            holdings.rejected |= {(each, signed.signer) for each in holdings.chunks}
+            holdings.choice.rejected |= {(each, signed.signer) for each in holdings.chunks}
             self.context.statements.forget(Result, session, chunk)
 
     # What the round has given
@@ -173,7 +163,7 @@ class Reduce:
     @property
     def is_released(self) -> bool:
         """Whether all results are here, so that the average is complete."""
-        return len(self.holdings.results) == len(self.enrolled.aggregators)
+        return len(self.holdings.results.decoded) == len(self.enrolled.aggregators)
 
     @property
     def average(self) -> Vector | None:
@@ -191,7 +181,7 @@ class Reduce:
     def _parts(self) -> list[slice]:
         """Return the ranges of the vector whose results are decoded."""
         chunks = len(self.enrolled.aggregators)
-        return [slice(*bounds(self.context.terms.parameters, chunks, chunk)) for chunk in self.holdings.results]
+        return [slice(*bounds(self.context.terms.parameters, chunks, chunk)) for chunk in self.holdings.results.decoded]
 
     def residual(self, own: Contribution) -> Vector | None:
         """Return this peer's residual, with zeros for chunks that are not decoded; None if it keeps none."""
@@ -222,14 +212,14 @@ class Reduce:
 
     def results(self) -> tuple[Payload, ...]:
         """Return the results of all chunks, in order; none before all are here."""
-        return tuple(self.holdings.results[chunk] for chunk in self.holdings.chunks) if self.is_released else ()
+        return tuple(self.holdings.results.decoded[chunk] for chunk in self.holdings.chunks) if self.is_released else ()
 
     def keep_results(self, data: Bytes) -> None:
         """Replace the results in memory by the same bytes, which may be mapped from a file."""
         start = 0
         for chunk in self.holdings.chunks:
             end = start + self.enrolled.format.size(chunk)
-            self.holdings.results[chunk] = self.enrolled.format.read(data[start:end])
+            self.holdings.results.decoded[chunk] = self.enrolled.format.read(data[start:end])
             start = end
 
     def retire(self) -> None:

@@ -22,7 +22,7 @@ from p2pfl.gossip.round.chunks import Hashed, digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.plain_sum import combined
 from p2pfl.gossip.round.secure_sum import sum_chunk
 from p2pfl.gossip.round.steps import Step
@@ -59,8 +59,8 @@ class Sums:
         """
         context = self.context
         deadlines = self.context.deadlines
-        differing = sorted(self.holdings.differing)
-        self.holdings.differing = set()
+        differing = sorted(self.holdings.choice.differing)
+        self.holdings.choice.differing = set()
         receivers = [
             who for who in differing if context.traffic.may_answer((who, "summands"), deadlines.now, deadlines.stage)
         ]
@@ -76,14 +76,14 @@ class Sums:
         is_unlinked = aggregator not in context.linked
         is_gone = context.deadlines.lasts(Wait.ORPHANED, is_unlinked, context.deadlines.stage)  # for a whole step
         # An aggregator may also sign its result and then send it to nobody.
-        is_orphaned = not holdings.has_result(chunk) and (is_gone or context.deadlines.is_over(Wait.DEPUTY))
+        is_orphaned = not holdings.results.has(chunk) and (is_gone or context.deadlines.is_over(Wait.DEPUTY))
         if is_orphaned and not holdings.is_deputy:
             holdings.is_deputy = True
             context.deadlines.restart(Wait.REPEAT)  # Ask for the uploads at once.
         if not holdings.is_deputy:
             return []
         effects: list[Effect] = []
-        if (chunk, context.terms.me) not in holdings.uploads and not holdings.is_summed(chunk):
+        if (chunk, context.terms.me) not in holdings.uploads.hashed and not holdings.is_summed(chunk):
             effects += add_upload(chunk)
         return effects + self._sum(chunk, masks)
 
@@ -94,7 +94,7 @@ class Sums:
         enrolled = self.enrolled
         survivors = self.certificate.survivors
         # An upload is *whole* if it is here and matches the hash that its sender has signed.
-        if holdings.is_summed(chunk) or not all(holdings.is_whole(chunk, who) for who in survivors):
+        if holdings.is_summed(chunk) or not all(holdings.uploads.is_whole(chunk, who) for who in survivors):
             return []
         mask_terms = None if context.masks is None else context.masks.of(enrolled.base)
         if mask_terms is not None and masks is None:  # The survivors have not yet revealed the keys of the masks.
@@ -104,7 +104,7 @@ class Sums:
         me = context.terms.me
         needed_again = (me, enrolled.other_holder(chunk, me) if context.is_checked else None)
         order = survivors if mask_terms is None else sorted(survivors, key=lambda who: who in needed_again)
-        parts: list[Any] = [holdings.uploads[chunk, who].payload for who in order]
+        parts: list[Any] = [holdings.uploads.hashed[chunk, who].payload for who in order]
         holdings.forget_uploads(chunk)
         members = len(enrolled.members)
         parameters = context.terms.parameters
@@ -134,15 +134,17 @@ class Sums:
         if signed is not None and signed.digest != commitment:
             # Aggregator and deputy disagree. This peer's result replaces the other one only if just the signature of
             # that has arrived, and members can recompute the sum. Otherwise the check finds out who is right.
-            is_only_signed = not self.holdings.has_result(chunk) and chunk not in self.holdings.verdicts
+            is_only_signed = not self.holdings.results.has(chunk) and chunk not in self.holdings.results.verdicts
             if not context.is_recounted or not is_only_signed:
                 return []
-            self.holdings.set_aside(chunk)
+            self.holdings.choice.set_aside(chunk)
             signed = None
-        self.holdings.arrived[chunk] = Hashed(result, commitment)
+        self.holdings.results.arrived[chunk] = Hashed(result, commitment)
         effects: list[Effect] = []
         if signed is None:
-            summands = self.holdings.summands(chunk) or b""  # a hash of the uploads that were summed
+            summands = (
+                self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
+            )  # a hash of the uploads that were summed
             effects += context.publish(Result(context.terms.round, session, chunk, commitment, summands))
         for who in context.terms.group:
             effects += context.send_chunk(who, session, Part.RESULT, chunk, result)

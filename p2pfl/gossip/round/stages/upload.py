@@ -32,8 +32,8 @@ from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began
-from p2pfl.gossip.round.holdings import Holdings
 from p2pfl.gossip.round.longest_update import shortened
+from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.steps import Step
@@ -192,10 +192,10 @@ class Upload:
         # Where sums are checked, the masked vector stays for the checks, and can give the chunk again. Elsewhere the
         # chunk itself is kept, and the masked vector is dropped after the last one.
         if not context.is_checked or self.masked is None:
-            holdings.sent[chunk] = payload
+            holdings.uploads.sent[chunk] = payload
         aggregator, deputy = enrolled.holders(chunk)
         if aggregator == context.terms.me:
-            holdings.uploads[chunk, aggregator] = Hashed(payload, commitment)
+            holdings.uploads.hashed[chunk, aggregator] = Hashed(payload, commitment)
         receiver = deputy if aggregator == context.terms.me else aggregator
         effects = context.send_chunk(receiver, enrolled.id, Part.UPLOAD, chunk, payload)
         if len(self._commitments) < len(enrolled.aggregators):
@@ -215,24 +215,28 @@ class Upload:
 
     def can_send_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether a chunk was sent, and is here or can be masked again."""
-        return chunk in self._commitments and (chunk in holdings.sent or self._can_mask_again(holdings, chunk))
+        return chunk in self._commitments and (chunk in holdings.uploads.sent or self._can_mask_again(holdings, chunk))
 
     def _can_mask_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether this part of the vector is intact. Once its sum is here, the average may overwrite it."""
-        is_settled = any(chunk in each for each in (holdings.results, holdings.decoding, holdings.verdicts))
+        is_settled = any(
+            chunk in each for each in (holdings.results.decoded, holdings.results.decoding, holdings.results.verdicts)
+        )
         return self.context.is_checked and self.masked is not None and chunk in self._commitments and not is_settled
 
     def send_again(self, holdings: Holdings, chunk: int, receiver: int) -> list[Effect]:
         """Send a chunk again to a member that asks for it."""
-        if chunk in holdings.sent:
-            payload = holdings.sent[chunk]
+        if chunk in holdings.uploads.sent:
+            payload = holdings.uploads.sent[chunk]
             return self.context.send_chunk(receiver, holdings.enrolled.id, Part.UPLOAD, chunk, payload)
         return self._mask_again(holdings, chunk, {receiver})
 
     def give_to_deputy(self, holdings: Holdings, chunk: int) -> list[Effect]:
         """Add this peer's own chunk to the summands, when it has to sum that chunk as the deputy of a failed member."""
-        if chunk in holdings.sent:
-            holdings.uploads[chunk, self.context.terms.me] = Hashed(holdings.sent[chunk], self._commitments[chunk])
+        if chunk in holdings.uploads.sent:
+            holdings.uploads.hashed[chunk, self.context.terms.me] = Hashed(
+                holdings.uploads.sent[chunk], self._commitments[chunk]
+            )
             return []
         return self._mask_again(holdings, chunk, set())
 
@@ -255,11 +259,11 @@ class Upload:
         """Send or keep a chunk that was masked again, if it is exactly what was sent before."""
         receivers = self._masking_again_for.pop(chunk, None)
         # Mask reuse: two different chunks under the same masks would show their difference.
-        if receivers is None or commitment != self._commitments.get(chunk) or chunk in holdings.results:
+        if receivers is None or commitment != self._commitments.get(chunk) or chunk in holdings.results.decoded:
             return []
         # Keep it if this peer sums that chunk, or repeats its sum to check the aggregator.
-        if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounting:
-            holdings.sent[chunk] = payload
+        if chunk in holdings.enrolled.own_chunks or chunk in holdings.recounts.chunks:
+            holdings.uploads.sent[chunk] = payload
         session = holdings.enrolled.id
         effects: list[Effect] = []
         for who in sorted(receivers):

@@ -5,14 +5,15 @@ this peer's own upload, or all uploads of a chunk (the *summands*), to check its
 answer, so each says who may have it, and `Pull.may_answer_want` limits how often.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from p2pfl.core.machine import Effect, Payload
 from p2pfl.core.wire import Part, Want
-from p2pfl.gossip.round.checks.check import Check
-from p2pfl.gossip.round.holdings import Holdings
+from p2pfl.gossip.round.checks.rulings import Rulings
+from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, Holdings
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.upload import Upload
 
@@ -23,7 +24,7 @@ class Resend:
 
     holdings: Holdings
     upload: Upload
-    check: Check
+    rulings: Rulings
     pull: Pull
 
     def answer(self, sender: int, want: Want, now: float, survivors: tuple[int, ...]) -> list[Effect]:
@@ -40,20 +41,37 @@ class Resend:
 
     def _summands(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send the uploads of a chunk, one after the other."""
-        uploads = self.holdings.to_show(want.chunk)
+        uploads = self._to_show(want.chunk)
         if not uploads or not self.pull.may_answer_want(sender, want, self.holdings, now):
             return []
         joined: Payload = uploads[0] if len(uploads) == 1 else np.concatenate(uploads, dtype=np.float32)
         return self.holdings.context.send_chunk(sender, want.session, Part.SUMMANDS, want.chunk, joined)
 
+    def _to_show(self, number: int) -> Sequence[Payload]:
+        """Return the uploads that a member has asked for; nothing unless all of them are here.
+
+        Usually `number` is a chunk, and all its uploads are shown. But the center of a star, which sums alone, shows
+        one upload at a time, and `number` is the uploader's position among the session's members.
+        """
+        holdings = self.holdings
+        if not holdings.context.are_uploads_shown:
+            return holdings.uploads.plain(number, holdings.survivors) if number in holdings.chunks else []
+        if not holdings.summing or number >= len(holdings.enrolled.members):
+            return []
+        who = holdings.enrolled.members[number]
+        upload = holdings.uploads.hashed.get((STAR_CHUNK, who))
+        return [upload.payload] if upload is not None and who in holdings.survivors else []
+
     def _result(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a result, unless it is another member's and this peer doubts it."""
         holdings = self.holdings
         chunk = want.chunk
-        is_doubted = chunk in self.check.doubts and chunk not in holdings.summing
-        if not holdings.has_result(chunk) or is_doubted or not self.pull.may_answer_want(sender, want, holdings, now):
+        is_doubted = chunk in self.rulings.doubts and chunk not in holdings.summing
+        if not holdings.results.has(chunk) or is_doubted or not self.pull.may_answer_want(sender, want, holdings, now):
             return []
-        result = holdings.results[chunk] if chunk in holdings.results else holdings.unchecked[chunk]
+        result = (
+            holdings.results.decoded[chunk] if chunk in holdings.results.decoded else holdings.results.unchecked[chunk]
+        )
         return holdings.context.send_chunk(sender, want.session, Part.RESULT, chunk, result)
 
     def _own_upload(self, sender: int, want: Want, now: float) -> list[Effect]:

@@ -1,7 +1,7 @@
 """Decides which of the payloads that other members offer a peer accepts, and has the accepted ones hashed.
 
-A member first announces a payload by a small `Chunk` message. `Session` asks `refusal` whether to read the bytes, and
-passes them to `receive` once they are here. Hashing runs in the background, and `Session` stores its outcome in
+A member first announces a payload by a small `Chunk` message. `SessionStages` asks `refusal` whether to read the bytes,
+and passes them to `receive` once they are here. Hashing runs in the background, and then the payload is stored in
 `Holdings`. `Chunk.part` says what the payload is:
 
     UPLOAD      one chunk of the sender's vector, for this peer to sum
@@ -10,14 +10,16 @@ passes them to `receive` once they are here. Hashing runs in the background, and
     FORWARDED   a third member's upload, which `stages/forward.py` asks for and receives
 """
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from p2pfl.core.errors import Malformed, TooLarge
 from p2pfl.core.machine import Block, Compute, Effect, Payload
-from p2pfl.core.statements import Result
+from p2pfl.core.statements import Commitments, Result
 from p2pfl.core.wire import Chunk, Part
-from p2pfl.gossip.round.chunks import digest, sane_digest
-from p2pfl.gossip.round.holdings import MAX_COPIES, STAR_CHUNK, Holdings
+from p2pfl.gossip.round.chunks import Hashed, digest, sane_digest
+from p2pfl.gossip.round.payloads.holdings import MAX_COPIES, STAR_CHUNK, Holdings
 from p2pfl.gossip.round.steps import Step
 
 _FLOAT32_BYTES = 4
@@ -54,14 +56,14 @@ def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | No
     uploads = 1
     if not holdings.context.are_uploads_shown and holdings.certificate:
         uploads = len(holdings.certificate.survivors)
-    is_asked = (chunk.chunk, sender) in holdings.asked and chunk.length == uploads * holdings.size(chunk.chunk)
+    is_asked = (chunk.chunk, sender) in holdings.recounts.asked and chunk.length == uploads * holdings.size(chunk.chunk)
     return None if is_asked else "this peer did not ask for it"
 
 
 def _result_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
-    if holdings.is_result_coming(number) or holdings.has_result(number):
+    if holdings.results.is_coming(number) or holdings.results.has(number):
         return "it has already arrived"
-    if holdings.result_copies[number, sender] >= MAX_COPIES:
+    if holdings.results.copies[number, sender] >= MAX_COPIES:
         return "it has already arrived"
     # The signature travels apart from the payload. Only the two members that may sum the chunk can send before it.
     is_signed = number in holdings.context.statements.signed(Result, holdings.enrolled.id)
@@ -75,7 +77,7 @@ def _upload_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
         return "this peer is not a member of the session"
     if not holdings.needs_uploads(number):
         return "the chunk is already summed"
-    if holdings.has_upload(number, sender):
+    if holdings.uploads.has(number, sender):
         return "it has already arrived"
     if holdings.is_closed and not holdings.is_missing(number, sender):
         return "this peer has already signed its acknowledgement"
@@ -88,20 +90,20 @@ def receive(holdings: Holdings, sender: int, chunk: Chunk, payload: Block) -> li
     number = chunk.chunk
     data = holdings.enrolled.format.read(payload)
     if chunk.part is Part.RESULT:
-        holdings.hashing_results.add(number)
-        holdings.result_copies[number, sender] += 1
+        holdings.results.hashing.add(number)
+        holdings.results.copies[number, sender] += 1
         return [Compute(context.key(Step.RESULT, number), lambda: (data, digest(data)), data.nbytes)]
     if chunk.part is Part.SUMMANDS:
         return _receive_summands(holdings, sender, number, data)
-    holdings.hashing_uploads.add((number, sender))
+    holdings.uploads.hashing.add((number, sender))
     key = context.key(Step.UPLOAD, number, sender)
-    return [Compute(key, lambda: (data, holdings.commitment_to(data)), data.nbytes)]
+    return [Compute(key, lambda: (data, holdings.uploads.commitment_to(data)), data.nbytes)]
 
 
 def _receive_summands(holdings: Holdings, sender: int, number: int, data: Payload) -> list[Effect]:
     context = holdings.context
-    holdings.asked.discard((number, sender))
-    holdings.answered.add((number, sender))
+    holdings.recounts.asked.discard((number, sender))
+    holdings.recounts.answered.add((number, sender))
     if context.are_uploads_shown:  # A star's center has sent one upload, and `number` is the position of its uploader.
         key = context.key(Step.SHOWN, STAR_CHUNK, holdings.enrolled.members[number])
         return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
@@ -110,3 +112,24 @@ def _receive_summands(holdings: Holdings, sender: int, number: int, data: Payloa
     min_weight = context.terms.min_weight
     key = context.key(Step.SUMMANDS, number, sender)
     return [Compute(key, lambda: tuple((each, sane_digest(each, min_weight)) for each in uploads), data.nbytes)]
+
+
+def take_result(holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> None:
+    """Keep a result that has been hashed."""
+    holdings.results.hashing.discard(chunk)
+    holdings.choice.prefer_payload(chunk, commitment, holdings.certificate)
+    holdings.results.arrived[chunk] = Hashed(payload, commitment)
+
+
+def take_summands(holdings: Holdings, chunk: int, summands: Sequence[tuple[Payload, bytes | None]]) -> None:
+    """Keep the summands that have been hashed, as far as they match the hashes that their uploaders have signed.
+
+    `summands` has an upload with its hash for each member in the sum, in the order of `Holdings.survivors`.
+    """
+    if chunk not in holdings.recounts.chunks:
+        return
+    committed = holdings.context.statements.of(Commitments, holdings.enrolled.id)
+    for who, (payload, commitment) in zip(holdings.survivors, summands, strict=False):
+        # Otherwise a signer could show invented uploads that add up to its false sum.
+        if commitment and who in committed and committed[who].digests[chunk : chunk + 1] == (commitment,):
+            holdings.uploads.hashed[chunk, who] = Hashed(payload, commitment)

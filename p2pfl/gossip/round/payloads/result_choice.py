@@ -1,0 +1,126 @@
+"""Decides which of the signed results of a chunk counts at one peer.
+
+A *result* is the sum of one chunk of the members' vectors. Two members may sign one: the chunk's *aggregator*, and its
+*deputy*, who steps in if the aggregator fails. A peer keeps one of these statements for each chunk among the round's
+statements, and may have the other one as a spare.
+
+A result also names its *summands*, by a hash over what the *survivors*, whose vectors are in the sum, have signed of
+their uploads. So members notice if an uploader has signed different things for different members.
+
+The stages of a round reach this as `Holdings.choice`. Members are named by their index in the roster.
+"""
+
+import hashlib
+
+from p2pfl.core.canonical import Value, canonical
+from p2pfl.core.statements import Challenge, Commitments, Headers, Result, Statement
+from p2pfl.gossip.round.audit import has_digest_of
+from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.payloads.results import Results
+from p2pfl.gossip.round.statement_store import content_as
+
+
+class ResultChoice:
+    """Which signed results one peer takes, has set aside, or has rejected.
+
+    Attributes:
+        spare: by chunk, the statement of the other member that may sign it, which is not in use.
+        rejected: the (chunk, signer) of the results that no longer count.
+        settled: by chunk, the hash of the result that counts because enough others have adopted it.
+        differing: the signers whose result names other summands than this peer expects, until it answers them.
+    """
+
+    def __init__(self, context: Context, enrolled: Enrolled, results: Results, *, is_member: bool) -> None:
+        """Begin without results. Unless `is_member`, this peer has no part in the session, and only wants its sum."""
+        self._context = context
+        self._enrolled = enrolled
+        self._results = results
+        self._is_member = is_member
+        self.spare: dict[int, Statement] = {}
+        self.rejected: set[tuple[int, int]] = set()
+        self.settled: dict[int, bytes] = {}
+        self.differing: set[int] = set()
+
+    def counts(self, content: Result, signer: int, certificate: Certificate | None) -> bool:
+        """Return whether a signed result counts: the aggregator's, or its deputy's once the aggregator is late.
+
+        The certificate names the survivors; it is None until the members have voted on them.
+        """
+        chunk = content.chunk
+        if content.session != self._enrolled.id or chunk not in range(len(self._enrolled.aggregators)):
+            return False
+        aggregator, deputy = self._enrolled.holders(chunk)
+        if chunk in self.settled:
+            return content.digest == self.settled[chunk] and signer in (aggregator, deputy)
+        # The signer of a false result gets no second try.
+        if (chunk, signer) in self.rejected or self._results.is_lost(chunk):
+            return False
+        if not self._is_member:
+            return signer in (aggregator, deputy)
+        expected = self.summands(chunk, certificate)
+        if content.summands != expected:
+            if expected:
+                self.differing.add(signer)
+            return False
+        # A deputy must wait, or it could sign first to put its own sum in place of the aggregator's.
+        if signer == deputy and deputy != aggregator:
+            is_late = self._context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self._context.linked
+            return is_late or self._is_checked_by_others(content)
+        return signer == aggregator
+
+    def summands(self, chunk: int, certificate: Certificate | None) -> bytes | None:
+        """Return the hash by which a chunk's result must name its summands.
+
+        Returns:
+            The hash; empty bytes if results carry none under this charter; None while the certificate or a survivor's
+            signed commitments have not arrived.
+        """
+        if not self._context.is_recounted or not self._context.terms.guards.proves_false_sums:
+            return b""
+        statements = self._context.statements
+        session = self._enrolled.id
+        commitments = statements.of(Commitments, session)
+        headers = statements.of(Headers, session)
+        committed = commitments.keys() & headers.keys() if self._context.are_headers_signed else set(commitments)
+        if certificate is None or not committed >= set(certificate.survivors):
+            return None
+        part = slice(chunk, chunk + 1)  # A slice, because a liar's list may be too short for an index.
+        signed: list[Value] = []
+        for who in certificate.survivors:
+            header = headers[who].headers[part] if self._context.are_headers_signed else ()
+            signed.append([who, *commitments[who].digests[part], *header])
+        return hashlib.sha256(canonical(signed)).digest()
+
+    def _is_checked_by_others(self, content: Result) -> bool:
+        """Return whether so many members have begun to check a deputy's result that one of them must be honest.
+
+        A member begins a check by signing a `Challenge`. Its timeouts may be much shorter than this peer's, so this
+        peer must join in now, or its checksums would come too late. Only charters with `keeps_step` have this rule.
+        """
+        terms = self._context.terms
+        challenges = self._context.statements.of(Challenge, self._enrolled.id)
+        checkers = [who for who in self._enrolled.members if who in challenges]
+        count = sum(has_digest_of(challenges[who].digests, content) for who in checkers)
+        return terms.guards.keeps_step and count > max(1, terms.colluders)
+
+    def set_aside(self, chunk: int) -> None:
+        """Make a chunk's signed result the spare one, so that the other signer's can take its place."""
+        if held := self._context.statements.signed(Result, self._enrolled.id).get(chunk):
+            self.spare[chunk] = held
+        self._context.statements.forget(Result, self._enrolled.id, chunk)
+
+    def prefer_payload(self, chunk: int, digest: bytes, certificate: Certificate | None) -> None:
+        """Use the spare statement of a chunk if the payload that has just arrived, with this hash, belongs to it.
+
+        So if both members have signed a result, the one counts whose payload arrives first.
+        """
+        spare = self.spare.get(chunk)
+        if spare is None or self._results.has(chunk) or chunk in self._results.verdicts:
+            return
+        result = content_as(Result, spare)
+        if result.digest == digest and self.counts(result, spare.signer, certificate):
+            self.set_aside(chunk)
+            self._context.statements.add(spare)
