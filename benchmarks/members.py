@@ -25,6 +25,7 @@ from p2pfl.core.machine import Compute, Effect, Input, Send, SendBulk
 from p2pfl.core.wire import encode_header
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.simulation import simnet
+from p2pfl.simulation.network.machines import Machines
 from p2pfl.simulation.standard import Case, standard_network
 
 WORDS, ROUNDS = 4810, 4
@@ -75,7 +76,7 @@ def measure(members: int) -> dict[str, Any]:
     with (
         patch.object(GroupMachine, "handle", lambda *arguments: meter.handle(handle, *arguments)),
         patch.object(simnet.SimulatedKeyring, "verify", counted),
-        patch.object(simnet.Network, "_check", lambda *_: None),  # The tests check the invariants.
+        patch.object(Machines, "_check", lambda *_: None),  # The tests check the invariants.
     ):
         gc.disable()  # A collection over all peers' objects would be charged to one of them.
         network.run(400.0)

@@ -36,7 +36,7 @@ from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.space import Space
 from p2pfl.learning.vector import initial
-from p2pfl.simulation.hosts import stream
+from p2pfl.simulation.chance import stream
 
 NEED_ROUNDS = ("attackers", "defense", "compression", "faults", "participation", "privacy")
 """Tables of a scenario that only engines with rounds support."""

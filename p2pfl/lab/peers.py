@@ -32,8 +32,8 @@ from p2pfl.learning.trainers.ranges import MaskedTrainer, for_sums
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
-from p2pfl.simulation.hosts import Conditions
 from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.network.spec import Conditions
 from p2pfl.simulation.simnet import Network
 
 TIME_LIMIT = 1e9

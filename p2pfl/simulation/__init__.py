@@ -3,9 +3,10 @@
 | file | what is in it |
 |---|---|
 | `simnet.py` | the network: runs the machines and carries out their effects |
-| `links.py`, `hosts.py`, `events.py` | its links, its hosts and its virtual time |
+| `network/` | its parts: hosts, links, timers, processes |
+| `events.py`, `chance.py`, `keyring.py` | its virtual time, its randomness, and quick signatures |
 | `faults.py`, `mixes.py`, `liars.py` | what goes wrong; drawn at random; how peers lie |
-| `invariants.py`, `averages.py` | what must hold whatever goes wrong |
+| `invariants/`, `averages.py` | what must hold whatever goes wrong |
 | `standard.py` | the standard network, and files with cases of it |
 | `replay.py` | traces, and their translation into words |
 | `soak.py`, `shrink.py` | runs many seeds, and simplifies the cases that fail |

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pfl.core.trace import RoundEnded
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Schedule
-from p2pfl.simulation.hosts import Host, stream
+from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network

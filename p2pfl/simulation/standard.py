@@ -36,10 +36,10 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation.averages import AveragesComputed
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.faults import Lie, Schedule, decode_schedule, encode_schedule
 from p2pfl.simulation.fixed_point import FixedPoint
-from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.invariants import (
     AgreementProven,
     Bounds,

@@ -21,7 +21,9 @@ from p2pfl.lab.simulate import simulate
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.report.run_folder import open_run
-from p2pfl.simulation.hosts import PeerSpec, SimulatedKeyring, stream
+from p2pfl.simulation.chance import stream
+from p2pfl.simulation.keyring import SimulatedKeyring
+from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
 
 ROUNDS = 6

@@ -14,9 +14,9 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Persist, Started
 from p2pfl.core.trace import MemberConvicted, Refused, RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Uploading
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.invariants import Check, HonestUnharmed, InvariantViolated, LeastSizes, Step
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import salts

@@ -176,7 +176,7 @@ def test_a_false_update_in_another_group_is_held_by_the_norm_bound(median, monke
     monkeypatch.setattr(standard, "plans_of", lambda _: (limited, *others))
     lies = tuple(Lie(0.0, group[0], "clip") for group in plans[0].groups(Round(0))[: 3 if median else 1])
     network = standard_network(Case(1, "none", Schedule(lies), peers=20, rounds=1, masked=False, median=median))
-    network._checks = ()  # They know only the limit of `clip_norm`.
+    network._machines.checks = ()  # They know only the limit of `clip_norm`.
     network.run(PATIENCE)
     assert max(np.linalg.norm(peer.adopted[0][1]) for peer in network.peers if not peer.lying) <= 4 * 256
 

@@ -47,7 +47,6 @@ from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.network import links
 from p2pfl.node.network.link import MAX_BULK
-from p2pfl.simulation import links as simulated
 from p2pfl.simulation import simnet
 from p2pfl.simulation.averages import AveragesComputed
 from p2pfl.simulation.faults import (
@@ -74,6 +73,8 @@ from p2pfl.simulation.invariants import (
     OffersAnswered,
     SpentOnce,
 )
+from p2pfl.simulation.network import connections
+from p2pfl.simulation.network import link as simulated_link
 from p2pfl.simulation.results import weighted_average
 from p2pfl.simulation.simnet import Conditions, Disk, Network, PeerSpec, SimulatedKeyring
 from p2pfl.simulation.soak import Case, standard_network
@@ -732,8 +733,8 @@ def test_the_simulated_keyring_tells_signers_apart() -> None:
 
 def test_the_constants_are_those_of_the_real_links() -> None:
     for name in ("FIRST_PAUSE", "LONGEST_PAUSE", "PENALTY", "GRACE", "FLUSH_TIMEOUT"):
-        assert getattr(simulated, name) == getattr(links, name)
-    assert simulated.MAX_BULK == MAX_BULK
+        assert getattr(connections, name) == getattr(links, name)
+    assert simulated_link.MAX_BULK == MAX_BULK
 
 
 @pytest.mark.long

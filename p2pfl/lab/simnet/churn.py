@@ -20,7 +20,7 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.lab.exchange.presence import Presence
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.simulation.faults import Crash, Fault, Loss, Partition, Schedule
-from p2pfl.simulation.hosts import Host
+from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
 
 ALL_WRITTEN = 1 << 30

@@ -27,8 +27,10 @@ from p2pfl.lab.attacks import LoneLiar
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.learning.trainers.ranges import MaskedTrainer
 from p2pfl.learning.trainers.trainer import Trainer
-from p2pfl.simulation.hosts import Disk, PeerSpec, SimulatedKeyring
 from p2pfl.simulation.invariants import Check, Step
+from p2pfl.simulation.keyring import SimulatedKeyring
+from p2pfl.simulation.network.disk import Disk
+from p2pfl.simulation.network.spec import PeerSpec
 
 SECRET = b"p2pfl simulation"
 """What the keys of simulated peers are derived from."""

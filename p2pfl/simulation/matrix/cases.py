@@ -13,8 +13,8 @@ from itertools import combinations_with_replacement
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import PROTECTION
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Delay, Fault, Freeze, Partition
-from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.matrix.outcomes import LIARS_OUTCOMES
 
 STAGES = (

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input
 from p2pfl.core.terms import PROTECTION
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.hosts import Host, stream
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import StepEntry
 from p2pfl.simulation.matrix.cases import LAST_WORDS, RECORDS, Kill, Plan, deceived_count, draw_plan
@@ -28,6 +28,7 @@ from p2pfl.simulation.matrix.director import DueFault, MatrixDirector, leader_ra
 from p2pfl.simulation.matrix.judge import PATIENCE, Judge
 from p2pfl.simulation.matrix.outcomes import NEED_LENGTHS
 from p2pfl.simulation.matrix.revealing import RevealedOnce
+from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.replay import trace_lines
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import worker_pool

@@ -8,10 +8,10 @@ from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.round.enrolling import omissions
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
-from p2pfl.simulation import links
 from p2pfl.simulation.faults import Cut, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
+from p2pfl.simulation.network import connections
 from p2pfl.simulation.standard import Case, plans_of, standard_network
 from tests.gossip.round import test_late_ready
 from tests.gossip.round.test_all_sums import events, outcomes, run
@@ -94,7 +94,7 @@ class HoldsBack(Session):
 
 @pytest.mark.long
 def test_a_liar_that_holds_a_member_back_stands_aside_all_the_same(monkeypatch):
-    monkeypatch.setattr(links, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
+    monkeypatch.setattr(connections, "LONGEST_PAUSE", 0.2)  # The liar dials again when it likes.
     # The standstill begins with a session of three, so in round 0 the others take the fourth member for absent.
     misses_nobody = omissions.misses_nobody
     monkeypatch.setattr(

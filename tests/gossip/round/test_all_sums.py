@@ -15,8 +15,8 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunks import Format, averaged, cut
 from p2pfl.gossip.round.plain_sum import add_up_to, multiply
 from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Crash, Lie, Schedule
-from p2pfl.simulation.hosts import stream
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing

@@ -21,12 +21,12 @@ from p2pfl.core.statements import (
 )
 from p2pfl.core.trace import MemberConvicted
 from p2pfl.gossip.round.accusations import convict
-from p2pfl.simulation import links
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.hosts import SimulatedKeyring
+from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import WithoutPolynomial, _in_place_of_advert
 from p2pfl.simulation.lies.liar import Way, each_own
+from p2pfl.simulation.network import lanes
 from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.round.test_all_sums import events, outcomes
 
@@ -81,7 +81,7 @@ def pad_shares(liar, sent):
 def test_a_false_dealer_cannot_pad_the_proof_against_itself(monkeypatch):
     limit = 17 * 1024  # With the real one, this takes a large group.
     monkeypatch.setattr(wire.frames, "MAX_MESSAGE_BYTES", limit)
-    monkeypatch.setattr(links, "header_length", partial(wire.header_length, max_length=limit))
+    monkeypatch.setattr(lanes, "header_length", partial(wire.header_length, max_length=limit))
     for peer in run(monkeypatch, Way("", pad_shares, WithoutPolynomial)):
         assert outcomes(peer) == ["full"] * 2
         assert [each.member for each in events(peer, MemberConvicted)] == ["m1"]

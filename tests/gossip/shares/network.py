@@ -7,8 +7,9 @@ from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
 from p2pfl.gossip.study.machine import Party
+from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
-from p2pfl.simulation.hosts import PeerSpec, stream
+from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
 
 

@@ -1,0 +1,21 @@
+"""Invariants: what honest peers must never do, whatever goes wrong in a simulated network.
+
+    check.py             the base class, and what it may look at
+    spent_once.py        no peer uploads or votes twice
+    limits.py            payloads are answered, memory is bounded, sums have enough members
+    endings.py           a peer's report of its last model is true
+    honest_unharmed.py   no honest member is punished
+
+The invariants about the values of averages are in `averages.py` and `distance.py`, beside this package.
+"""
+
+from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
+from p2pfl.simulation.invariants.endings import AgreementProven, DoneWithLastAverage
+from p2pfl.simulation.invariants.honest_unharmed import HonestUnharmed
+from p2pfl.simulation.invariants.limits import Bounds, LeastSizes, OffersAnswered
+from p2pfl.simulation.invariants.spent_once import SpentOnce
+
+__all__ = [
+    "AgreementProven", "Bounds", "Check", "DoneWithLastAverage", "HonestUnharmed", "InvariantViolated", "LeastSizes",
+    "OffersAnswered", "PeerView", "SpentOnce", "Step",
+]  # fmt: skip

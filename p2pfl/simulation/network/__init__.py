@@ -1,0 +1,18 @@
+"""The parts of the simulated network, which `p2pfl.simulation.simnet` puts together.
+
+What holds state:
+
+    spec.py          what the caller says about the peers and the network
+    host.py          a peer, with its `clock.py` and its `disk.py`
+    link.py          the link between two peers
+
+What acts on it:
+
+    machines.py      hands inputs to the peers' machines, and has their effects carried out by the next four
+    timers.py        timers
+    work.py          training, computing, and writing to the disk
+    lanes.py         messages
+    connections.py   dialing and closing
+    processes.py     a peer starts, finishes, crashes or freezes
+    link_faults.py   what faults do to a link
+"""

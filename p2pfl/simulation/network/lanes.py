@@ -1,0 +1,206 @@
+"""Carries the messages of a simulated network over its links, as `p2pfl.node.network.links` does over real ones.
+
+Each direction of a link has two lanes. The *control* lane carries small messages, many at a time. The *bulk* lane
+carries messages with a payload, one at a time: the receiver's machine, its protocol logic, is first offered the header,
+and gets the payload only if it accepts. Messages wait for that lane in a queue, which drops the oldest when it is full.
+
+An event carries the `epoch` of its connection, and is ignored if there is a newer one by then. An event for a frozen
+peer goes to its `backlog`, and runs when the peer goes on.
+"""
+
+from p2pfl.core.errors import Malformed, RemoteError
+from p2pfl.core.machine import (
+    AcceptBulk,
+    BulkOffered,
+    BulkReceived,
+    Disconnect,
+    Received,
+    Send,
+    SendBulk,
+    Vector,
+)
+from p2pfl.core.wire import LENGTH_BYTES, Message, decode_header, encode_header, header_length, payload_length
+from p2pfl.simulation.events import EventQueue
+from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.log import LogEntry, LostEntry
+from p2pfl.simulation.network.connections import Connections
+from p2pfl.simulation.network.host import Host
+from p2pfl.simulation.network.link import MAX_BULK, Direction
+from p2pfl.simulation.network.machines import Machines
+
+MAX_BACKLOG = 512
+"""Messages under way on a control lane. Further ones are lost, as when the receiver does not read. A guess."""
+DUPLICATE_DELAY = 5.0
+"""A duplicate arrives at most so many seconds after the original."""
+
+
+class Lanes:
+    """Sends and delivers the messages of all links.
+
+    Args:
+        events: the network's events.
+        machines: get the messages that arrive.
+        connections: closes the link to a peer that sends an invalid message.
+        bandwidth: bytes a second on one link, in each direction.
+        strict: whether each message is encoded and decoded on its way.
+        log: gets an entry for each message that is lost; None for no log.
+    """
+
+    def __init__(
+        self,
+        events: EventQueue,
+        machines: Machines,
+        connections: Connections,
+        bandwidth: float,
+        *,
+        strict: bool,
+        log: list[LogEntry] | None,
+    ) -> None:
+        self._events = events
+        self._machines = machines
+        self._connections = connections
+        self._bandwidth = bandwidth
+        self._strict = strict
+        self._log = log
+
+    # Control messages
+
+    def send(self, peer: Host, effect: Send) -> None:
+        """Send a message on the control lane, if the link is up."""
+        direction = peer.outgoing.get(effect.peer)
+        if direction is None or not direction.link.up[direction.side]:
+            return
+        message = self._encoded(direction, effect.message, 0) if self._strict else effect.message
+        if message is None:
+            return
+        if direction.draw_loss() or direction.control >= MAX_BACKLOG:
+            self._log_lost(direction, message)
+            return
+        at = self._events.now + direction.draw_latency()
+        if not direction.reorder:
+            at = max(at, direction.control_at)
+            direction.control_at = at
+        direction.control += 1
+        self._events.add(at, self._arrive, direction, direction.link.epoch, message)
+        if direction.duplicate and direction.draw.random() < direction.duplicate:
+            later = at + direction.draw.uniform(0.0, DUPLICATE_DELAY)
+            self._events.add(later, self._arrive_again, direction, message)
+
+    def _arrive(self, direction: Direction, epoch: int, message: Message) -> None:
+        receiver = direction.receiver
+        link = direction.link
+        if receiver.frozen:
+            receiver.backlog.append((self._arrive, (direction, epoch, message)))
+            return
+        if epoch != link.epoch:
+            return
+        direction.control -= 1
+        if direction.blocked:
+            self._log_lost(direction, message)
+        elif link.up[direction.receiver_side]:
+            self._machines.feed(receiver, Received(direction.sender.peer, message))
+
+    def _arrive_again(self, direction: Direction, message: Message) -> None:
+        receiver = direction.receiver
+        if direction.link.up[direction.receiver_side] and not direction.blocked and not receiver.frozen:
+            self._machines.feed(receiver, Received(direction.sender.peer, message))
+
+    def _log_lost(self, direction: Direction, message: Message) -> None:
+        if self._log is not None:
+            self._log.append(LostEntry(self._events.now, direction.sender.place, direction.receiver.place, message))
+
+    # Messages with payloads
+
+    def send_bulk(self, peer: Host, effect: SendBulk) -> None:
+        """Queue a message with a payload for the bulk lane of each receiver whose link is up."""
+        peer.round = effect.message.round
+        for other in effect.peers:
+            direction = peer.outgoing.get(other)
+            if direction is not None and direction.link.up[direction.side]:
+                self._queue(direction, effect)
+
+    def _queue(self, direction: Direction, effect: SendBulk) -> None:
+        message: Message | None = effect.message
+        if self._strict:
+            message = self._encoded(direction, effect.message, effect.payload.nbytes)
+        if message is None:
+            return
+        copies = 2 if direction.duplicate and direction.draw.random() < direction.duplicate else 1
+        for _ in range(copies):
+            if direction.draw_loss():
+                self._log_lost(direction, message)
+                continue
+            if len(direction.queue) == MAX_BULK:
+                oldest, _ = direction.queue[0]  # The full queue drops it when the next one is added.
+                self._log_lost(direction, oldest)
+            direction.queue.append((message, effect.payload))
+        self._send_next(direction)
+
+    def _send_next(self, direction: Direction) -> None:
+        if direction.queue and not direction.busy:
+            direction.busy = True
+            at = self._events.now + direction.draw_latency()
+            self._events.add(at, self._offer, direction, direction.link.epoch, *direction.queue.popleft())
+
+    def _offer(self, direction: Direction, epoch: int, message: Message, payload: Vector) -> None:
+        """Let the header of a message arrive, and the receiver accept or refuse its payload."""
+        receiver = direction.receiver
+        if receiver.frozen:
+            receiver.backlog.append((self._offer, (direction, epoch, message, payload)))
+            return
+        if not direction.is_open(epoch, self._events.now):
+            return
+        accepted = False
+        if direction.blocked:
+            self._log_lost(direction, message)
+        else:
+            answers = self._machines.feed(receiver, BulkOffered(direction.sender.peer, message))
+            accepted = any(type(answer) is AcceptBulk for answer in answers)
+        # A refused payload takes the same time: it is under way before the sender learns that nobody wants it.
+        at = self._events.now + payload.nbytes / self._bandwidth
+        self._events.add(at, self._end_payload, direction, epoch, message, payload if accepted else None)
+
+    def _end_payload(self, direction: Direction, epoch: int, message: Message, payload: Vector | None) -> None:
+        """Let a payload arrive, and free the lane for the next one. `payload` is None if it was not accepted."""
+        receiver = direction.receiver
+        if receiver.frozen:
+            receiver.backlog.append((self._end_payload, (direction, epoch, message, payload)))
+            return
+        if not direction.is_open(epoch, self._events.now):
+            return
+        if payload is not None and direction.blocked:
+            self._log_lost(direction, message)
+        elif payload is not None:
+            self._machines.feed(receiver, BulkReceived(direction.sender.peer, message, bytearray(payload.tobytes())))
+        if direction.is_open(epoch, self._events.now):
+            direction.busy = False
+            self._send_next(direction)
+
+    # The wire format
+
+    def _encoded(self, direction: Direction, message: Message, payload_bytes: int) -> Message | None:
+        """Encode a message and return what the receiver decodes; None if a lying peer sent an invalid message.
+
+        Raises:
+            InvariantViolated: an honest peer sent one.
+        """
+        try:
+            header = encode_header(message)
+            header_length(header[:LENGTH_BYTES])
+            decoded = decode_header(header[LENGTH_BYTES:])
+            if decoded != message or payload_length(decoded) != payload_bytes:
+                kind = type(message).__name__
+                raise Malformed(f"{kind} with {payload_bytes} bytes of payload changes when it is decoded")
+        except (RemoteError, OverflowError) as error:
+            if not direction.sender.lying:
+                name = direction.sender.name
+                raise InvariantViolated(f"{name} sends what does not fit the wire: {error}") from error
+            at = self._events.now + direction.draw_latency()
+            self._events.add(at, self._refuse_sender, direction, direction.link.epoch)
+            return None
+        return decoded
+
+    def _refuse_sender(self, direction: Direction, epoch: int) -> None:
+        if direction.is_open(epoch, self._events.now):
+            error = Malformed("sent what is no message", direction.sender.peer)
+            self._connections.disconnect(direction.receiver, Disconnect(direction.sender.peer, error))

@@ -1,0 +1,65 @@
+"""What the caller of `p2pfl.simulation.simnet.Network` provides: the peers, and the speed of links and disks.
+
+A peer's protocol is a *machine*: an object without I/O that takes inputs and returns effects. A crash destroys the
+machine, and a restart builds a new one from the peer's `Disk`.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.machine import Machine, Vector
+from p2pfl.simulation.liars import Sign
+from p2pfl.simulation.network.disk import Disk
+
+Trainer = Callable[[PeerId, Round, Vector, float, bool], tuple[Vector, float, int]]
+"""Local training: (peer, round, vector, seconds, mixed) -> (new vector, loss, steps that fit into these seconds).
+`mixed` says whether the vector is an average with other peers; see `p2pfl.core.machine.Train`."""
+ModelOf = Callable[[Vector, bool], Vector]
+"""A peer's model, given the vector that it adopted: (vector, mixed) -> model. See `p2pfl.core.machine.Adopt`."""
+
+
+@dataclass(frozen=True)
+class PeerSpec:
+    """One peer of a simulated network.
+
+    Attributes:
+        peer: its id.
+        name: its name in traces and errors.
+        build: makes its machine from what the disk holds, at the start and after each crash.
+        train: its local training.
+        neighbors: the peers to which it keeps a link.
+        step_seconds: the virtual seconds of a local step.
+        sign: signs a statement's body as this peer does; needed if the peer is to lie.
+        model: returns its model, given the vector that it adopted.
+    """
+
+    peer: PeerId
+    name: str
+    build: Callable[[Disk], Machine]
+    train: Trainer
+    neighbors: tuple[PeerId, ...]
+    step_seconds: float = 0.05
+    sign: Sign | None = None
+    model: ModelOf = lambda vector, _: vector
+
+
+@dataclass(frozen=True, slots=True)
+class Conditions:
+    """What network, disks and processors are like without faults. All defaults are guesses.
+
+    Attributes:
+        latency: the median of the seconds that a message takes; they are lognormally distributed.
+        spread: the standard deviation of the latency's logarithm.
+        bandwidth: bytes a second on one link, in each direction.
+        fsync: the median of the seconds that a durable write takes; lognormal, with the same spread.
+        compute: bytes a second that a computation reads.
+        start: seconds within which all peers start.
+    """
+
+    latency: float = 0.03
+    spread: float = 0.5
+    bandwidth: float = 2e6
+    fsync: float = 0.005
+    compute: float = 1e9
+    start: float = 1.0
