@@ -43,7 +43,7 @@ from p2pfl.core.wire import (
 )
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.demo.launcher import free_ports
-from p2pfl.gossip.group import machine as group_machine
+from p2pfl.gossip.group import state as group_state
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.members import MESSAGE_RATE
 from p2pfl.gossip.group.plan import GroupPlan
@@ -341,7 +341,7 @@ class DrippingLane:
 @trio_test
 async def test_a_payload_that_drips_is_given_up_and_rounds_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget, "RECEIVE_SECONDS", 0.5)
-    monkeypatch.setattr(group_machine, "MIN_WAIT", 0.05)
+    monkeypatch.setattr(group_state, "MIN_WAIT", 0.05)
     siege = Siege()
     dripping = Dripping(siege)
     async with trio.open_nursery() as nursery:

@@ -13,9 +13,9 @@ from p2pfl.crypto.charter.merging import merge_charters
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.feasibility import topology_faults
+from p2pfl.gossip.group.links import Links
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.proven import verify_average
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.norm_bound import NormBound
@@ -114,7 +114,7 @@ def told(plan, round):
     members = Members(plan.neighbors)
     for place in plan.neighbors:
         members[place].linked = True
-    return {plan.roster.index(ping.peer) for ping in Presence(plan, members).announce(Round(round))}
+    return {plan.roster.index(ping.peer) for ping in Links(plan, members).announce(Round(round))}
 
 
 def test_an_ordinary_round_is_announced_to_the_groups_that_wait_for_the_last_group():

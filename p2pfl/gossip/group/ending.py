@@ -1,4 +1,4 @@
-"""Ends a training so that all members leave with the same model. `machine.py`, which runs the rounds, calls this.
+"""Ends a training so that all members leave with the same model. `phases.py` and `running_round.py` call this.
 
 During training, members average in small groups, so their models differ. After it they end in three steps:
 
@@ -88,6 +88,10 @@ class Ending:
         has_any_left = self._members.left_count > 0
         has_waited_enough = gone_at is not None and now >= gone_at
         return are_too_few and (has_any_left or has_waited_enough)
+
+    def is_stranded(self, session: Session) -> bool:
+        """Return whether too few members have joined a session, while some member already holds the common average."""
+        return session.is_short and self.holders.is_proven
 
     def have_others_left(self) -> bool:
         """Return whether more members than may collude say that they have ended the run."""

@@ -1,6 +1,6 @@
 """Decides when a peer gives up its round because the other members have moved on to later rounds.
 
-`machine.py` calls `FallingBehind.consider` after each input. Once the round is given up, the machine catches up.
+`running_round.py` calls `FallingBehind.consider` after each input. Once the round is given up, the peer catches up.
 
 A *session* is one round's run of the protocol that sums a group's updates. Its members send their updates, vote on
 whose updates are in the sum, and then compute it. The session is *certified* once that vote has ended.
@@ -27,8 +27,7 @@ class FallingBehind:
     """Decides when a peer leaves a round that the others have finished.
 
     Attributes:
-        leave_at: the time at which the peer gives up; None while it has no reason to. The machine sets a timer for this
-            time, and resets it to None when a round begins.
+        leave_at: the time at which the peer gives up; None while it has no reason to. It is woken at this time.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Decides when a peer stops waiting for the sum of its round. `machine.py` calls `consider` after each input.
+"""Decides when a peer stops waiting for the sum of its round. `running_round.py` asks after each input.
 
 A *session* is this peer's part in the sum of one round, within its group. Giving it up ends the round at this peer,
 usually without an average. After training, rounds go on until all members hold one common *last average* (`ending.py`).
@@ -22,16 +22,16 @@ class GivingUp:
         self._pace = pace
         self._syncing = syncing
 
-    def consider(self, session: Session, now: Seconds, *, began: float, stage: float) -> None:
+    def consider(self, session: Session, now: Seconds, *, began: float) -> None:
         """Give up the session if it is in vain, for one of four reasons. Usually none applies.
 
         Args:
             session: of the round that this peer is in.
             now: the time.
             began: when that round began.
-            stage: how many seconds a stage of a round waits for an answer.
         """
         round = self._state.round
+        stage = self._state.stage
         after_training = session.terms.after_training
 
         # 1. Members sum with their neighbors on a graph, and this peer has none that can sum in this round. It still
@@ -41,7 +41,7 @@ class GivingUp:
 
         # 2. Too few members are here, or this peer wants no part in the sum.
         has_too_few = self._lacks_members(session, now - began, stage)
-        is_deserted = self.is_deserted(now)
+        is_deserted = self._state.is_deserted(now)
         # A session after training decides by itself how long to wait for members that have left. Charters of the first
         # release never mark a session as `after_training`, so theirs is given up here.
         session.is_deserted = is_deserted and after_training
@@ -52,22 +52,13 @@ class GivingUp:
             session.give_up()
 
         # 3. The others have ended the run in a later round, or too few are left for a further last average.
-        if after_training and (self._ending.have_left_after(round) or self.is_stranded(session)):
+        if after_training and (self._ending.have_left_after(round) or self._ending.is_stranded(session)):
             session.give_up()
 
         # 4. Enough members have proved that they hold the last average, and it comes from another round.
         last_average = self._ending.holders.settled
         if last_average is not None and last_average.round != round:
             session.give_up()
-
-    def is_deserted(self, now: Seconds) -> bool:
-        """Return whether training is over, and so many have left that too few are here for a sum."""
-        is_training_over = self._state.round >= self._plan.rounds
-        return is_training_over and self._ending.is_deserted(now, self._state.presence.gone_at)
-
-    def is_stranded(self, session: Session) -> bool:
-        """Return whether too few members have joined this session, while some member already holds a last average."""
-        return session.is_short and self._ending.holders.is_proven
 
     def _lacks_members(self, session: Session, seconds: float, stage: float) -> bool:
         """Return whether the group is too small for a sum, or too few of it are connected after `seconds`."""

@@ -1,7 +1,8 @@
 """The wait of a peer for which too few members are there to compute a sum.
 
 The peer reports this once in its trace. If it lasts for the charter's `deadlines.absent` seconds, the run ends with an
-error. `machine.py` calls `wait` after each input while members are missing, and `reset` when a session begins or ends.
+error. Each round, and each pause between two rounds, has a new `MemberWait`, and calls `wait` while members are
+missing.
 """
 
 from p2pfl.core.ids import Seconds
@@ -31,8 +32,3 @@ class MemberWait:
             return [Emit(waiting)]
         is_over = self.fails_at is not None and now >= self.fails_at
         return self._state.finish(events.given_up(waiting)) if is_over else []
-
-    def reset(self) -> None:
-        """End the wait."""
-        self._is_waiting = False
-        self.fails_at = None

@@ -1,6 +1,6 @@
 """Hands this peer's model to the sum of each round, and updates the model with the average that comes back.
 
-`machine.py` makes three calls in each round:
+There are three calls in each round (`rounds.py`):
 
 1. `enter_round`;
 2. `on_trained` when the local steps are done, or `offer_untrained` in the last rounds, in which nobody trains;
@@ -98,13 +98,12 @@ class OwnModel:
             # Without masks, both cases average the base plus the update. If steps still run, `on_trained` gives it.
             session.trained(state.carried.model, now)
 
-    def on_trained(self, trained: Trained, now: Seconds, stage: float) -> list[Effect]:
+    def on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         """Give the session the result of the local steps, or keep it for a later round if no sum can take it now.
 
         Args:
             trained: the result. Its steps may have begun in an earlier round, and from an earlier base.
             now: the time.
-            stage: how many seconds a session waits for an answer. It is needed if the steps must be made again.
         """
         state = self._state
         base_of_steps = self._training.end(trained, now)
@@ -123,7 +122,7 @@ class OwnModel:
             state.carried = replace(state.carried, update=update)
             return []
         if is_only_for_its_round and trained.round != state.round:  # The steps have missed their round, so train anew.
-            return self._training.begin(state.round, state.carried, now, stage)
+            return self._training.begin(state.round, state.carried, now, state.stage)
 
         state.carried = replace(state.carried, update=None)
         on_present_base = self._training.move(trained.vector, base_of_steps, state.carried.base)

@@ -1,4 +1,4 @@
-"""Keeps a peer's links alive with heartbeats, and judges whom its round should wait for.
+"""Judges whom a peer's round should wait for.
 
 In each round, members average in small groups. The peer's machine asks `Presence` whether the others of its group are
 there, and whether they have gone on to later rounds. All of this is one peer's view. It decides how long to wait, never
@@ -20,16 +20,12 @@ Two kinds of federation have rules of their own:
 import math
 from dataclasses import dataclass
 
-from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
-from p2pfl.core.wire import Ping
+from p2pfl.core.ids import Round
 from p2pfl.gossip.group.answers import PAST_ROUNDS
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.rules import Terms, threshold
 
-HEARTBEAT = "heartbeat"
-"""The key of the timer that calls `Presence.on_heartbeat`."""
 LEAD = 6
 """In a large federation, how many rounds others must be ahead before a group gives up that is still together. The delay
 of a slow group spreads to 256 members in groups of 3 within 5 rounds."""
@@ -63,93 +59,18 @@ class GroupStatus:
 
 
 class Presence:
-    """Keeps up links with heartbeats, and says who is here.
-
-    Args:
-        plan: this peer's plan.
-        members: what is known of the others; `Presence` notes links and silence there.
-    """
+    """Says who is here, from what `members` knows of the others."""
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan = plan
         self._members = members
-        self._heartbeat_due = 0.0
-        self._cut_off_at: float | None = None
-        """When the last of all links fell; None while there is one, and before the first."""
         self._cached_status: tuple[object, GroupStatus] | None = None
         """The cache key and the result of the last call of `status`."""
-
-    # Links
-
-    def link_up(self, place: int, now: Seconds) -> None:
-        """Note a new link with a member."""
-        member = self._members[place]
-        member.linked = True
-        member.heard_at = now
-        member.left_after = None
-        self._cut_off_at = None
-
-    def link_down(self, place: int, now: Seconds) -> None:
-        """Note that a link fell."""
-        self._members[place].linked = False
-        if not self._members.linked():
-            self._cut_off_at = now
-
-    @property
-    def gone_at(self) -> float | None:
-        """When all others count as gone; None while there is a link. That takes a while, as links may come back."""
-        return None if self._cut_off_at is None else self._cut_off_at + self._plan.deadlines.round
-
-    def ping(self, place: int, round: Round) -> Effect:
-        """Tell a member that this peer is there, and in which round."""
-        return Send(self._plan.roster[place], Ping(self._plan.charter, round))
-
-    def announce(self, round: Round) -> list[Effect]:
-        """Tell the linked members that this peer enters a round.
-
-        A large federation saves messages: only those are told whose waiting depends on it. The others learn it from the
-        next heartbeat.
-        """
-        plan = self._plan
-        last = Round(max(0, round - 1))
-        receivers = self._members.linked()
-        # All depend on all if each collects every group's average, or if one group, the committee, decides for all.
-        do_all_wait = plan.collects(last) or plan.collects(round) or plan.has_committee(round)
-        if plan.combines and not do_all_wait:
-            # A group that waits for a member of this peer's last group must know if that is done (`_lagging`).
-            last_group = set(plan.terms(last).group)
-            waiting_groups = [group for group in plan.groups(round) if not last_group.isdisjoint(group)]
-            waiting = {who for group in waiting_groups for who in group}
-            receivers = [who for who in receivers if who in waiting]
-        return [self.ping(place, round) for place in receivers]
-
-    def set_heartbeat(self, now: Seconds) -> Effect:
-        """Set the timer for the next heartbeat."""
-        self._heartbeat_due = Seconds(now + self._plan.deadlines.heartbeat)
-        return SetTimer(HEARTBEAT, self._heartbeat_due)
-
-    def on_heartbeat(self, round: Round, now: Seconds) -> list[Effect]:
-        """Ping all members that have a link, and drop the links that have been silent for too long."""
-        # A timer that fires late means that this peer was suspended. What its neighbors sent is still to be read.
-        was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
-        effects = [self.set_heartbeat(now)]
-        for place in self._members.linked():
-            member = self._members[place]
-            if was_suspended:
-                member.heard_at = now
-            silent = now - member.heard_at
-            if silent > self._plan.deadlines.silence:
-                effects.append(DropLink(self._plan.roster[place], f"no sign of life for {silent:.0f} s"))
-            else:
-                effects.append(self.ping(place, round))
-        return effects
 
     def heard_in_round_at(self, place: int, round: Round) -> float:
         """Return when a member last gave a sign of life; minus infinity if it is in a later round."""
         member = self._members[place]
         return -math.inf if member.claim > round else member.heard_at
-
-    # The group of a round
 
     def status(self, terms: Terms, round: Round) -> tuple[GroupStatus, bool]:
         """Return how the group's members seem, and whether anything changed since the last call.

@@ -34,7 +34,7 @@ class _TimedOutWait(NamedTuple):
 class StarPace:
     """Decides when a peer gives up its star, and when it may enter the next round.
 
-    `GroupMachine` sets its timers by the two deadlines, and writes all three attributes between rounds.
+    The peer is woken at the two deadlines. `rounds.py` writes all three attributes between rounds.
 
     Attributes:
         skip_at: the deadline for an incomplete star. None at the start of a round, and while the star is complete.

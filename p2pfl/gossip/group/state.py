@@ -6,7 +6,7 @@ build the effects that both need. A member is known by its *place*, its index in
 """
 
 from p2pfl.core.errors import P2pflError, RemoteError, RoundFailed
-from p2pfl.core.ids import PeerId, Round
+from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish
 from p2pfl.core.trace import PeerFinished, Refused, State, StateChanged
 from p2pfl.gossip.group import events
@@ -14,16 +14,24 @@ from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.ending import Ending
 from p2pfl.gossip.group.excluded import Excluded
 from p2pfl.gossip.group.group_median import GroupMedian
+from p2pfl.gossip.group.links import Links
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.conviction import Conviction
+from p2pfl.gossip.round.deadlines import REPEATS
 from p2pfl.gossip.round.deals import WrongKeys
-from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.patience import Patience
+from p2pfl.gossip.round.release import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
+
+MIN_WAIT = 0.25
+"""The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
+SYNC_LAG = 2
+"""A peer that is so many rounds behind the others fetches their average, and does not run the rounds in between."""
 
 
 class GroupState:
@@ -40,7 +48,8 @@ class GroupState:
         skip_through: the last round that it must not enter, because an earlier run may have taken part in it.
         last_training: the last round with training. A peer without its average or a later one is not done.
         session: the sum of `round`, also once it has ended; None while this peer is in no round.
-        members, presence: what is known of the others, and who of them is waited for.
+        patience: how long to wait for an answer. Each session adapts it to how fast the others answer.
+        members, links, presence: what is known of the others, the links with them, and who of them is waited for.
         catch_up, median: fetch the average of one group, or those of all groups.
         ending: the last average and the goodbyes.
         excluded: the members that have provably lied.
@@ -58,13 +67,33 @@ class GroupState:
         self.skip_through: int = NO_ROUND
         self.last_training = plan.rounds - 1
         self.session: Session | None = None
+        self.patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
         members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.members = members
+        self.links = Links(plan, members)
         self.presence = Presence(plan, members)
         self.catch_up = CatchUp(plan, members)
         self.ending = Ending(plan, members)
         self.excluded = Excluded(plan, members)
         self.median = GroupMedian(plan, members, keyring, masks)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the run is over."""
+        return self.phase in (State.DONE, State.FAILED)
+
+    @property
+    def stage(self) -> float:
+        """Seconds that one step of a protocol waits for answers: long enough to ask several times for what was lost."""
+        return REPEATS * self.patience.seconds
+
+    @property
+    def front(self) -> Round:
+        """The round that the others are in: the latest that more members than may collude have reached."""
+        last_possible = self.plan.rounds
+        if self.plan.graph is None:  # In groups, up to `settle_rounds` rounds follow the training.
+            last_possible += max(0, self.plan.settle_rounds - 1)
+        return Round(min(self.members.front(self.plan.colluders), last_possible))
 
     @property
     def wanted(self) -> Round:
@@ -78,6 +107,14 @@ class GroupState:
         is_unproven = self.ending.common is None and self.ending.is_common(released)
         return Round(released if is_unproven else released + 1)
 
+    def is_far_behind(self, round: int) -> bool:
+        """Return whether the others are so far beyond a round that fetching their average beats running it."""
+        return self.front >= round + SYNC_LAG
+
+    def is_deserted(self, now: Seconds) -> bool:
+        """Return whether training is over, and so many have left that too few are here for a sum."""
+        return self.round >= self.plan.rounds and self.ending.is_deserted(now, self.links.gone_at)
+
     def running_session(self, round: Round | None) -> Session | None:
         """Return the session of this round, if this peer is in it and it has not ended."""
         session = self.session
@@ -85,7 +122,7 @@ class GroupState:
 
     def ping(self, place: int) -> Effect:
         """Tell a member which round this peer is in."""
-        return self.presence.ping(place, self.round)
+        return self.links.ping(place, self.round)
 
     def drop_sender(self, place: int, error: RemoteError) -> list[Effect]:
         """Close the link with the member that an error names, or else with the one at this place."""

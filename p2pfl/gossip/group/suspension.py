@@ -1,8 +1,8 @@
 """Suspends members that seem to disturb a group's sums, where nothing can be proved against them.
 
-A suspended member adds nothing to a sum, still adopts its average, and returns by itself. `machine.py` asks `suspended`
-before each round, and calls `note` after it. There are four rules, each in a file of its own. This file tells each rule
-what it needs to know about a round, and turns its decisions into events for the trace:
+A suspended member adds nothing to a sum, still adopts its average, and returns by itself. `sessions.py` asks
+`suspended` before each round, and calls `note` after it. There are four rules, each in a file of its own. This file
+tells each rule what it needs to know about a round, and turns its decisions into events for the trace:
 
     standstill.py      rounds fail, and nobody knows why
     unready.py         the member has kept sessions from beginning

@@ -6,7 +6,7 @@ The model that a peer trains from is its *base*, `state.carried.base`. There are
 - In some rounds, all members *collect* the averages of all groups, and take their median or mean. To catch up with such
   a round, the peer collects them as well. `state.median` does that.
 
-`Syncing` chooses the way, and adopts what comes. `machine.py` calls `begin` when the peer is behind, or `prepare` at
+`Syncing` chooses the way, and adopts what comes. `phases.py` calls `begin` when the peer is behind, or `prepare` at
 the start of each round. It then calls `go_on` after each input, until that returns another state than SYNCING.
 """
 
@@ -40,8 +40,6 @@ class Syncing:
         self._bounds = bounds
         self._past = past
         self._outdated = OutdatedMember(state)
-        self._stage = 0.0
-        """How many seconds to wait for one answer."""
 
     @property
     def wakes_at(self) -> float | None:
@@ -49,22 +47,20 @@ class Syncing:
         is_collecting = self._state.median.round is not None
         return self._state.median.wakes_at if is_collecting else self._state.catch_up.wakes_at
 
-    def begin(self, now: Seconds, stage: float, *, is_final: bool) -> list[Effect]:
+    def begin(self, now: Seconds, *, is_final: bool) -> list[Effect]:
         """Ask the others for the average of the round before this peer's.
 
         Args:
             now: the time.
-            stage: how many seconds to wait for one answer.
             is_final: whether the others have ended the run. This peer then asks for their final average, and leaves.
         """
         state = self._state
         previous_round = Round(max(0, state.round - 1))
-        self._stage = stage
         if not is_final and self._plan.collects(previous_round):
             return self._collect(previous_round, now)
-        return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, stage, is_final=is_final)
+        return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, state.stage, is_final=is_final)
 
-    def prepare(self, now: Seconds, stage: float) -> list[Effect] | None:
+    def prepare(self, now: Seconds) -> list[Effect] | None:
         """Before a round, ask for the mean of the last training round if this peer needs it; see `OutdatedMember`.
 
         It needs that mean if it lacks it, and is in the *committee* whose average will be the final model.
@@ -75,7 +71,6 @@ class Syncing:
         self._outdated.note_round()
         if not self._outdated.must_ask():
             return None
-        self._stage = stage
         self._outdated.note_request(now)
         return self._collect(Round(self._state.last_training), now)
 
@@ -85,7 +80,7 @@ class Syncing:
 
     def _collect(self, round: Round, now: Seconds) -> list[Effect]:
         """Begin to fetch all groups' averages of a round, for their median or mean."""
-        self._state.median.begin(round, session=None, now=now, stage=self._stage, is_late=False)
+        self._state.median.begin(round, session=None, now=now, stage=self._state.stage, is_late=False)
         return self._state.enter(State.SYNCING) + self._state.median.advance(now)
 
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
@@ -131,7 +126,7 @@ class Syncing:
         elif is_asked_by_prepare and self._plan.stops_together:
             # The charter allows early stopping, so the others may never have run that round. Ask for proofs of the last
             # one that they did run; `_after_catching_up` then collects it.
-            return effects + state.catch_up.begin(state.wanted, now, self._stage, is_final=False), State.SYNCING
+            return effects + state.catch_up.begin(state.wanted, now, state.stage, is_final=False), State.SYNCING
         return effects + notes, State.TRAINING
 
     def on_average(self, place: int, result: object) -> list[Effect]:

@@ -281,7 +281,7 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     pump = Medians()
     pump.run_to(1)
     machine = pump.nodes[0].machine
-    median = GroupMedian(pump.plan(0), machine._members, machine._keyring, None)
+    median = GroupMedian(pump.plan(0), machine._state.members, machine._state.keyring, None)
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     peer = median.advance(0.0)[0].peer
     liar = pump.plan(0).roster.index(peer)
@@ -304,7 +304,7 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
     pump = Medians()
     pump.run_to(2)
     plan, machine = pump.plan(0), pump.nodes[0].machine
-    median = GroupMedian(plan, machine._members, machine._keyring, None)
+    median = GroupMedian(plan, machine._state.members, machine._state.keyring, None)
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     group = next(each for each in median._groups if 0 not in each.members)
     liar = group.members[0]
@@ -327,7 +327,7 @@ def test_a_group_has_the_weight_of_its_first_chunk_whichever_comes_first() -> No
     pump = Medians()
     pump.run_to(1)
     plan, machine = pump.plan(0), pump.nodes[0].machine
-    median = GroupMedian(plan, machine._members, machine._keyring, None)
+    median = GroupMedian(plan, machine._state.members, machine._state.keyring, None)
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     source = plan.roster.index(median.advance(0.0)[0].peer)
     session = pump.nodes[source].machine._inbox.past.get(Round(0))

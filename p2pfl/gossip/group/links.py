@@ -1,0 +1,89 @@
+"""Notes which members a peer has links with, keeps these links alive, and tells the members its round.
+
+`machine.py` reports links that come and go, and the timer of the *heartbeat*. At each heartbeat the peer sends a *ping*
+with its round over every link, and drops the links that have been silent for too long. Members are named by their
+*place* in the roster.
+"""
+
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.machine import DropLink, Effect, Send, SetTimer
+from p2pfl.core.wire import Ping
+from p2pfl.gossip.group.members import Members
+from p2pfl.gossip.group.plan import GroupPlan
+
+HEARTBEAT = "heartbeat"
+"""The key of the timer that calls `Links.on_heartbeat`."""
+
+
+class Links:
+    """One peer's links. It notes their state in `members`."""
+
+    def __init__(self, plan: GroupPlan, members: Members) -> None:
+        self._plan = plan
+        self._members = members
+        self._heartbeat_due = 0.0
+        self._cut_off_at: float | None = None
+        """When the last of all links fell; None while there is one, and before the first."""
+
+    def link_up(self, place: int, now: Seconds) -> None:
+        """Note a new link with a member."""
+        member = self._members[place]
+        member.linked = True
+        member.heard_at = now
+        member.left_after = None
+        self._cut_off_at = None
+
+    def link_down(self, place: int, now: Seconds) -> None:
+        """Note that a link fell."""
+        self._members[place].linked = False
+        if not self._members.linked():
+            self._cut_off_at = now
+
+    @property
+    def gone_at(self) -> float | None:
+        """When all others count as gone; None while there is a link. That takes a while, as links may come back."""
+        return None if self._cut_off_at is None else self._cut_off_at + self._plan.deadlines.round
+
+    def ping(self, place: int, round: Round) -> Effect:
+        """Tell a member that this peer is there, and in which round."""
+        return Send(self._plan.roster[place], Ping(self._plan.charter, round))
+
+    def announce(self, round: Round) -> list[Effect]:
+        """Tell the linked members that this peer enters a round.
+
+        With too many members for one sum (`plan.combines`), only those are told whose waiting depends on it. The others
+        learn it from the next heartbeat.
+        """
+        plan = self._plan
+        last = Round(max(0, round - 1))
+        receivers = self._members.linked()
+        # All depend on all if each collects every group's average, or if one group, the committee, decides for all.
+        do_all_wait = plan.collects(last) or plan.collects(round) or plan.has_committee(round)
+        if plan.combines and not do_all_wait:
+            # A group that waits for a member of this peer's last group must know if that is done (`presence.py`).
+            last_group = set(plan.terms(last).group)
+            waiting_groups = [group for group in plan.groups(round) if not last_group.isdisjoint(group)]
+            waiting = {who for group in waiting_groups for who in group}
+            receivers = [who for who in receivers if who in waiting]
+        return [self.ping(place, round) for place in receivers]
+
+    def set_heartbeat(self, now: Seconds) -> Effect:
+        """Set the timer for the next heartbeat."""
+        self._heartbeat_due = Seconds(now + self._plan.deadlines.heartbeat)
+        return SetTimer(HEARTBEAT, self._heartbeat_due)
+
+    def on_heartbeat(self, round: Round, now: Seconds) -> list[Effect]:
+        """Ping all members that have a link, and drop the links that have been silent for too long."""
+        # A timer that fires late means that this peer was suspended. What its neighbors sent is still to be read.
+        was_suspended = now - self._heartbeat_due > self._plan.deadlines.heartbeat
+        effects = [self.set_heartbeat(now)]
+        for place in self._members.linked():
+            member = self._members[place]
+            if was_suspended:
+                member.heard_at = now
+            silent = now - member.heard_at
+            if silent > self._plan.deadlines.silence:
+                effects.append(DropLink(self._plan.roster[place], f"no sign of life for {silent:.0f} s"))
+            else:
+                effects.append(self.ping(place, round))
+        return effects

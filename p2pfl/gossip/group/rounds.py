@@ -1,0 +1,179 @@
+"""Takes a peer through one round at a time. `phases.py` decides when a round begins, and which one.
+
+A round goes through these methods:
+
+    begin                    opens its *session*, the sum in this peer's group, and asks for local steps
+    on_trained               gives the session their result
+    advance                  runs after each input (`running_round.py`). When the round is over, it adopts the average
+                             (`round_end.py`), and has a checkpoint written. Then the peer *pauses*
+    on_checkpoint_written    notes that the checkpoint is on the disk. Nothing follows from a round before that
+    may_close, close         end the pause, as soon as the neighbors are ready for the next round
+"""
+
+import math
+from dataclasses import dataclass, replace
+
+from p2pfl.core.errors import OutOfTurn
+from p2pfl.core.ids import Round, Seconds
+from p2pfl.core.machine import (
+    Effect,
+    Emit,
+    Persist,
+    Persisted,
+    Trained,
+)
+from p2pfl.core.trace import RoundEnded, State
+from p2pfl.core.upload_log import Resume
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.giving_up import GivingUp
+from p2pfl.gossip.group.inbox import Inbox
+from p2pfl.gossip.group.member_wait import MemberWait
+from p2pfl.gossip.group.model_state import read_only
+from p2pfl.gossip.group.own_model import OwnModel
+from p2pfl.gossip.group.round_end import RoundEnd
+from p2pfl.gossip.group.running_round import RunningRound
+from p2pfl.gossip.group.sessions import Sessions
+from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.syncing import Syncing
+from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.round.session import Outcome, Session
+
+CHECKPOINT = "checkpoint/"
+"""The key of the record that ends a round."""
+
+
+@dataclass
+class _Pause:
+    """The time after a round's end, before the next round.
+
+    Attributes:
+        session: that of the round.
+        record: the event that reports the round. It is emitted when the peer goes on.
+        member_wait: ends the run if the neighbors stay away for too long.
+        is_checkpoint_written: whether the round's result is on the disk.
+    """
+
+    session: Session
+    record: RoundEnded
+    member_wait: MemberWait
+    is_checkpoint_written: bool = False
+
+
+class Rounds:
+    """The rounds of one peer. `state` must still hold the initial model, and not yet that of `resume`."""
+
+    def __init__(
+        self,
+        state: GroupState,
+        inbox: Inbox,
+        sessions: Sessions,
+        syncing: Syncing,
+        bounds: Bounds,
+        resume: Resume | None,
+    ) -> None:
+        self._state = state
+        self._inbox = inbox
+        self._sessions = sessions
+        self._training = LocalTraining(state.plan)
+        self._own_model = OwnModel(state, bounds, self._training, resume)
+        self._pace = StarPace(state.plan, state.members, state.presence)  # On a fixed graph, waits for the neighbors.
+        self._giving_up = GivingUp(state, self._pace, syncing)
+        self._round_end = RoundEnd(state, self._own_model, sessions, self._training, inbox.past)
+        self._current: RunningRound | _Pause | None = None
+        """None before `begin`, and after `close`."""
+
+    @property
+    def has_training_stopped(self) -> bool:
+        """Whether training has stopped early for good, so that its remaining rounds can be skipped."""
+        return self._training.is_over(self._state.round, self._state.carried.released)
+
+    def begin(self, now: Seconds) -> list[Effect]:
+        """Begin the round `state.round`."""
+        state = self._state
+        effects = self._own_model.enter_round(now)
+        session = self._sessions.open(now)
+        state.session = session
+        self._current = RunningRound(state, session, self._training, self._giving_up, self._inbox.announced, now)
+        self._pace.skip_at = None
+        self._pace.unready = self._sessions.unready
+        # Members may still wait for this peer's average of an earlier round. They get their answer now.
+        effects += self._inbox.announced.end_round(Round(state.round - 1), None)
+        effects += state.links.announce(state.round)
+        if state.round < state.plan.rounds:
+            effects += state.enter(State.TRAINING)
+            effects += self._training.begin(state.round, state.carried, now, state.stage)
+        else:
+            effects += state.enter(State.SETTLING)
+            self._own_model.offer_untrained(session, now)
+        return effects + self._inbox.replay(now)  # the statements that came before the round began
+
+    def on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
+        """Take the result of the local steps."""
+        return self._own_model.on_trained(trained, now)
+
+    def advance(self, now: Seconds) -> list[Effect]:
+        """Do whatever the round allows now. In a pause that lasts too long, report who is missing."""
+        current = self._current
+        if isinstance(current, RunningRound):
+            effects = current.advance(now)
+            return effects if current.outcome is None else effects + self._end(current, current.outcome, now)
+        if current is not None and current.is_checkpoint_written and now >= self._pace.enter_at:
+            return current.member_wait.wait(self._pace.waiting(self._state.round), now)
+        return []
+
+    def _end(self, running: RunningRound, outcome: Outcome, now: Seconds) -> list[Effect]:
+        """Let the outcome take effect, and have it written to the disk."""
+        state = self._state
+        session = running.session
+        has_sat_out = self._pace.has_sat_out(session)
+        effects, record = self._round_end.apply(session, outcome, now - running.began, has_sat_out=has_sat_out)
+        self._current = _Pause(session, record, MemberWait(state))
+        self._pace.enter_at = now + state.plan.deadlines.round
+        checkpoint = state.carried.checkpoint(Round(state.round + 1), session.results())
+        return [*effects, Persist(CHECKPOINT, checkpoint)]
+
+    def on_checkpoint_written(self, written: Persisted) -> None:
+        """Note that the checkpoint is on the disk. Its vectors come back as views of the file, which save memory."""
+        state = self._state
+        pause = self._pause()
+        if written.base is not None:
+            state.carried = replace(state.carried, base=read_only(written.base))
+        if written.update is not None:
+            state.carried = replace(state.carried, update=read_only(written.update))
+        if written.results is not None and pause.session.is_released:
+            pause.session.keep_results(written.results)
+        pause.is_checkpoint_written = True
+
+    def may_close(self, now: Seconds) -> bool:
+        """Return whether the round has ended, is on the disk, and nobody has to be waited for."""
+        pause = self._current
+        if not isinstance(pause, _Pause) or not pause.is_checkpoint_written:
+            return False
+        had_sum = pause.session.is_released
+        return self._state.stop_asked or self._pace.may_enter_next(self._state.round, now, had_sum=had_sum)
+
+    def close(self) -> tuple[list[Effect], Session]:
+        """Leave the round; return the events that report it, and its session."""
+        state = self._state
+        pause = self._pause()
+        self._inbox.past.add(state.round, pause.session)
+        state.session = None
+        self._current = None
+        reports = [*events.refutations(state.plan, pause.session), pause.record]
+        return [Emit(report) for report in reports], pause.session
+
+    def _pause(self) -> _Pause:
+        if not isinstance(self._current, _Pause):
+            raise OutOfTurn("a checkpoint was written that nobody asked for")
+        return self._current
+
+    def deadlines(self, now: Seconds) -> list[float]:
+        """Return the future times at which to call `advance`, even without an input."""
+        current = self._current
+        if isinstance(current, RunningRound):
+            return [at for at in (*current.deadlines(), self._pace.skip_at) if at is not None and now < at < math.inf]
+        if current is not None and current.is_checkpoint_written:
+            return [at for at in (self._pace.enter_at, current.member_wait.fails_at) if at is not None and now < at]
+        return []

@@ -1,0 +1,157 @@
+"""A round from its beginning until its outcome is known. `rounds.py` makes one, and calls `advance` after each input.
+
+Ordinarily the peer runs a *session*, the protocol that sums the models of its group, and the round is over when that
+is. There are two other cases:
+
+* In some rounds the peer then *collects* the averages of all groups, for their median or mean (`group_median.py`).
+* Among many members, a single group computes the last average: the *committee*. A peer outside it only waits.
+"""
+
+from p2pfl.core.ids import Seconds
+from p2pfl.core.machine import (
+    Effect,
+    Emit,
+)
+from p2pfl.core.trace import MemberChanged, State
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.answers import Announcements
+from p2pfl.gossip.group.falling_behind import FallingBehind
+from p2pfl.gossip.group.giving_up import GivingUp
+from p2pfl.gossip.group.member_wait import MemberWait
+from p2pfl.gossip.group.presence import GroupStatus
+from p2pfl.gossip.group.source_search import LONGEST_HOLD
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.round.session import Outcome, Session
+
+
+class RunningRound:
+    """One round at one peer. The round's number is `state.round`.
+
+    Args:
+        session: the round's session.
+        training: this peer's local steps.
+        giving_up: ends a session that cannot succeed.
+        announcements: sends this group's average to the members of other groups.
+
+    Attributes:
+        began: when the round began.
+        outcome: how the session has ended; None until the whole round is over.
+    """
+
+    def __init__(
+        self,
+        state: GroupState,
+        session: Session,
+        training: LocalTraining,
+        giving_up: GivingUp,
+        announcements: Announcements,
+        now: Seconds,
+    ) -> None:
+        self._state = state
+        self.session = session
+        self._training = training
+        self._giving_up = giving_up
+        self._announcements = announcements
+        self._behind = FallingBehind()
+        self._member_wait = MemberWait(state)
+        self._committee_deadline: float | None = None
+        """Until when this peer waits for the committee; None if it waits for none."""
+        self.began = now
+        self.outcome: Outcome | None = None
+
+    def deadlines(self) -> list[float | None]:
+        """Return the times at which to call `advance`, even without an input. None stands for no deadline."""
+        return [
+            self.session.wakes_at,
+            self._behind.leave_at,
+            self._committee_deadline,
+            self._training.advert_at,
+            self._state.links.gone_at,
+            self._state.median.wakes_at,
+            self._member_wait.fails_at,
+        ]
+
+    def advance(self, now: Seconds) -> list[Effect]:
+        """Let the session do what it can, or give it up if nothing can come of it. Set `outcome` once all is over."""
+        state = self._state
+        plan = state.plan
+        session = self.session
+        status, has_status_changed = state.presence.status(session.terms, state.round)
+        session.may_skip = status.may_skip
+        session.linked = status.linked
+        is_outside_committee = plan.has_committee(state.round) and len(session.terms.group) == 1
+        if is_outside_committee:
+            return self._await_committee(now, may_skip=status.may_skip)
+
+        self._giving_up.consider(session, now, began=self.began)
+        if session.training_ends is None:
+            session.training_ends = self._training.latest_end(now)
+        effects = self._run_session(status, now)
+        if session.is_short:  # Too few members have offered to take part.
+            effects += self._member_wait.wait(events.waits(plan, session, status.expected), now)
+            if state.phase is State.FAILED:
+                return effects
+        if has_status_changed:
+            changed = state.members.changed(state.round)
+            effects += [Emit(MemberChanged(plan.names[who], standing)) for who, standing in changed.items()]
+        self._behind.consider(session, status, now, state.stage)
+
+        if session.outcome is not None and plan.collects(state.round):
+            effects += self._collect_averages(now)
+            if not state.median.is_over:
+                return effects
+        self.outcome = session.outcome
+        return effects
+
+    def _run_session(self, status: GroupStatus, now: Seconds) -> list[Effect]:
+        """Let the session take its next steps, and exclude the members that it has proven to lie."""
+        session = self.session
+        # On a fixed graph a group is a *star*: a member and its neighbors. A peer skips the round if it is in no star,
+        # or in one that needs a suspended member. Then it must not offer to take part, or the others would wait for it.
+        is_in_no_star = self._state.plan.graph is not None and len(session.terms.group) <= 1
+        if is_in_no_star or session.needs_unready:
+            return []
+        effects = [*session.advance(now, status.expected, status.lagging)]
+        for conviction in [*session.convictions.values()]:
+            effects += self._state.convict(conviction)
+        return effects
+
+    def _collect_averages(self, now: Seconds) -> list[Effect]:
+        """Announce this group's average, and collect those of the other groups."""
+        state = self._state
+        effects: list[Effect] = []
+        if state.median.round is None:  # Collecting has not begun.
+            effects += self._announcements.end_round(state.round, self.session)
+            will_catch_up_anyway = state.is_far_behind(state.round + 1)
+            state.median.begin(state.round, self.session, now, state.stage, is_late=will_catch_up_anyway)
+        return effects + state.median.advance(now)
+
+    def _await_committee(self, now: Seconds, *, may_skip: bool) -> list[Effect]:
+        """Wait while a committee without this peer computes the last average. If it fails, the next round has another.
+
+        `may_skip` says whether enough others have reached this round, so that this peer may leave it without a sum.
+        """
+        state = self._state
+        absent = state.ending.absent_from(state.round)
+        self._committee_deadline = self._deadline_for_committee(now, lacks_members=bool(absent))
+        is_overdue = now >= self._committee_deadline
+        is_decided = state.ending.holders.settled is not None
+        is_wait_pointless = is_decided or state.stop_asked or state.is_deserted(now)
+        if is_wait_pointless or (is_overdue and may_skip):
+            self.session.give_up()
+        self.outcome = self.session.outcome
+        if self.outcome is None and is_overdue:
+            return self._member_wait.wait(events.waits_for(state.plan, state.round, absent), now)
+        return []
+
+    def _deadline_for_committee(self, now: Seconds, *, lacks_members: bool) -> float:
+        """Return until when to wait for the committee: long if it is at work, and briefly if it lacks members."""
+        state = self._state
+        round_seconds = state.plan.deadlines.round
+        latest = self.began + LONGEST_HOLD * round_seconds
+        if not lacks_members:
+            return latest
+        have_others_gone_on = state.front > state.round
+        short_wait = state.stage if have_others_gone_on else round_seconds
+        return min(self._committee_deadline or latest, now + short_wait)

@@ -1,0 +1,102 @@
+"""Opens the session of each round, and remembers what earlier sessions have shown about the other members.
+
+A *session* is one round's run of the protocol that sums a group's models. `rounds.py` calls `open` when a round begins,
+and `round_end.py` calls `note` when it has ended. A session leaves out members that are *excluded*, because a lie was
+proven, or *suspended*, because they seem to spoil sums (`suspension.py`).
+"""
+
+from p2pfl.core.ids import Seconds
+from p2pfl.core.machine import (
+    Effect,
+    Emit,
+    Vector,
+)
+from p2pfl.gossip.group import events
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.suspension import Suspensions
+from p2pfl.gossip.round.accusations import convict
+from p2pfl.gossip.round.elimination import Elimination
+from p2pfl.gossip.round.session import Session
+
+
+class Sessions:
+    """The sessions of one peer, one after the other.
+
+    Args:
+        weight: this peer's weight in a sum, in units of 1 / WEIGHT_ONE.
+
+    Attributes:
+        session_type: the class of the sessions.
+        elimination: finds a member that lies about the length of its update.
+    """
+
+    def __init__(self, state: GroupState, weight: int) -> None:
+        self._state = state
+        self._weight = weight
+        self._suspensions = Suspensions(state.plan)
+        self.session_type: type[Session] = Session
+        self.elimination = Elimination()
+
+    @property
+    def unready(self) -> frozenset[int]:
+        """The members that have repeatedly kept sessions from beginning."""
+        return self._suspensions.unready.members
+
+    def open(self, now: Seconds) -> Session:
+        """Return a new session for the round that this peer is in."""
+        state = self._state
+        plan = state.plan
+        masks = plan.masks_in(state.round, state.masks)
+        terms = plan.terms(state.round)
+        base = plan.part(state.round).of(state.carried.base)
+        for conviction in state.excluded.convictions:
+            self.elimination.exclude(conviction.who)
+        suspended = self._suspensions.suspended(terms, self.elimination.suspended(state.round))
+        session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
+        session.heard_at = lambda who: state.presence.heard_in_round_at(who, state.round)
+        for conviction in state.excluded.convictions:
+            session.convict(conviction)
+        return session
+
+    def note(self, session: Session, far_average: Vector | None, *, has_sat_out: bool) -> list[Effect]:
+        """Learn from a session that has ended.
+
+        Args:
+            session: the session.
+            far_average: its average if that is so far away that a member may have sent a false update; else None.
+            has_sat_out: whether this peer took no part, because too few of its neighbors on a fixed graph were there.
+        """
+        effects = self._suspensions.note(session, far=far_average) + self._note_lengths(session)
+        self._note_attendance(session, has_sat_out=has_sat_out)
+        self._state.patience = session.patience
+        return effects
+
+    def _note_lengths(self, session: Session) -> list[Effect]:
+        """Record the result of the norm check, in which members prove that their updates are not too long.
+
+        A failed check, a *mismatch*, does not show who lied. Once only one member was in all sessions with a mismatch,
+        that member is convicted.
+        """
+        round = self._state.round
+        effects: list[Effect] = [Emit(events.unmeasured(round))] if session.is_unmeasured else []
+        # If the average was released, some members found the lengths right. They count no mismatch, so nobody may.
+        self.elimination.note(round, {} if session.is_released else session.mismatches)
+        if session.terms.max_update and (proof := self.elimination.proof()):
+            effects += self._state.convict(convict((session.terms,), self._state.keyring, None, proof))
+        return effects
+
+    def _note_attendance(self, session: Session, *, has_sat_out: bool) -> None:
+        """Note which members of the group have missed the round, so that later rounds wait less for them."""
+        state = self._state
+        me = state.plan.me
+        # Absent members are not to blame if the round ended without a sum before this peer itself was ready, or if
+        # this peer sat it out. The first excuse holds only for groups whose level of protection has `forwards`.
+        has_no_sum = session.survivors is None
+        is_cut_short = session.terms.forwards and has_no_sum and not session.took_part(me)
+        is_absence_excused = is_cut_short or has_sat_out
+        for who in session.terms.group:
+            if who == me:
+                continue
+            took_part = session.took_part(who)
+            if took_part or not is_absence_excused:
+                state.members[who].note_round(state.round, took_part)
