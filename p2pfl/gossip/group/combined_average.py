@@ -1,6 +1,6 @@
 """The median, or the weighted mean, of all groups' averages, while it is being written.
 
-`group_median.py` fetches the averages chunk by chunk, and never has all of them in memory. So the result is written
+`group_median.py` gets the averages chunk by chunk, and never has all of them in memory. So the result is written
 from front to back, each time as far as the values of every group have arrived. A worker does the arithmetic.
 """
 

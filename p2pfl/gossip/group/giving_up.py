@@ -6,6 +6,7 @@ A round that the others have already finished is the concern of `falling_behind.
 """
 
 from p2pfl.core.ids import Seconds
+from p2pfl.gossip.group.source_search import LAST_STAGES
 from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.syncing import Syncing
@@ -65,9 +66,22 @@ class GivingUp:
         terms = session.terms
         if self._plan.graph is None and len(terms.group) < self._plan.min_survivors:
             return True
-        # This applies only in rounds that combine all groups' averages, where every other group waits for this sum.
-        has_too_few_links = self._state.median.is_awaited_in_vain(session, seconds, stage)
+        has_too_few_links = self._is_awaited_in_vain(session, seconds, stage)
         return has_too_few_links and not self._state.presence.still_connecting(terms)
+
+    def _is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
+        """Return whether the other groups wait in vain for this group's sum, which has run for `seconds`.
+
+        They wait in rounds that combine all groups' averages. The sum cannot succeed if too few of its members are
+        connected, and only these can tell, because a liar may stay connected to them alone. But a peer that has lost
+        its connections to most members keeps waiting, so that a minority does not get rounds ahead.
+        """
+        if not self._plan.collects(session.terms.round):
+            return False
+        lacks_members = session.is_trained and len(session.linked) < self._plan.min_survivors
+        if not lacks_members or seconds < LAST_STAGES * stage:
+            return False
+        return 2 * len(self._state.members.linked()) >= len(self._plan.roster)
 
     def _wants_no_part(self, session: Session, now: Seconds) -> bool:
         """Return whether this peer may stop, or leaves the last average to others because its model may be stale."""

@@ -1,6 +1,6 @@
 """Tracks the download of one group's average, at a peer that combines the averages of all groups.
 
-`group_median.py` keeps a `GroupAverage` for each group, and sends the messages. A member of that group, the *source*,
+`median_fetcher.py` keeps a `GroupAverage` for each group, and sends the messages. A member of that group, the *source*,
 has shown signed statements with the hash of each *chunk* of the average, and then sends the chunks. A chunk goes
 through these states, so that only a few are in memory at a time:
 
@@ -57,7 +57,7 @@ class GroupAverage:
         requested: the index of the first value that was not requested.
         weight: the total weight of the group's members, in units of 1 / WEIGHT_ONE; 0 before chunk 0 is here.
         survivors: the members whose vectors are in the average.
-        look_at: the time at which `group_median.py` must next process this group; minus infinity for at once. So it
+        look_at: the time at which the fetcher must next process this group; minus infinity for at once. So it
             need not go through all groups after each message.
     """
 

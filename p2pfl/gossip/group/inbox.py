@@ -1,45 +1,38 @@
 """Checks what other members send, and passes it to the part of the machine that it concerns.
 
-Nothing here begins or ends a round; `p2pfl.gossip.group.machine` does. A member is named by its `place` in the roster,
-and its `claim` is the latest round that it has said to be in. Members send three kinds of things:
+Nothing here begins or ends a round. A member is named by its `place` in the roster, and its `claim` is the latest round
+that it has said to be in. Members send:
 
-* *statements*, which are signed. They go to the `session`, the sum of their round;
-* *payloads*, chunks of vectors. Each is offered first, and refused before memory is allocated if it is not wanted;
-* *proofs*, lists of statements that show a lie, or that a group has released an average.
-
-A member that lacks something sends `Have`, which lists the statements that it has, or `Want`, which asks for a payload
-or a proof. Besides the session, three parts of the shared `GroupState` get what arrives:
-
-* `catch_up` fetches the latest average after this peer has missed rounds (`Part.AVERAGE`);
-* `median` collects the averages that all groups announce, to combine them (`Part.ANNOUNCED`);
-* `ending` handles the *common* rounds after training, in which all members get the same average. Its `holders` record
-  who has shown that it has this average.
+* *statements*, which are signed. They go to the *session*, the sum of their round;
+* questions: `Have` lists the statements that the sender has, to get the rest, and `Want` asks for a payload or a proof;
+* *payloads*, the chunks of vectors (`inbox_payloads.py`), and *proofs* of a lie or of an average (`inbox_proofs.py`).
 
 Against flooding, each member has a rate limit, its *budget*. `Members.may_send` charges it, or says that it is used up.
 A comment that begins with the name of an attack says what the check below it prevents.
 """
 
-from p2pfl.core.errors import Malformed, NotAMember, OutOfTurn, RemoteError, TooLarge, WrongCharter
+from p2pfl.core.errors import Malformed, NotAMember, RemoteError, WrongCharter
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import AcceptBulk, Block, BulkOffered, BulkReceived, Effect, Received, RefuseBulk, Send
-from p2pfl.core.statements import MAX_GROUP, MAX_KEPT_BYTES, Adopted, Statement
-from p2pfl.core.wire import Bye, Chunk, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
-from p2pfl.crypto.masking.sum_header import HEADER_BYTES
+from p2pfl.core.machine import BulkOffered, BulkReceived, Effect, Received, Send
+from p2pfl.core.statements import MAX_KEPT_BYTES, Adopted, Statement
+from p2pfl.core.wire import Bye, Have, Hello, Message, Part, Ping, Proof, StatementMessage, Want, Withheld
 from p2pfl.gossip.group.answers import ROUNDS_AHEAD, Announcements, EarlyStatements, PastRounds
-from p2pfl.gossip.group.members import MESSAGE_BURST
+from p2pfl.gossip.group.inbox_payloads import on_offer, on_payload
+from p2pfl.gossip.group.inbox_proofs import on_proof
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.round.accusations import convict, is_accusation
-from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.gossip.round.session import Session
 
 HAVE_COST = 10.0
 """What a `Have` costs of its sender's budget: the answer is up to some hundred statements, sent as they are stored."""
-PROOF_CHECK_COST = MESSAGE_BURST / 8
-"""What a proof costs of its sender's budget: each of its signatures is checked."""
 
 
 class Inbox:
-    """How a peer takes messages, payloads and proofs, and answers questions about rounds that are over."""
+    """Takes what other members send.
+
+    Attributes:
+        past: keeps the sessions of earlier rounds, and sends their averages to members that have missed them.
+        announced: sends this group's average to members of other groups, if all groups' averages are combined.
+    """
 
     def __init__(self, state: GroupState) -> None:
         self._state = state
@@ -75,11 +68,11 @@ class Inbox:
             return self._state.drop(peer, WrongCharter(f"sent a message under charter {theirs}, ours is {ours}", peer))
         self._members[place].heard_at = now
         if isinstance(input, BulkReceived):
-            return self._on_bulk(place, message, input.payload, now)
+            return on_payload(self._state, place, message, input.payload, now)
         try:
             if isinstance(input, Received):
                 return self._on_message(place, message, now)
-            return self._on_offer(place, message, now)
+            return on_offer(self._state, place, message, now)
         except RemoteError as error:
             return self._state.drop_sender(place, error)
 
@@ -121,9 +114,9 @@ class Inbox:
             case Have():
                 member.claim = max(member.claim, message.round)
                 return self._on_have(place, message, now)
-            case Want() if message.part is Part.AVERAGE:
+            case Want() if message.part is Part.AVERAGE:  # The member has missed rounds.
                 return self.past.answer(place, message, now)
-            case Want() if message.part is Part.ANNOUNCED:
+            case Want() if message.part is Part.ANNOUNCED:  # It collects the averages of all groups.
                 session = self._session_of(message.round)
                 is_over = message.round < self._state.round or (session is not None and session.outcome is not None)
                 return self.announced.answer(place, message, session, now, is_over=is_over)
@@ -133,7 +126,7 @@ class Inbox:
             case Withheld() if self._state.session is not None and message.round == self._state.round:
                 self._state.session.take_withheld(place, message)
             case Proof():
-                return self._on_proof(place, message, now)
+                return on_proof(self._state, place, message, now)
         return []
 
     def _on_statement(self, place: int, statement: Statement, now: Seconds) -> list[Effect]:
@@ -154,6 +147,7 @@ class Inbox:
         if signer == place:
             self._members[place].claim = max(self._members[place].claim, round)
         if isinstance(statement.content, Adopted) and self._state.ending.is_common(round):
+            # After training, the peer counts who has adopted the last average, in whatever round it is itself.
             self._state.keyring.verify(signer, statement.body, statement.signature)
             self._state.ending.holders.note_adopted(signer, statement.content)
         return self._give_to_its_round(place, statement, now)
@@ -208,100 +202,3 @@ class Inbox:
         if have.round < self._state.round and self._members.may_send(place, now):
             return [self._state.ping(place)]
         return []
-
-    def _on_offer(self, place: int, message: Message, now: Seconds) -> list[Effect]:
-        if not isinstance(message, Chunk):
-            raise Malformed("announced a kind of payload that groups do not use")
-        limit = self._longest_payload()
-        # Memory exhaustion: the length is checked before anything is allocated.
-        if message.length > limit:
-            raise TooLarge(f"announced {message.length} bytes; no payload has more than {limit}")
-        if (refusal := self._refusal(place, message)) is not None:
-            return [RefuseBulk(refusal)]
-        if message.part is Part.ANNOUNCED:
-            self._state.median.accepted(place, message, now)
-        elif message.part is Part.AVERAGE:
-            self._state.catch_up.accepted(place, message, now)
-        elif self._state.session is not None:
-            self._state.session.accepted(place, message, now)
-        return [AcceptBulk()]
-
-    def _longest_payload(self) -> int:
-        """Return the bytes of a whole average, with a header for each of its chunks."""
-        # An average has 4 bytes for each value. If members sum only their changes to a model, the average is sent
-        # together with that model, which makes 6.
-        has_changes = self._state.masks is not None and self._state.masks.change_clip is not None
-        bytes_per_value = 6 if has_changes else 4
-        return bytes_per_value * self._plan.parameters + (HEADER_BYTES + 4) * MAX_GROUP
-
-    def _refusal(self, place: int, chunk: Chunk) -> str | None:
-        """Return why an offered payload is refused; None to take it."""
-        if chunk.part is Part.AVERAGE:
-            return self._state.catch_up.refusal(place, chunk)
-        if chunk.part is Part.ANNOUNCED:
-            return self._state.median.refusal(place, chunk)
-        if (session := self._state.running_session(chunk.round)) is not None:
-            return session.wants_chunk(place, chunk)
-        return f"it is of round {chunk.round}, but this peer is in round {self._state.round}"
-
-    def _on_bulk(self, place: int, message: Message, payload: Block, now: Seconds) -> list[Effect]:
-        if not isinstance(message, Chunk):
-            raise OutOfTurn("a payload was received that was never accepted")
-        if message.part not in (Part.AVERAGE, Part.ANNOUNCED):
-            # Also if the session wants it no more: it has to know that the transfer is over.
-            session = self._state.running_session(message.round)
-            return [] if session is None else session.received(place, message, payload)
-        if self._refusal(place, message) is not None:
-            return []
-        if message.part is Part.ANNOUNCED:
-            return self._state.median.received(place, message, payload, now)
-        return self._state.catch_up.received(place, payload)
-
-    def _on_proof(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Take a proof. It is one of three things, which are tried in this order.
-
-        It accuses a member of a lie; or it announces a group's average for the median or mean; or it proves an average
-        that this peer has asked for to catch up, or the last average.
-        """
-        # An empty proof says that the member has no average to announce.
-        if (self._plan.has_median or self._plan.combines) and not proof.statements:
-            self._state.median.on_proof(place, proof)
-            return []
-        if self._plan.guards.proves_lies and is_accusation(proof.statements):
-            return self._on_accusation(place, proof, now)
-        was_announcement = self._state.median.on_proof(place, proof)
-        if was_announcement:
-            return []
-        return self._on_proof_of_average(place, proof, now)
-
-    def _on_proof_of_average(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Check a proof if this peer has asked for it to catch up, or if it is of the last average, common to all."""
-        is_asked = self._state.catch_up.is_asked(place)
-        is_common = self._state.ending.is_common(proof.round)
-        if is_common:
-            # The member counts as having proved nothing, unless its proof is checked below, and is right.
-            self._state.ending.holders.note_proof(place, None)
-        # Flooding with proofs, each of which has many signatures to check.
-        if not (is_asked or is_common) or not self._members.may_send(place, now, PROOF_CHECK_COST):
-            return []
-        terms = self._plan.all_terms(proof.round)
-        masks = self._plan.masks_in(proof.round, self._state.masks)
-        checked_before = self._state.ending.holders.checked_before(proof)
-        released = checked_before or verified_release(terms, self._state.keyring, proof.statements, masks)
-        if is_common:
-            self._state.ending.holders.note_proof(place, released)
-        if is_asked:
-            self._state.catch_up.on_proven(place, released, self._state.wanted)
-        return []
-
-    def _on_accusation(self, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-        """Check the proof that a member has lied, unless it is known."""
-        # Flooding with accusations, which are expensive to check.
-        if self._state.excluded.knows(proof.statements) or not self._members.may_send(place, now, PROOF_CHECK_COST):
-            return []
-        terms = self._plan.all_terms(proof.round)
-        masks = self._plan.masks_in(proof.round, self._state.masks)
-        conviction = convict(terms, self._state.keyring, masks, proof.statements)
-        if conviction.round != proof.round:  # Others would check it under other terms, and blame who passed it on.
-            raise Malformed("sent a proof of another round than it says")
-        return self._state.convict(conviction)

@@ -47,9 +47,10 @@ from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.batching import Batching
 from p2pfl.gossip.group.bounds import Bounds
-from p2pfl.gossip.group.group_median import COMBINED, OPENED
+from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.links import HEARTBEAT
+from p2pfl.gossip.group.median_fetcher import OPENED
 from p2pfl.gossip.group.model_state import Carried, read_only
 from p2pfl.gossip.group.phases import Phases
 from p2pfl.gossip.group.plan import GroupPlan
@@ -61,7 +62,7 @@ from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.last_average import LastAverage
 from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.release import Keyring
+from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 

@@ -22,8 +22,9 @@ from p2pfl.gossip.group.sessions import Sessions
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.round.chunks import digest
+from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.session import Session
 
 
 class RoundEnd:
@@ -58,7 +59,7 @@ class RoundEnd:
             has_sat_out: passed on to `Sessions.note`.
         """
         state = self._state
-        average = session.average()
+        average = session.output.average()
         in_mean = state.median.in_mean()  # who is in the mean over all groups, and their weight; None without one
         effects: list[Effect] = []
         if state.median.round is not None:

@@ -38,7 +38,8 @@ from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.syncing import Syncing
 from p2pfl.gossip.group.training import LocalTraining
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.round.session import Session
 
 CHECKPOINT = "checkpoint/"
 """The key of the record that ends a round."""
@@ -131,7 +132,7 @@ class Rounds:
         effects, record = self._round_end.apply(session, outcome, now - running.began, has_sat_out=has_sat_out)
         self._current = _Pause(session, record, MemberWait(state))
         self._pace.enter_at = now + state.plan.deadlines.round
-        checkpoint = state.carried.checkpoint(Round(state.round + 1), session.results())
+        checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 
     def on_checkpoint_written(self, written: Persisted) -> None:
@@ -143,7 +144,7 @@ class Rounds:
         if written.update is not None:
             state.carried = replace(state.carried, update=read_only(written.update))
         if written.results is not None and pause.session.is_released:
-            pause.session.keep_results(written.results)
+            pause.session.output.keep_results(written.results)
         pause.is_checkpoint_written = True
 
     def may_close(self, now: Seconds) -> bool:

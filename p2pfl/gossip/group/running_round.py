@@ -22,7 +22,8 @@ from p2pfl.gossip.group.presence import GroupStatus
 from p2pfl.gossip.group.source_search import LONGEST_HOLD
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
-from p2pfl.gossip.round.session import Outcome, Session
+from p2pfl.gossip.round.outcome import Outcome
+from p2pfl.gossip.round.session import Session
 
 
 class RunningRound:

@@ -78,9 +78,9 @@ class Sessions:
         that member is convicted.
         """
         round = self._state.round
-        effects: list[Effect] = [Emit(events.unmeasured(round))] if session.is_unmeasured else []
+        effects: list[Effect] = [Emit(events.unmeasured(round))] if session.findings.is_unmeasured else []
         # If the average was released, some members found the lengths right. They count no mismatch, so nobody may.
-        self.elimination.note(round, {} if session.is_released else session.mismatches)
+        self.elimination.note(round, {} if session.is_released else session.findings.mismatches)
         if session.terms.max_update and (proof := self.elimination.proof()):
             effects += self._state.convict(convict((session.terms,), self._state.keyring, None, proof))
         return effects

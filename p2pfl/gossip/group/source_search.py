@@ -1,7 +1,7 @@
 """Decides whom a peer asks for another group's average, and when it gives up.
 
 In some rounds, members average in small groups, and each peer then collects the averages of all groups
-(`group_median.py`). It has one `SourceSearch` for each group, which asks that group's members in turn for the
+(`median_fetcher.py`). It has one `SourceSearch` for each group, which asks that group's members in turn for the
 signatures that prove the average. The first member to send them becomes the *source*, from which the peer fetches the
 values. If no source is found in time (`_Deadlines`), the peer goes on without that group's average.
 

@@ -288,7 +288,7 @@ def test_a_member_that_did_not_send_its_average_is_no_source_again_by_repeating_
     proof = Proof(pump.plan(0).charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).output.proof())
 
     def is_asked_for_chunks(now: float) -> bool:
-        median.on_proof(liar, proof)
+        median.fetcher.on_proof(liar, proof)
         return any(each.peer == peer and any(each.message.session) for each in median.advance(now))
 
     assert is_asked_for_chunks(0.1)
@@ -306,16 +306,16 @@ def test_a_member_that_proves_late_and_sends_nothing_gives_the_others_their_time
     plan, machine = pump.plan(0), pump.nodes[0].machine
     median = GroupMedian(plan, machine._state.members, machine._state.keyring, None)
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
-    group = next(each for each in median._groups if 0 not in each.members)
+    group = next(each for each in median.fetcher.groups if 0 not in each.members)
     liar = group.members[0]
     proof = Proof(plan.charter, Round(0), pump.nodes[liar].machine._inbox.past.get(Round(0)).output.proof())
-    for other in median._groups:
+    for other in median.fetcher.groups:
         other.requested = 0 if other is group else plan.parameters
     median.advance(0.0)
     for now in np.arange(1.5, 8.0, 0.25):
-        median.on_proof(liar, proof)
+        median.fetcher.on_proof(liar, proof)
         for who in group.search._owing - {liar} if now > 2.5 else ():
-            median.on_proof(who, proof if others_have_it else replace(proof, statements=()))
+            median.fetcher.on_proof(who, proof if others_have_it else replace(proof, statements=()))
         if group.transfer is not None and group.transfer.source != liar:
             break
         median.advance(now)
@@ -331,14 +331,14 @@ def test_a_group_has_the_weight_of_its_first_chunk_whichever_comes_first() -> No
     median.begin(Round(0), None, 0.0, 1.0, is_late=False)
     source = plan.roster.index(median.advance(0.0)[0].peer)
     session = pump.nodes[source].machine._inbox.past.get(Round(0))
-    median.on_proof(source, Proof(plan.charter, Round(0), session.output.proof()))
+    median.fetcher.on_proof(source, Proof(plan.charter, Round(0), session.output.proof()))
     median.advance(0.1)
     for number in (1, 0, 2):
         result = session.output.results()[number]
         chunk = Chunk(plan.charter, Round(0), session.id, Part.ANNOUNCED, number, result.nbytes)
-        (opening,) = median.received(source, chunk, bytearray(result.tobytes()), 0.2)
+        (opening,) = median.fetcher.received(source, chunk, bytearray(result.tobytes()), 0.2)
         median.computed(opening.key, replace(opening.work(), weight=10 + number))
-    assert median._group_of[source].weight == 10
+    assert median.fetcher.group_of[source].weight == 10
 
 
 class Offering(Medians):

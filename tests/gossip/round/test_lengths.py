@@ -427,7 +427,7 @@ def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
         return None
 
     tell_apart(pump, told)
-    pump.nodes[4].machine._patience = Patience(1.25, 1.25)
+    pump.nodes[4].machine._state.patience = Patience(1.25, 1.25)
     pump.start()
     pump.run(until=lambda: all(pump.round_of(who) > 0 for who in (0, 2, 3)))
     session = pump.nodes[4].machine.session
@@ -436,14 +436,14 @@ def test_a_mismatch_in_a_round_that_has_an_average_lets_nobody_rest() -> None:
     assert session.findings.mismatches.keys() == {LIAR, 4}
     pump.run(until=lambda: pump.round_of(4) > 0)
     assert pump.nodes[4].rounds[0].outcome == "full"
-    assert not pump.nodes[4].machine._elimination.suspended(Round(1))
+    assert not pump.nodes[4].machine._sessions.elimination.suspended(Round(1))
 
 
 @pytest.mark.long
 def test_a_member_that_alone_knows_of_a_mismatch_joins_the_others() -> None:
     """They may have restarted. It misses only rounds in which it is the first leader."""
     pump = Long()
-    pump.nodes[0].machine._elimination.note(Round(0), mismatches(0, tuple(range(5)), (0, LIAR)))
+    pump.nodes[0].machine._sessions.elimination.note(Round(0), mismatches(0, tuple(range(5)), (0, LIAR)))
     for round, letter in enumerate(letters(pump, 7)[0]):
         assert letter == "f" or min(range(5), key=partial(pump.plan(0).terms(Round(round)).leader_rank, 0)) == 0
 
