@@ -14,7 +14,7 @@ the signer's upload, and publishes the signer's checksum in its place. The signe
 a surviving witness, the signer's own checksum has to do. (If one center sums all chunks, `Certificate.witness` names
 another member as the witness.)
 
-Only pure functions are here; `p2pfl.gossip.round.checks.check` exchanges the signed statements.
+Only pure functions are here; `p2pfl.gossip.round.checks.exchange` exchanges the signed statements.
 """
 
 from collections.abc import Mapping, Sequence

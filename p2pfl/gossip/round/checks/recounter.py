@@ -48,9 +48,8 @@ class Recounter:
         place = members.index(signer)
         able = set(self.survivors) - silent - {signer}
         following = [who for who in (*members[place:], *members[:place]) if who in able]
-        count = 2 * confirmations_needed(
-            self.context
-        )  # Then enough honest ones remain, even if all colluders are among them.
+        # Then enough honest ones remain, even if all colluders are among them.
+        count = 2 * confirmations_needed(self.context)
         with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         has_somebody_failed = not silent <= with_checksums
         # A survivor without checksums has usually died, and then one recounter less is enough. Protection 4 does not

@@ -142,9 +142,8 @@ class Sums:
         self.holdings.results.arrived[chunk] = Hashed(result, commitment)
         effects: list[Effect] = []
         if signed is None:
-            summands = (
-                self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
-            )  # a hash of the uploads that were summed
+            # A hash of the uploads that were summed.
+            summands = self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
             effects += context.publish(Result(context.terms.round, session, chunk, commitment, summands))
         for who in context.terms.group:
             effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
