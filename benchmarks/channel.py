@@ -154,7 +154,8 @@ def ignore_refusal(who: str, why: str) -> None:
 
 def our_transport(identity: Identity, suite: str) -> Any:
     """Return the transport of p2pfl with this suite."""
-    from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport  # noqa: PLC0415 - not needed by the other stacks
+    from p2pfl.node.libp2p.host import Libp2pTransport  # noqa: PLC0415 - not needed by the other stacks
+    from p2pfl.node.libp2p.host_factory import ChannelTerms  # noqa: PLC0415 - not needed by the other stacks
 
     return Libp2pTransport(identity.seed(), ROSTER, ChannelTerms(suite, CHARTER))
 

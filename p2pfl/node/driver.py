@@ -5,18 +5,16 @@ from worker threads, and wait in one queue. `feed` handles an input at once. `_f
 task, which handles all that arrive in one turn of the loop together.
 
 The machine itself runs in the network loop, for microseconds at a time. Local steps, writes to the disk, and
-computations over large vectors run in worker threads.
+computations over large vectors run in worker threads; see `worker_threads.py`.
 """
 
-import os
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 import trio
 
-from p2pfl.core.errors import P2pflError, RemoteError
+from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import (
     AcceptBulk,
@@ -24,7 +22,6 @@ from p2pfl.core.machine import (
     Block,
     BulkOffered,
     BulkReceived,
-    Bytes,
     CancelTimer,
     Compute,
     Computed,
@@ -35,12 +32,10 @@ from p2pfl.core.machine import (
     Finish,
     Forsake,
     Input,
-    Key,
     LinkDown,
     LinkUp,
     Machine,
     Persist,
-    Persisted,
     Received,
     RefuseBulk,
     Seek,
@@ -49,35 +44,20 @@ from p2pfl.core.machine import (
     SetTimer,
     Started,
     StopRequested,
-    TimerFired,
     Train,
-    Trained,
     Vector,
-    WorkFailed,
 )
 from p2pfl.core.trace import Event, Refused
-from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import SPOKEN, Hello, Message, Ping, StatementMessage, Versions, Whereabouts
 from p2pfl.node.network.discovery import Directory
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.refusals import Refusals
 from p2pfl.node.network.transport import Transport
+from p2pfl.node.timers import Timers
+from p2pfl.node.worker_threads import Worker, WorkerThreads, WriteRecord, computed
 
 THREAD_BYTES = 1 << 20
 """Computations over fewer bytes run in the loop, because a thread would cost more time (about 0.2 ms)."""
-THREADS = max(1, (os.cpu_count() or 1) - 1)
-"""Most computations at a time. The loop needs a core, too, and further threads only evict each other's cached data."""
-
-
-class Worker(Protocol):
-    """Local training. Called in a worker thread, one call at a time."""
-
-    def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
-        """Make the local steps for a `Train` effect; return the result, and events for the trace.
-
-        Raises:
-            P2pflError: training failed.
-        """
 
 
 @dataclass(frozen=True)
@@ -87,14 +67,13 @@ class Hooks:
     Attributes:
         emit: records an event.
         adopt: takes the model after a round; see `Adopt`.
-        persist: writes a record durably; for a checkpoint, returns its base, results and update as stored. Called in a
-            worker thread.
+        persist: writes a record durably. Called in a worker thread.
         refused: counts refused connections and messages by their reason. The trace has only some of them.
     """
 
     emit: Callable[[Event], None]
     adopt: Callable[[Round, Vector, bool], None]
-    persist: Callable[[Record], tuple[Vector, Bytes, Vector | None] | None]
+    persist: WriteRecord
     refused: Callable[[str], None] = lambda _: None
 
 
@@ -113,7 +92,7 @@ class Driver:
             `p2pfl.node.network.discovery.Directory`.
         sequence: the sequence number of the first such record.
         versions: the protocol versions that this peer understands.
-        threads: the most computations at a time; None for `THREADS`.
+        threads: the most computations at a time; None for one fewer than the cores.
     """
 
     def __init__(
@@ -140,7 +119,6 @@ class Driver:
         wanted = addresses.keys() if sought is None else sought
         self._links = Links(transport, directory, lambda: Hello(charter, self._round, versions), self, wanted, versions)
         self._refusals = Refusals()
-        # Inputs
         self._inputs: deque[Input] = deque()
         self._input_task_sleeps = trio.lowlevel.ParkingLot()
         """Where `_run_inputs` sleeps until `_feed_soon` has an input."""
@@ -148,17 +126,10 @@ class Driver:
         """Whether `_handle_inputs` runs. An input that its effects cause then only joins the queue."""
         self._is_offer_accepted = False
         """The machine's answer to the last `BulkOffered`, which `offer` returns."""
-        # Timers
-        self._timers: dict[str, Seconds] = {}
-        self._timer_wait = trio.CancelScope()
-        """Ends at the earliest timer, or before it: most timers are put off or cancelled long before they are due."""
-        # The end
+        self._timers = Timers()
+        self._threads = WorkerThreads(self.feed, self._finish, threads)
         self._finished = trio.Event()
         self._error: BaseException | None = None
-        # How many threads of each kind may run
-        self._training = trio.CapacityLimiter(1)
-        self._disk = trio.CapacityLimiter(1)
-        self._computing = trio.CapacityLimiter(threads or THREADS)
         self._nursery: trio.Nursery
         """Set by `run`."""
 
@@ -177,7 +148,7 @@ class Driver:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._links.maintain)
-                nursery.start_soon(self._run_timers)
+                nursery.start_soon(self._timers.run, self.feed)
                 nursery.start_soon(self._run_inputs)
                 self.feed(Started())
                 await self._finished.wait()
@@ -189,7 +160,7 @@ class Driver:
     @property
     def is_training(self) -> bool:
         """Whether a worker thread still makes local steps."""
-        return self._training.borrowed_tokens > 0
+        return self._threads.is_training
 
     def stop(self) -> None:
         """Ask the machine to leave the federation's rounds."""
@@ -261,11 +232,9 @@ class Driver:
             case RefuseBulk():
                 self._is_offer_accepted = False
             case SetTimer(key, at):
-                self._timers[key] = at
-                if at < self._timer_wait.deadline:  # noqa: PLR1730 - setting it takes time, even to the same value
-                    self._timer_wait.deadline = at
+                self._timers.set(key, at)
             case CancelTimer(key):
-                self._timers.pop(key, None)
+                self._timers.cancel(key)
             case Disconnect(peer, error):
                 self._inputs = deque(each for each in self._inputs if not _is_from(each, peer))
                 self._links.ban(peer, error.reason)
@@ -276,11 +245,11 @@ class Driver:
             case Forsake(peer):
                 self._links.forsake(peer)
             case Train():
-                self._start(self._train, effect)
+                self._nursery.start_soon(self._threads.train, self._worker, effect, self._hooks.emit)
             case Compute():
                 self._compute(effect)
             case Persist(key, record):
-                self._start(self._persist, key, record)
+                self._nursery.start_soon(self._threads.persist, self._hooks.persist, key, record)
             case Emit(event):
                 if isinstance(event, Refused):
                     self._hooks.refused(event.reason)
@@ -295,65 +264,16 @@ class Driver:
         self._error = error
         self._finished.set()
 
-    # Work in threads
-
-    def _start(self, function: Callable[..., object], *arguments: object) -> None:
-        self._nursery.start_soon(function, *arguments)  # type: ignore[arg-type]
-
-    async def _train(self, effect: Train) -> None:
-        try:
-            trained, events = await trio.to_thread.run_sync(
-                self._worker.train,
-                effect.round,
-                effect.vector,
-                effect.seconds,
-                effect.mixed,
-                limiter=self._training,
-                abandon_on_cancel=True,  # type: ignore[call-arg]  # the stubs are older than trio
-            )
-        except P2pflError as error:
-            self.feed(WorkFailed(error))
-        except Exception as error:  # noqa: BLE001 - a bug; raised by `run`
-            self._finish(error)
-        else:
-            for event in events:
-                self._hooks.emit(event)
-            self.feed(trained)
-
     def _compute(self, effect: Compute) -> None:
         if effect.size < THREAD_BYTES:
-            self._inputs.append(_computed(effect))
+            self._inputs.append(computed(effect))
         else:
-            self._start(self._compute_in_thread, effect)
-
-    async def _persist(self, key: Key, record: Record) -> None:
-        try:
-            # Not abandoned on cancellation: a write that has begun is finished before the peer ends.
-            stored = await trio.to_thread.run_sync(self._hooks.persist, record, limiter=self._disk)
-        except Exception as error:  # noqa: BLE001 - raised by `run`: without durable records the peer must stop
-            self._finish(error)
-        else:
-            self.feed(Persisted(key) if stored is None else Persisted(key, *stored))
+            self._nursery.start_soon(self._compute_in_thread, effect)
 
     async def _compute_in_thread(self, effect: Compute) -> None:
         if effect.is_sent:  # its result would only pile up behind the payloads that wait already
             await self._links.writer.make_room(effect.size)
-        done = await trio.to_thread.run_sync(_computed, effect, limiter=self._computing, abandon_on_cancel=True)  # type: ignore[call-arg]
-        self.feed(done)
-
-    # Time
-
-    async def _run_timers(self) -> None:
-        while True:
-            earliest = min(self._timers.values(), default=float("inf"))
-            with trio.move_on_at(earliest) as self._timer_wait:
-                await trio.sleep_forever()
-            now = trio.current_time()
-            for key in [key for key, at in self._timers.items() if at <= now]:
-                # The timers handled before this one may have cancelled or moved it.
-                if self._timers.get(key, float("inf")) <= now:
-                    del self._timers[key]
-                    self.feed(TimerFired(key))
+        await self._threads.compute(effect)
 
     # Events of the links; see `p2pfl.node.network.link.LinkEvents`
 
@@ -395,11 +315,3 @@ class Driver:
 
 def _is_from(input: Input, peer: PeerId) -> bool:
     return isinstance(input, Received | BulkOffered | BulkReceived) and input.peer == peer
-
-
-def _computed(effect: Compute) -> Computed | WorkFailed:
-    """Do the work of an effect; return an error of ours as an input for the machine."""
-    try:
-        return Computed(effect.key, effect.work())
-    except P2pflError as error:
-        return WorkFailed(error)

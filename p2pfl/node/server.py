@@ -26,7 +26,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.text import printable
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.attendant import Attendant
-from p2pfl.node.consortium.decisions import charge_own_training
+from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.good_settings import is_wrong
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.metrics import StandingMetrics

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.consortium.decisions import charge_own_training
+from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.home import Home, open_home

@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.consortium.job_folder import JobFolder, with_own_part
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import with_own_part
 from p2pfl.node.jobs.kind import KINDS
 from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.study_history import exposed_members

@@ -24,9 +24,10 @@ from p2pfl.gossip.consortium.ledger import Ledger
 from p2pfl.gossip.consortium.rules import State
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
-from p2pfl.node.consortium.budgets import dataset_budgets
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.client import Consortium, JobHandle
-from p2pfl.node.consortium.job_folder import JobFolder, open_job
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader

@@ -14,7 +14,8 @@ from p2pfl.core.errors import Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.libp2p.circuits import Needs, reserve
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from tests.node.libp2p.libp2p_tools import LOOPBACK, Node, receive
 from tests.trio_tools import trio_test
 

@@ -26,7 +26,7 @@ from p2pfl.core.ids import Round
 from p2pfl.core.wire import Update, digest
 from p2pfl.node.libp2p import strangers, tcp
 from p2pfl.node.libp2p.channel import HANDSHAKE_DEADLINE
-from p2pfl.node.libp2p.host import ChannelTerms
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.socket_connection import SocketConnection
 from p2pfl.node.network.framing import read_message, read_payload, write_bulk
 from p2pfl.node.network.transport import LaneKind
@@ -235,7 +235,7 @@ async def test_strangers_elsewhere_cost_a_member_in_its_handshake_nothing() -> N
 @linux
 @trio_test
 async def test_a_stranger_loses_its_place_at_the_handshakes_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.node.libp2p.host.HANDSHAKE_DEADLINE", 0.2)
+    monkeypatch.setattr("p2pfl.node.libp2p.host_factory.HANDSHAKE_DEADLINE", 0.2)
     async with besieged() as (_, _, watch, crowd):
         socks = [trio.socket.from_stdlib_socket(await crowd.come()) for _ in range(3)]
         for sock in socks:

@@ -51,7 +51,8 @@ from p2pfl.gossip.round.statement_store import MAX_SESSIONS
 from p2pfl.gossip.round.traffic import ANSWER_PAUSE
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p import frames, tcp
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network import budget

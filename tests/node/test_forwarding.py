@@ -17,7 +17,8 @@ from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from tests.memory import run_trio
 from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities

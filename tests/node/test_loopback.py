@@ -16,7 +16,8 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.theory.consensus import metropolis_hastings
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from tests.memory import run_trio
 from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities

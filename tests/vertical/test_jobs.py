@@ -19,7 +19,8 @@ from p2pfl.crypto.suite import suite
 from p2pfl.crypto.tag_table import table_cells
 from p2pfl.models.opening import open_model
 from p2pfl.node.consortium.client import JobEnded
-from p2pfl.node.consortium.job_folder import JobFolder, own_job
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind_inputs import EarlierJob
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files

@@ -8,7 +8,7 @@ import numpy as np
 import trio
 import trio.testing
 
-from p2pfl.node.consortium.job_folder import own_job
+from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from tests.living import Living, make_consortium
 from tests.vertical.members import write_csv

@@ -189,7 +189,8 @@ def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     """Yield lines on what jobs have spent of each data set's budget.
 
     Args:
-        budgets: from `p2pfl.node.consortium.budgets.dataset_budgets`. Each describes one data set, with these keys:
+        budgets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each describes one data set, with these
+        keys:
 
             budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
             studies, trainings  what these two kinds of job have spent

@@ -33,7 +33,8 @@ from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft
 from p2pfl.node.disk.charter_file import parse_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.proxies import proxy_from
 from p2pfl.node.network.site import Site

@@ -44,7 +44,8 @@ from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, NoSuchFile, exchange, fetch_file
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, commands_turn, has_peer
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.addresses import relay_ids
 from p2pfl.node.network.site import Site
 

@@ -33,9 +33,10 @@ from p2pfl.core.terms import Sha256
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import job_status, proof_of
-from p2pfl.node.consortium.decisions import done_job
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.consortium.ledger_file import LedgerFile, read_version
+from p2pfl.node.consortium.job_objects import done_job
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.ledger_versions import read_version
 from p2pfl.node.disk.store import read_bytes
 from p2pfl.node.disk.tensor_file import tensors_in
 from p2pfl.node.jobs.kind import kind_named

@@ -11,15 +11,12 @@ wait for something means here to read the folder again and again.
 
 import os
 import time
-import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, End
-from p2pfl.core.settings import Settings, merged, parse_toml, validate
-from p2pfl.core.terms import Names
 from p2pfl.core.text import printable
 from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.keyring import Signer
@@ -28,50 +25,36 @@ from p2pfl.gossip.consortium.rules import State, proposal_of
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.approval_check import Confirm
+from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.audit_file import is_audit_file, ledger_text, passport_text
+from p2pfl.node.consortium.client_messages import ProgressFilter, Tell, confirm_without_asking, silently, why_no_result
 from p2pfl.node.consortium.dataset_choice import dataset_for
-from p2pfl.node.consortium.job_folder import JobFolder, job_in_force, open_job
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import done_job, finished_job, job_in_force, open_job
+from p2pfl.node.consortium.job_settings import job_settings
 from p2pfl.node.consortium.ledger_file import MIN_PREFIX, LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state
+from p2pfl.node.consortium.proposing import JobRequest, propose
 from p2pfl.node.consortium.proposing_again import request_like
 from p2pfl.node.consortium.views import SHORT, JobView, job_view, job_views
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import has_peer
-from p2pfl.node.disk.store import read_text, write_atomic
+from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import Kind, judgment_of, kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
-from p2pfl.node.jobs.kind_outputs import Checked, Summary
+from p2pfl.node.jobs.kind_outputs import Summary
 from p2pfl.node.jobs.training.contributions.statement import Statement, statement_of
 
 POLL_SECONDS = 0.1
 """The pause before the folder is read again, while waiting."""
 ARRIVAL_SECONDS = 10.0
 """How long a proposal that has just been made, and its files, are waited for while the peer runs. A guess."""
-PROGRESS_SECONDS = 5.0
-"""The shortest time between two lines of `JobHandle.wait` about the same step."""
-
-Tell = Callable[[str], None]
-"""Shows a line to the user, as `print` does."""
 
 
 class JobEnded(P2pflError):
     """A job has ended without a result for this member."""
-
-
-class _Common(Settings):
-    """The keys of a job's file that all kinds have."""
-
-    kind: str = "training"
-    title: str | None = None
-    note: str = ""
-    members: Names | None = None
-    min_members: int | None = None
-    dataset: str | None = None
-
-
-def _silently(_: str) -> None:
-    """Print nothing."""
 
 
 class Consortium:
@@ -203,8 +186,8 @@ class Consortium:
         note: str | None = None,
         continues: "str | JobHandle | None" = None,
         options: Mapping[str, Any] | None = None,
-        tell: Tell = _silently,
-        confirm: decisions.Confirm | None = None,
+        tell: Tell = silently,
+        confirm: Confirm | None = None,
         settings: Mapping[str, Any] | None = None,
         like: "str | JobHandle | None" = None,
         **keys: Any,
@@ -230,28 +213,21 @@ class Consortium:
         Raises:
             InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
         """
-        values, job_folder, where = _values_of(job)
         members = [members] if isinstance(members, str) else members
         invited = None if members is None else list(members)
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
-        # The arguments override `settings`, which override the job's file.
-        values = merged(values, settings or {})
-        values = merged(values, arguments)
-        common_values, values_of_kind = _split_off_common(values)
-        common_settings = validate(_Common, common_values, where)
+        common, of_kind, job_folder = job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
-        request = decisions.JobRequest(
-            values=values_of_kind, beside=job_folder, continues=earlier, options=options or {}, **dict(common_settings)
+        request = JobRequest(
+            values=of_kind, beside=job_folder, continues=earlier, options=options or {}, **dict(common)
         )
         if like is not None:
             original = self.file.find(like.id if isinstance(like, JobHandle) else like)
-            if common_values.get("kind") not in (None, proposal_of(original).kind):
+            if "kind" in common.model_fields_set and common.kind != proposal_of(original).kind:
                 raise InvalidConfig("--like keeps the kind of job; remove it, or kind")
             request = request_like(self.file, original, request)
-        return JobHandle(
-            self, decisions.propose(self.file, self.signer, request, tell, confirm or _confirm_without_asking(tell))
-        )
+        return JobHandle(self, propose(self.file, self.signer, request, tell, confirm or confirm_without_asking(tell)))
 
 
 def _write_audit_file(path: Path, text: bytes) -> Path:
@@ -260,71 +236,6 @@ def _write_audit_file(path: Path, text: bytes) -> Path:
         raise InvalidConfig(f"{path}: exists, and is no ledger and no passport; choose another name")
     write_atomic(path, text)
     return path
-
-
-def _values_of(job: Any) -> tuple[dict[str, Any], Path, str]:
-    """Return a job's settings, the folder of the files that they name, and what errors call them."""
-    if isinstance(job, str | os.PathLike):
-        path = Path(job)
-        return parse_toml(read_text(path, "the job's file"), str(path)), path.parent, str(path)
-    values = job.as_job() if hasattr(job, "as_job") else job or {}
-    return dict(values), Path(), "the job"
-
-
-def _split_off_common(values: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return a job's settings in two parts: the keys of `_Common`, and those that depend on the kind of job."""
-    rest = dict(values)
-    if "invited" in rest:  # A charter has this name for the key `members`.
-        rest.setdefault("members", rest.pop("invited"))
-    common = {key: rest.pop(key) for key in _Common.model_fields if key in rest}
-    return common, rest
-
-
-def _confirm_without_asking(tell: Tell) -> decisions.Confirm:
-    """Return the default for `confirm`, which shows the notes and warnings from the check of this member's data.
-
-    If the caller gave no `tell`, warnings are shown as Python's warnings.
-    """
-
-    def confirm(_: OwnJob[Any], checked: Checked) -> None:
-        for line in checked.notes:
-            tell(line)
-        for line in checked.warnings:
-            if tell is _silently:
-                warnings.warn(printable(line), stacklevel=4)
-            else:
-                tell(f"warning: {line}")
-
-    return confirm
-
-
-def _why_no_result(view: JobView) -> str:
-    """Return a line about a job that has ended without a result: its state, and the reasons that are known."""
-    refusals = [f"{name}: {reason}" if reason else f"by {name}" for name, reason in view.refused.items()]
-    reasons = [view.problem] if view.problem else refusals
-    if causes := view.why_ended():
-        reasons.append(causes)
-    message = f"job {view.id[:SHORT]} has no result: {view.state}"
-    return f"{message} ({'; '.join(reasons)})" if reasons else message
-
-
-class _ProgressFilter:
-    """Chooses the lines that `JobHandle.wait` shows: each new phase at once, and progress within it now and then."""
-
-    def __init__(self) -> None:
-        self._shown_phase = ""
-        self._shown_status = ""
-        self._shown_at = 0.0
-
-    def lets_pass(self, phase: str, status: str, now: float) -> bool:
-        """Return whether to show this status. If so, remember it as the last one shown."""
-        is_progress_due = status != self._shown_status and now - self._shown_at > PROGRESS_SECONDS
-        if phase == self._shown_phase and not is_progress_due:
-            return False
-        self._shown_phase = phase
-        self._shown_status = status
-        self._shown_at = now
-        return True
 
 
 class JobHandle:
@@ -403,8 +314,8 @@ class JobHandle:
         self,
         dataset: str | None = None,
         *,
-        tell: Tell = _silently,
-        confirm: decisions.Confirm | None = None,
+        tell: Tell = silently,
+        confirm: Confirm | None = None,
         options: Mapping[str, Any] | None = None,
         **keys: Any,
     ) -> "JobHandle":
@@ -422,13 +333,13 @@ class JobHandle:
         """
         self._await_files(only_terms=False)
         file, job = self._entries()
-        decisions.approve(
+        approve(
             file,
             self.consortium.signer,
             job,
             dataset,
             {**(options or {}), **keys},
-            confirm or _confirm_without_asking(tell),
+            confirm or confirm_without_asking(tell),
         )
         return self
 
@@ -450,14 +361,14 @@ class JobHandle:
         decisions.start(file, self.consortium.signer, job)
         return self
 
-    def wait(self, timeout: float | None = None, tell: Tell = _silently) -> "JobHandle":
+    def wait(self, timeout: float | None = None, tell: Tell = silently) -> "JobHandle":
         """Wait until the job has ended for this member, in whatever way. `tell` is called with what it waits for.
 
         Raises:
             TimeoutError: it has not ended after `timeout` seconds. The job goes on.
         """
         began = time.monotonic()
-        progress = _ProgressFilter()
+        progress = ProgressFilter()
         while (view := self.view()).state.is_open:
             now = time.monotonic()
             status = view.problem or view.status()
@@ -488,14 +399,14 @@ class JobHandle:
             InvalidConfig: it has not ended, this member took no part, or it was cleaned.
         """
         self._require_done()
-        return decisions.finished_job(*self._entries())
+        return finished_job(*self._entries())
 
     def _require_done(self) -> OwnJob[Any]:
         """Return the job if it is done, or raise like `finished`. Its files may have been removed by `p2pfl clean`."""
         view = self.view()
         if not view.state.is_open and view.state is not State.DONE:
-            raise JobEnded(printable(_why_no_result(view)))
-        return decisions.done_job(*self._entries())
+            raise JobEnded(printable(why_no_result(view)))
+        return done_job(*self._entries())
 
     def result(self) -> Any:
         """Return the result of a job that is done: a training's model, or a study's answer; see `finished`."""

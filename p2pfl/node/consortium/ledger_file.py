@@ -4,7 +4,7 @@ The *ledger* is the members' common record of jobs. It consists of signed *entri
 signature for it, or its end. Each entry belongs to a *version* of the charter, the members' agreement. This file stores
 the ledger, and `p2pfl.gossip.consortium` interprets it.
 
-    ledger/entries          one line for each entry; it only grows
+    ledger/entries          one line for each entry; it only grows. See `entries_file.py`
     ledger/versions/HASH    each version of the consortium's charter under which this member has taken part
     ledger/people/ID        the name of the person who decided the entry with this id; it goes to no other member
     ledger/journals/JOB     what a study with noise has sent; see `disk/noise_journal.py`
@@ -13,26 +13,19 @@ the ledger, and `p2pfl.gossip.consortium` interprets it.
 
 To add an entry of this member: inside `locked`, check what has to hold, sign it with `entry`, and `write` it. Entries
 from other members come through `keep`.
-
-All entries are in one file that only grows. So its size tells a reader whether there are new entries, and a backup is
-always a prefix of it.
 """
 
-import fcntl
 import gc
-import json
 import os
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from p2pfl.core.charter import BaseCharter, Charter, ConsortiumCharter
+from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import Body, Content, End, Entry, Sign, read_entry
-from p2pfl.core.settings import validate
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.crypto.keyring import Signer
@@ -41,19 +34,12 @@ from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
 from p2pfl.gossip.consortium.rules import State, has_other_key, job_states
 from p2pfl.node.charter.membership import own_membership
+from p2pfl.node.consortium.entries_file import EntriesFile
 from p2pfl.node.consortium.entries_on_disk import EntriesOnDisk
+from p2pfl.node.consortium.ledger_versions import load_versions, write_version
 from p2pfl.node.disk.charter_file import load_any_charter
 from p2pfl.node.disk.home import Home
-from p2pfl.node.disk.store import (
-    KEY_MODE,
-    make_folder,
-    read_bytes,
-    store_failed,
-    sync_file,
-    sync_folder,
-    write_all,
-    write_atomic,
-)
+from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
 
 LEDGER_FOLDER = "ledger"
 ENTRIES_FILE = "entries"
@@ -62,8 +48,6 @@ PEOPLE_FOLDER = "people"
 MARKER_FILE = "not-restored"
 MIN_PREFIX = 4
 """The fewest digits of an id that name a job."""
-BLOCK_BYTES = 1 << 18
-"""About so much of the file is read at once."""
 
 T = TypeVar("T")
 
@@ -71,14 +55,16 @@ T = TypeVar("T")
 class LedgerFile:
     """A member's ledger. Reading it writes nothing.
 
-    A long-running process sets `saves_memory`. Then only an index stays in memory, and jobs are read on demand.
+    Args:
+        home: the member.
+        is_sent: whether this reader sends entries to other members. Then it syncs the file to the disk as it reads, so
+            that it never sends an entry which a crash could still lose here.
+        saves_memory: whether only an index stays in memory, and jobs are read on demand. For a long-running process.
 
     Attributes:
         home: the member.
         folder: the ledger's folder.
         ledger: what has been read so far.
-        is_sent: whether this reader sends entries to other members. Then it syncs the file to the disk as it reads, so
-            that it never sends an entry which a crash could still lose here.
         person: the name to record for the entries that this object writes; empty for none.
 
     Raises:
@@ -87,17 +73,10 @@ class LedgerFile:
 
     def __init__(self, home: Home, *, is_sent: bool = False, saves_memory: bool = False) -> None:
         self.folder = home.path / LEDGER_FOLDER
-        self.is_sent = is_sent
         self.person = ""
-        self._path = self.folder / ENTRIES_FILE
-        self._on_disk = EntriesOnDisk(self._path) if saves_memory else None
+        self._entries = EntriesFile(self.folder / ENTRIES_FILE, syncs_reads=is_sent)
+        self._on_disk = EntriesOnDisk(self._entries.path) if saves_memory else None
         self.ledger = Ledger(self._on_disk)
-        self._offset = 0
-        """How many bytes of the file are in `ledger`."""
-        self._last_line = b""
-        """The last line of those bytes, with its line feed."""
-        self._intact_stamp = (0, 0, 0)
-        """The file's inode, size and time of change when `is_replaced` last found that line in its place."""
         self._derived: dict[Hashable, Any] = {}
         self._derived_from = (0, "")
         """The number of entries and the present version for which `_derived` holds."""
@@ -121,7 +100,7 @@ class LedgerFile:
             InvalidConfig: that charter is not in force.
         """
         self.home = home
-        self._read_versions()
+        load_versions(self.folder / VERSIONS_FOLDER, self.ledger.versions)
         charter = load_any_charter(home.charter_path)
         digest = charter.hash().hex()
         if digest not in self.ledger.versions:
@@ -149,28 +128,8 @@ class LedgerFile:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the file was replaced or cut short since it was read, as by a restore. Then make a new `LedgerFile`.
-
-        The test is whether the last line that was read is still at its offset.
-        """
-        if not self._last_line:
-            return False
-        try:
-            status = self._path.stat()
-            stamp = (status.st_ino, status.st_size, status.st_mtime_ns)
-            if (
-                stamp == self._intact_stamp
-            ):  # Unchanged. Not opening it lets an idle peer survive a lack of descriptors.
-                return False
-            with self._path.open("rb") as file:
-                file.seek(self._offset - len(self._last_line))
-                line = file.read(len(self._last_line))
-        except FileNotFoundError:
-            return True
-        if line != self._last_line:
-            return True
-        self._intact_stamp = stamp
-        return False
+        """Whether the file was replaced or cut short since it was read, as by a restore. Then open it anew."""
+        return self._entries.is_replaced
 
     def refresh(self) -> None:
         """Read the entries that have been added since the last call.
@@ -180,60 +139,35 @@ class LedgerFile:
         """
         if self.is_replaced:
             raise InvalidConfig(
-                f"{self._path}: was replaced or cut short since it was read; stop `p2pfl serve`, and start it again"
+                f"{self._entries.path}: was replaced or cut short since it was read; stop `p2pfl serve`, and start it "
+                "again"
             )
         is_collecting = gc.isenabled()
         gc.disable()  # Entries have no reference cycles, and the collector would take a third of the time.
         try:
-            while lines := self._next_lines():
+            while lines := self._entries.next_lines():
                 self._read(lines)
         finally:
             if is_collecting:
                 gc.enable()
 
-    def _next_lines(self) -> list[bytes]:
-        """Return the next block of whole lines; none at the end of the file."""
-        try:
-            if self._path.stat().st_size == self._offset:
-                return []
-            with self._path.open("rb") as file:
-                file.seek(self._offset)
-                block = file.read(BLOCK_BYTES)
-                if len(block) == BLOCK_BYTES:
-                    block += file.readline()
-                if self.is_sent:  # The writer of these lines may not have synced them yet, or may have died.
-                    sync_file(file.fileno())
-        except FileNotFoundError:
-            return []
-        return block.split(b"\n")[:-1]  # Drop what follows the last line feed: it is an unfinished line.
-
     def _read(self, lines: list[bytes]) -> None:
+        """Add the entries on these lines to `ledger`. One of a version that is not stored here is left out."""
         for line in lines:
             try:
                 entry = read_entry(line)
             except RemoteError as error:
                 raise InvalidConfig(
-                    f"{self._path}: is damaged at byte {self._offset}: {error.reason}; move that file away and run "
-                    "`p2pfl serve`, which fetches the entries from the other members"
+                    f"{self._entries.path}: is damaged at byte {self._entries.offset}: {error.reason}; move that file "
+                    "away and run `p2pfl serve`, which fetches the entries from the other members"
                 ) from error
             if entry.body.version not in self.ledger.versions:
-                self._read_versions()
+                load_versions(self.folder / VERSIONS_FOLDER, self.ledger.versions)
             if entry.body.version in self.ledger.versions:
                 place = self.ledger.add(entry)
                 if self._on_disk is not None:
-                    self._on_disk.locate(place, self._offset, line)
-            self._last_line = line + b"\n"
-            self._offset += len(self._last_line)
-
-    def _read_versions(self) -> None:
-        for path in (self.folder / VERSIONS_FOLDER).glob("[0-9a-f]*"):
-            if path.name not in self.ledger.versions:
-                try:
-                    stored = json.loads(read_bytes(path, "a version of the charter"))
-                    version = Version(read_version(stored["charter"], str(path)), float(stored["since"]))
-                except (ValueError, KeyError, TypeError) as error:
-                    raise InvalidConfig(f"{path}: is damaged; restore it from your backup") from error
-                self.ledger.versions[version.charter.hash().hex()] = version
+                    self._on_disk.locate(place, self._entries.offset, line)
+            self._entries.advance(line)
 
     def find(self, prefix: str) -> JobEntries:
         """Return the job whose id begins with `prefix`.
@@ -302,33 +236,18 @@ class LedgerFile:
         if path.exists():
             return
         make_folder(self.folder)
-        if not self._path.exists():
+        if not self._entries.path.exists():
             write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
-            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT, KEY_MODE))
-        make_folder(path.parent)
-        version = self.ledger.versions[self.ledger.present]
-        stored = {"since": version.since, "charter": version.charter.model_dump(mode="json", exclude_none=True)}
-        write_atomic(path, json.dumps(stored).encode(), KEY_MODE)
+            os.close(os.open(self._entries.path, os.O_WRONLY | os.O_CREAT, KEY_MODE))
+        write_version(path, self.ledger.versions[self.ledger.present])
 
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Keep other writers out, with the ledger up to date. What is checked in the context still holds at `write`."""
         self.create()
-        with self._lock():
+        with self._entries.locked():
             self.refresh()
             yield
-
-    @contextmanager
-    def _lock(self) -> Iterator[None]:
-        try:
-            descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, KEY_MODE)
-        except OSError as error:
-            raise store_failed(self._path, error) from error
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)
 
     def entry(self, content: Content, signer: Signer, version: str, after: Entry | None = None) -> Entry:
         """Return this member's next entry, signed and not written yet.
@@ -351,7 +270,7 @@ class LedgerFile:
         self.verify_not_restored()
         for entry in entries:  # first, so that no crash leaves a decision without its name
             self.record_person(entry)
-        self._append(entry.line for entry in entries)
+        self._entries.append(entry.line for entry in entries)
         write_atomic(self.folder / MARKER_FILE, entries[-1].id.encode(), KEY_MODE)
         self.refresh()
 
@@ -373,22 +292,11 @@ class LedgerFile:
 
     def keep(self, lines: Sequence[bytes]) -> None:
         """Add entries that other members have sent, durably. Safe in a thread: it does not change `ledger`."""
-        with self._lock():
+        with self._entries.locked():
             # An own entry that was not here can only be from before a restore, even if the backup had the marker.
             if any(read_entry(line).author == self.me for line in lines):
                 (self.folder / MARKER_FILE).unlink(missing_ok=True)
-            self._append(lines)
-
-    def _append(self, lines: Iterable[bytes]) -> None:
-        try:
-            with self._path.open("r+b", buffering=0) as file:
-                end = _end_of_lines(self._path)
-                file.seek(end)
-                file.truncate(end)  # half a line of a writer that died; nobody has seen it
-                write_all(file.fileno(), b"".join(line + b"\n" for line in lines))
-                sync_file(file.fileno())
-        except OSError as error:
-            raise store_failed(self._path, error) from error
+            self._entries.append(lines)
 
     # Backups
 
@@ -398,7 +306,7 @@ class LedgerFile:
         try:
             newest_own_entry = (self.folder / MARKER_FILE).read_text()
         except FileNotFoundError:
-            return self._path.exists()  # a new member has neither; a backup has entries and no marker
+            return self._entries.path.exists()  # a new member has neither; a backup has entries and no marker
         self.refresh()  # the marker is written after its entry
         if not newest_own_entry:  # none has been written since the ledger was created or confirmed
             return False
@@ -423,7 +331,7 @@ class LedgerFile:
             signer = None
             for job in self.open_noisy_studies():  # First, so that neither a crash nor the peer can come between.
                 signer = signer or self.signer()
-                self._append([self.entry(End(job=job.id, outcome="failed"), signer, job.version).line])
+                self._entries.append([self.entry(End(job=job.id, outcome="failed"), signer, job.version).line])
                 self.refresh()
             write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
 
@@ -431,27 +339,3 @@ class LedgerFile:
         """Return the studies with noise that this member has signed with its present key, and has not ended."""
         studies = [job for job in self.ledger.unended_with(Sign, self.me) if is_noisy_study(job, self.me)]
         return [job for job in studies if not has_other_key(self.ledger, job.version, self.me)]
-
-
-def _end_of_lines(path: Path) -> int:
-    """Return the size of a file up to its last line feed."""
-    with path.open("rb") as file:
-        end = file.seek(0, os.SEEK_END)
-        while end:
-            start = file.seek(max(0, end - 4096))
-            line_feed = file.read(end - start).rfind(b"\n")
-            if line_feed >= 0:
-                return start + line_feed + 1
-            end = start
-    return 0
-
-
-def read_version(values: object, where: str) -> BaseCharter:
-    """Return a consortium's charter from its plain values.
-
-    Raises:
-        InvalidConfig: the values are no charter.
-    """
-    if isinstance(values, dict) and "task" in values:
-        return validate(Charter, values, where)
-    return validate(ConsortiumCharter, values, where)

@@ -14,7 +14,8 @@ import trio
 
 from p2pfl.core.errors import Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.node.libp2p.host import OPEN_DEADLINE, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream
 from p2pfl.node.network.transport import LaneHandler, LaneKind, RefusalHandler
 

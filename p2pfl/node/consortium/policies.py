@@ -27,10 +27,12 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import DAY, proposal_of
 from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.budgets import CHARGED_ORDERS, policy_total
+from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.dataset_choice import meant_dataset
-from p2pfl.node.consortium.job_folder import JobFolder, open_job
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import open_job
 from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.policy_total import CHARGED_ORDERS, policy_total
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
 from p2pfl.node.jobs.kind import KINDS, judgment_of, kind_named
@@ -108,7 +110,7 @@ def _approve(file: LedgerFile, signer: Signer, job: JobEntries, number: int) -> 
         if not _some_dataset_has(file.home, scope):
             decisions.refuse(file, signer, job, f"policy {number}: {reason}")
         raise InvalidConfig(reason)
-    decisions.approve(file, signer, job, dataset, {}, _stop_at_warnings, number)
+    approve(file, signer, job, dataset, {}, _stop_at_warnings, number)
 
 
 def _stop_at_warnings(_: OwnJob[Any], checked: Checked) -> None:

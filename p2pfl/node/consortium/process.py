@@ -33,7 +33,8 @@ from p2pfl.crypto.sm2_signatures import Sm2SigningKey
 from p2pfl.gossip.consortium.endings import without_result
 from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.good_settings import last_good_home
-from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import job_in_force
 from p2pfl.node.consortium.job_transport import ASK, JobTransport
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import apply_policies

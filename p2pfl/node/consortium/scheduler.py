@@ -13,57 +13,45 @@ it. Whenever something is new, and every few seconds, it makes a *review*: it ta
 A step that takes time runs in a task of its own, and meanwhile that job gets no other step. A step that fails is noted
 as the job's *problem*, and tried again later.
 
-The files of a proposal take room on the disk, so each member may have only so many open proposals. Further ones are
-*put off*: they wait in a queue, and their files are not fetched until there is room.
+This file decides which step is next, and `job_steps.py` carries it out. A proposal beyond its proposer's limits is *put
+off* until there is room for its files; see `proposal_room.py`.
 """
 
 import logging
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import trio
 
-from p2pfl.core.errors import InvalidConfig, P2pflError
-from p2pfl.core.ledger import Approve, End, Refuse, Sign
+from p2pfl.core.errors import P2pflError
+from p2pfl.core.ledger import Approve, Refuse, Sign
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium import rules
-from p2pfl.gossip.consortium.endings import departed
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.rules import Duty, JobStatus, State, proposal_of
-from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.good_settings import SettingsWatcher
-from p2pfl.node.consortium.job_folder import JobFolder, job_in_force
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_steps import RETRY_SECONDS, JobSteps
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.peer_state_writer import PeerStateWriter
 from p2pfl.node.consortium.policies import policy_for
-from p2pfl.node.consortium.process import Work, run_process
-from p2pfl.node.consortium.runner import Runner
+from p2pfl.node.consortium.proposal_room import ProposalRoom, PutOff
 from p2pfl.node.consortium.switchboard import Switchboard
 from p2pfl.node.consortium.views import job_view
-from p2pfl.node.jobs.kind import kind_named
-from p2pfl.node.jobs.kind_inputs import OwnJob
 
 POLL_SECONDS = 0.1
 """Seconds between two looks at the ledger's size."""
 REVIEW_SECONDS = 2.0
 """Seconds between two reviews of the open jobs, if nothing happens."""
-RETRY_SECONDS = 5.0
-"""Seconds before a step that has failed is tried again."""
-CHECK_SECONDS = 3600.0
-"""The longest time for a policy's check."""
 CHECK_AGAIN_SECONDS = 600.0
 """Seconds before a policy's check that has failed is repeated."""
 
 Tell = Callable[[str, int], None]
 """Prints and logs a line, at a level of `logging`."""
-_Stored = dict[str, list[JobEntries]]
-"""A cache for the time of one review: by proposer, its open proposals whose files are stored here."""
 
 
 @dataclass
@@ -94,34 +82,22 @@ class JobScheduler:
 
     def __init__(self, file: LedgerFile, signer: Signer, neighbors: Neighbors, board: Switchboard, tell: Tell) -> None:
         self._file = file
-        self._signer = signer
         self._neighbors = neighbors
-        self._board = board
         self._tell = tell
+        self._steps = JobSteps(file, signer, neighbors, board, self._say, self._wake)
+        self._room = ProposalRoom(file)
         self._settings = SettingsWatcher(file)
         self._peer_state = PeerStateWriter(file, neighbors, tell)
-
-        # A job that is not settled is either open or put off.
         self._open: dict[str, _OpenJob] = {}
-        """The jobs that each review looks at."""
-        self._put_off: defaultdict[str, list[str]] = defaultdict(list)
-        """By proposer, the queue of its proposals that are put off. Each review tries the first one again."""
-
-        # What goes on for a job, by its id.
+        """The jobs that each review looks at, by id: all that are neither settled nor put off."""
         self._tasks: dict[str, trio.CancelScope] = {}
-        """What cancels the job's task, while it has one; see `_begin`."""
-        self._runners: dict[str, Runner] = {}
-        """What runs the job's process, while its task does that."""
-        self._answering: dict[str, bytes] = {}
-        """For each finished job that answers requests, the hash of its charter, by which `_board` knows it."""
-
+        """By a job's id, what cancels its task, while it has one; see `_begin`."""
         self._entries_read = 0
         self._has_news = True
         """Whether something has happened that calls for a review at once."""
         self._is_stopping = False
         self._is_restored = False
         """`LedgerFile.is_restored` at the last review."""
-        self._policy_lock = trio.Lock()
         self._nursery: trio.Nursery
 
     async def keep(self) -> None:
@@ -144,9 +120,9 @@ class JobScheduler:
     async def stop(self) -> None:
         """Let the jobs' processes stop at a good moment, and wait for that."""
         self._is_stopping = True
-        for runner in self._runners.values():
+        for runner in self._steps.runners.values():
             runner.stopping = True
-        while self._runners:
+        while self._steps.runners:
             await trio.sleep(POLL_SECONDS)
         self._take_new_entries()
 
@@ -186,12 +162,13 @@ class JobScheduler:
     def _review(self) -> None:
         self._read_settings()
         self._check_for_restore()
-        self._reopen_put_off_jobs()
-        stored: _Stored = {}
+        for job in self._room.take_next():
+            self._open.setdefault(job.id, _OpenJob(job, State.WAITING))
         for job in [each.entries for each in self._open.values()]:
             if not self._is_stopping:
                 with self._guarded(job):
-                    self._look_after(job, stored)
+                    self._look_after(job)
+        self._room.end_review()
 
     def _check_for_restore(self) -> None:
         """Note whether the folder was restored from a backup, and warn once. Its ledger may then lack entries."""
@@ -201,15 +178,6 @@ class JobScheduler:
             self._tell(
                 "this folder seems restored: no job is signed or run until `p2pfl ledger --confirm`", logging.WARNING
             )
-
-    def _reopen_put_off_jobs(self) -> None:
-        """Open the first job in each proposer's queue. If there is still no room, `_claim_room` puts it off again."""
-        for queue in self._put_off.values():
-            if not queue:
-                continue
-            job = self._file.ledger.job(queue.pop(0))
-            if job is not None:
-                self._open.setdefault(job.id, _OpenJob(job, State.WAITING))
 
     def _read_settings(self) -> None:
         if self._settings.take_changes(self._tell):  # they may mend what has failed
@@ -235,7 +203,7 @@ class JobScheduler:
     def _say(self, job: JobEntries, text: str, level: int = logging.INFO) -> None:
         self._tell(f"job {job.id[:8]}: {text}", level)
 
-    def _look_after(self, job: JobEntries, stored: _Stored) -> None:
+    def _look_after(self, job: JobEntries) -> None:
         """Take the next step that a job needs of this member, if there is one."""
         status = rules.job_status(self._file.ledger, job, self._file.me)
         self._report_state(job, status.state)
@@ -247,9 +215,9 @@ class JobScheduler:
         is_paused = trio.current_time() < self._open[job.id].retry_at
         if is_paused and status.state.is_open and not self._has_approved(job):
             return
-        self._take_step(job, status, stored, are_duties_paused=is_paused)
+        self._take_step(job, status, are_duties_paused=is_paused)
 
-    def _take_step(self, job: JobEntries, status: JobStatus, stored: _Stored, *, are_duties_paused: bool) -> None:
+    def _take_step(self, job: JobEntries, status: JobStatus, *, are_duties_paused: bool) -> None:
         """Take the first of these steps that applies: fetch files, do a duty, apply the policies, settle."""
         file = self._file
         folder = JobFolder.of(file.home, job.id)
@@ -259,7 +227,6 @@ class JobScheduler:
         needs_files = takes_part and (status.state.is_open or duty is Duty.RUN)
         needs_approval = status.state is State.WAITING and file.me in status.waits_for and not self._has_approved(job)
         if needs_files and folder.missing(proposal_of(job)):
-            self._claim_room(job, stored)
             self._fetch(job)
         elif duty is not None:
             if self._trusts_ledger() and not are_duties_paused:
@@ -297,7 +264,7 @@ class JobScheduler:
 
         Before this member has signed, that is when the job has ended. Afterwards, it is only when this member refuses.
         """
-        if job.id in self._runners:  # a runner stops its process itself, at a good moment
+        if job.id in self._steps.runners:  # a runner stops its process itself, at a good moment
             return
         has_signed = job.first(Sign, self._file.me) is not None
         has_refused = job.first(Refuse, self._file.me) is not None
@@ -309,21 +276,10 @@ class JobScheduler:
         """Leave a job alone until another entry about it arrives."""
         del self._open[job.id]
         if job.first(Sign, self._file.me) is not None:
-            self._offer_answers(job, status)
+            self._steps.offer_answers(job, status)
         else:
             is_approved = self._has_approved(job)
             JobFolder.of(self._file.home, job.id).discard_files(is_approved=is_approved)
-
-    def _offer_answers(self, job: JobEntries, status: JobStatus) -> None:
-        """Accept other members' requests for a finished job of a kind that answers them, until this member refuses."""
-        has_refused = job.first(Refuse, self._file.me) is not None
-        if job.id in self._answering:
-            if has_refused:
-                self._board.remove_by_hash(self._answering.pop(job.id))
-        elif status.state is State.DONE and not has_refused and kind_named(proposal_of(job).kind).answers:
-            charter = job_in_force(self._file, job).charter
-            self._answering[job.id] = charter.hash()
-            self._board.add(charter, wake=partial(self._wake, job.id))
 
     def _begin(self, job: JobEntries, work: Callable[[], Awaitable[None]]) -> None:
         """Do something for a job in a task of its own. Meanwhile, nothing else is done for that job."""
@@ -339,107 +295,35 @@ class JobScheduler:
         self._tasks[job.id] = trio.CancelScope()
         self._nursery.start_soon(run, self._tasks[job.id])
 
-    def _claim_room(self, job: JobEntries, stored: _Stored) -> None:
-        """Count a new proposal towards its proposer's limits; beyond them, put it off and raise `InvalidConfig`."""
-        if self._has_approved(job) or JobFolder.of(self._file.home, job.id).files.exists():
-            return  # it has its room already
-        if job.proposer not in stored:
-            stored[job.proposer] = list(self._stored_proposals(job.proposer))
-        try:
-            rules.verify_room(stored[job.proposer], proposal_of(job), job.proposer)
-        except InvalidConfig:  # An honest proposer keeps to the limits. This one's files could fill the disk.
-            del self._open[job.id]
-            self._put_off[job.proposer].append(job.id)
-            raise
-        stored[job.proposer].append(job)
-
-    def _stored_proposals(self, proposer: str) -> Iterator[JobEntries]:
-        """Yield a member's proposals that are not in force yet, and whose files are kept here."""
-        ledger, home = self._file.ledger, self._file.home
-        for job in (each.entries for each in self._open.values()):
-            is_stored = job.proposer == proposer and JobFolder.of(home, job.id).files.exists()
-            if is_stored and rules.job_status(ledger, job, self._file.me).state in (State.WAITING, State.SIGNING):
-                yield job
-
     def _fetch(self, job: JobEntries) -> None:
-        """Begin to fetch a job's files, if any member is linked."""
-        folder = JobFolder.of(self._file.home, job.id)
-
-        async def fetch() -> None:
-            await self._neighbors.fetch_files(job)
-            if folder.missing(proposal_of(job)):
-                await trio.sleep(1)
-            else:
-                folder.note_problem("")
-
+        """Begin to fetch a job's files, if there is room for them and any member is linked."""
+        try:
+            self._room.claim(job, (each.entries for each in self._open.values()))
+        except PutOff:
+            del self._open[job.id]
+            raise
         if self._neighbors.linked:
-            folder.create()
-            self._begin(job, fetch)
+            JobFolder.of(self._file.home, job.id).create()
+            self._begin(job, partial(self._steps.fetch_files, job))
 
     async def _apply_policy(self, job: JobEntries) -> None:
-        """Let a child process check the job against the policies, and approve or refuse it. That takes much memory."""
-        async with self._policy_lock:  # one at a time, so that `per_day` and `training_epsilon` hold
-            if len(rules.open_jobs(self._file.ledger, self._file.me)) >= rules.MAX_OPEN_JOBS:
-                raise InvalidConfig(f"its policy waits, because {self._file.me} has {rules.MAX_OPEN_JOBS} open jobs")
-            with trio.move_on_after(CHECK_SECONDS):
-                await self._run_child(Work.APPROVE, job)
-            self._file.refresh()
-        if job.first(Refuse, self._file.me) is not None:
-            self._say(job, "refused; `p2pfl jobs` says why", logging.WARNING)
-        elif not self._has_approved(job):
+        is_decided = await self._steps.apply_policies(job)
+        if not is_decided:
             self._open[job.id].retry_at = trio.current_time() + CHECK_AGAIN_SECONDS
-            self._say(job, "waits for a person; `p2pfl jobs` says why no policy approved it", logging.WARNING)
-        else:
-            self._say(job, "approved by a policy")
 
     def _do(self, duty: Duty, job: JobEntries, status: JobStatus) -> None:
-        file, signer = self._file, self._signer
-        if duty is Duty.START:
-            decisions.start(file, signer, job)
-        elif duty is Duty.SIGN:
-            decisions.sign(file, signer, job)
-            JobFolder.of(file.home, job.id).note_problem("")
-        elif duty in (Duty.RUN, Duty.GIVE_UP) and status.participants is not None:
-            # GIVE_UP means that this member is too late to run the job. The runner may still fetch its result.
-            own = job_in_force(file, job)
-            tell = partial(self._say, job)
-            gone = partial(departed, file.ledger, job)
-            runner = Runner(own, job, status.participants, signer, self._neighbors, tell, gone)
-            self._runners[job.id] = runner
-            self._begin(job, partial(self._run, job, own, runner))
+        # GIVE_UP means that this member is too late to run the job. The runner may still fetch its result.
+        if duty in (Duty.RUN, Duty.GIVE_UP) and status.participants is not None:
+            self._begin(job, self._steps.prepare_run(job, status.participants))
         else:
-            decisions.end(file, signer, job, End(job=job.id, outcome="left" if duty is Duty.LEAVE else "lapsed"))
-
-    async def _run(self, job: JobEntries, own: OwnJob[Any], runner: Runner) -> None:
-        self._board.add(own.charter)
-        try:
-            end = await runner.run()
-            if end is not None:
-                decisions.end(self._file, self._signer, job, end)
-        finally:
-            self._board.remove(own.charter)
-            del self._runners[job.id]
-        # Do not leave this to the next review: another member may send a request as soon as it sees the job's end.
-        self._offer_answers(job, rules.job_status(self._file.ledger, job, self._file.me))
+            self._steps.write_entry(duty, job)
 
     def _wake(self, job_id: str) -> None:
         """Start the process that answers requests for a finished job, unless it runs."""
         if job_id in self._tasks or self._is_stopping or self._is_restored:
             return
         if (job := self._file.ledger.job(job_id)) is not None:
-            self._begin(job, partial(self._answer, job))
-
-    async def _answer(self, job: JobEntries) -> None:
-        JobFolder.of(self._file.home, job.id).note_problem("")
-        exit_code = await self._run_child(Work.ANSWER, job)
-        if exit_code:
-            self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
-            await trio.sleep(RETRY_SECONDS)
-
-    async def _run_child(self, work: Work, job: JobEntries) -> int:
-        """Run a child process until it ends or the task is cancelled, and return its exit code."""
-        never_set = trio.Event()  # Setting it would stop the process gently, which only a running job needs.
-        return await run_process(work, self._file.home, job.id, self._signer, never_set, 0.0)
+            self._begin(job, partial(self._steps.answer, job))
 
     def _write_peer_state(self) -> None:
         """Update the file from which commands learn whom this peer reaches, and who has received the proposals."""

@@ -32,8 +32,9 @@ import trio
 from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig, StreamReset, TransportError
 from p2pfl.core.ids import PeerId, Seconds
-from p2pfl.node.consortium.job_transport import ASK, BROKEN, SOCKET_FILE, SocketLane, socket_address
+from p2pfl.node.consortium.job_transport import ASK
 from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
+from p2pfl.node.consortium.socket_lane import BROKEN, SOCKET_FILE, SocketLane, socket_address
 from p2pfl.node.disk.home import Home
 from p2pfl.node.libp2p.host import PROTOCOLS, Libp2pTransport
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.errors import InvalidConfig, problem_and_advice
-from p2pfl.node.consortium.budgets import dataset_budgets
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policies import verify_policies
 from p2pfl.node.disk.charter_file import load_any_charter

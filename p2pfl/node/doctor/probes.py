@@ -19,7 +19,8 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, has_peer
 from p2pfl.node.doctor.findings import Environment
 from p2pfl.node.libp2p.circuits import Needs
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.monitoring.doctor_messages import MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, Answers, DoctorServer, ask_member
 from p2pfl.node.network.addresses import relay_ids

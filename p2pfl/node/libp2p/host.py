@@ -2,88 +2,49 @@
 
 A connection has three layers: TCP (`tcp`), encryption (`channel`), and the stream multiplexer (`yamux`). On it run
 *lanes*, the one-way streams of the rounds, and two-way streams for requests; `incoming` serves those that other peers
-open. The *roster* is the ids of the members. `dialing` connects to them; `guard` changes what libp2p gets wrong.
+open. The *roster* is the ids of the members, and `dialing` connects to them. `host_factory` builds the host,
+`listening` binds its addresses, and `guard` changes what libp2p gets wrong.
 """
 
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
 import trio
-from libp2p import new_host
-from libp2p.abc import IMuxedConn, ISecureConn, ISecureTransport
-from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.x25519 import create_new_key_pair as create_noise_key_pair
+from libp2p.abc import IMuxedConn, ISecureConn
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
-from libp2p.network.config import ConnectionConfig
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
-from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
-from libp2p.security.noise.transport import Transport as NoiseTransport
-from multiaddr import Multiaddr
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import AddressInUse, InvalidConfig, OutOfTurn, TransportError, Unreachable
+from p2pfl.core.errors import OutOfTurn, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
-from p2pfl.crypto.suite import suite
 from p2pfl.node.libp2p import guard
-from p2pfl.node.libp2p.channel import ChannelTransport
-from p2pfl.node.libp2p.choice import SecurityChoice
 from p2pfl.node.libp2p.circuits import Needs
-from p2pfl.node.libp2p.dialing import Dialer, close_quietly
-from p2pfl.node.libp2p.gate import Admitted, RosterGate
+from p2pfl.node.libp2p.dialing import Dialer
+from p2pfl.node.libp2p.gate import Admitted
+from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE, ChannelTerms, HostFactory
 from p2pfl.node.libp2p.incoming import IncomingStreams
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream, StreamIncomingLane, StreamOutgoingLane
 from p2pfl.node.libp2p.limits import Limits
+from p2pfl.node.libp2p.listening import GOODBYE_DEADLINE, bound_addresses, close_all, shut_down, start_listening
 from p2pfl.node.libp2p.reasons import explain
 from p2pfl.node.libp2p.relay import Relay
 from p2pfl.node.libp2p.socket_connection import ByteCount
-from p2pfl.node.libp2p.tcp import CONNECTIONS_PER_PEER, TcpTransport, is_address_in_use, is_family_missing
+from p2pfl.node.libp2p.tcp import TcpTransport
 from p2pfl.node.libp2p.websocket import accept
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network.addresses import Address, parse, relay_ids
 from p2pfl.node.network.site import Site
-from p2pfl.node.network.transport import (
-    LaneHandler,
-    LaneKind,
-    OutgoingLane,
-    RefusalHandler,
-)
+from p2pfl.node.network.transport import LaneHandler, LaneKind, OutgoingLane, RefusalHandler
 
 logger = logging.getLogger(__name__)
 
 PROTOCOLS = {kind: TProtocol(f"/p2pfl/{kind}/1") for kind in LaneKind}
 """The libp2p protocol of each kind of lane."""
-
-HANDSHAKE_DEADLINE = 10.0
-"""Longest time for a connection's handshake, in seconds; libp2p's default."""
-
-OPEN_DEADLINE = 10.0
-"""Longest time for opening a stream, in seconds; libp2p's default."""
-
-GOODBYE_DEADLINE = 1.0
-"""Longest time for closing connections cleanly, in seconds, before their sockets are closed. A guess."""
-
-MAX_CONNECTIONS = 1 << 20
-"""libp2p's limit on connections. Never reached, because `tcp` has separate limits for members and for others."""
-
-
-@dataclass(frozen=True)
-class ChannelTerms:
-    """The terms that both ends of an encrypted channel must have in common.
-
-    Attributes:
-        suite: the cipher suite's name.
-        charter: the charter's hash, 32 bytes.
-    """
-
-    suite: str
-    charter: bytes
 
 
 class Libp2pTransport:
@@ -123,15 +84,9 @@ class Libp2pTransport:
     ) -> None:
         guard.verify_version()
         guard.silence()
-        if len(private_key) != 32:
-            raise InvalidConfig(f"an Ed25519 private key must have 32 bytes, got {len(private_key)}")
-        self._key_pair = create_new_key_pair(private_key)
-        self._identity = PeerId(str(ID.from_pubkey(self._key_pair.public_key)))
+        self._factory = HostFactory(private_key, channel, muxer, relays)
         self._roster = roster
         self.guests: set[PeerId] = set()
-        self._channel = channel
-        self._suite = None if channel is None else suite(channel.suite, clock=time.perf_counter)
-        self._muxer = muxer
         self._site = site
         # Using other peers as relays
         self._relays = relays
@@ -161,7 +116,7 @@ class Libp2pTransport:
     @property
     def identity(self) -> PeerId:
         """Our own peer id."""
-        return self._identity
+        return self._factory.identity
 
     @property
     def bytes_in(self) -> int:
@@ -195,10 +150,10 @@ class Libp2pTransport:
         if self._host is not None:
             raise OutOfTurn("the transport runs already")
         self._tcp = TcpTransport(self._count, on_refused, partial(accept, self._site))
-        host = self._new_host(on_refused)
+        host = self._factory.build(self._tcp, Admitted(self._roster, self.guests), on_refused)
         self._host = host
         self._dialer = Dialer(
-            host, self._tcp, self._site, self._identity, self._roster, self._relays, self._needs, self.is_connected
+            host, self._tcp, self._site, self.identity, self._roster, self._relays, self._needs, self.is_connected
         )
         for kind, protocol in PROTOCOLS.items():
             host.set_stream_handler(protocol, partial(self._serve, kind, on_lane, on_refused))
@@ -209,13 +164,13 @@ class Libp2pTransport:
         try:
             async with host.run(listen_addrs=[]):
                 try:
-                    yield await self._listen(host, listen)
+                    yield await start_listening(host, self._tcp, self._site, listen)
                 except trio.Cancelled:
                     raise
                 except BaseException as error:  # noqa: BLE001 - raised below
                     body_error = error
                 finally:
-                    await self._shut_down(host)
+                    await shut_down(host, self._tcp)
         except Exception as error:
             if body_error is None:
                 raise TransportError(f"libp2p failed: {explain(error)}") from error
@@ -226,84 +181,9 @@ class Libp2pTransport:
         if body_error is not None:
             raise body_error
 
-    def _new_host(self, on_refused: RefusalHandler) -> BasicHost:
-        # multistream-select is not authenticated: an attacker can force any protocol listed here. So list one.
-        security = self._security(on_refused)
-        muxers = {guard.YAMUX: self._muxer}
-        host = new_host(
-            key_pair=self._key_pair,
-            sec_opt=security,
-            muxer_opt=muxers,
-            connection_config=ConnectionConfig(
-                min_connections=0,
-                low_watermark=0,
-                high_watermark=MAX_CONNECTIONS,
-                max_connections=MAX_CONNECTIONS,
-                max_connections_per_peer=CONNECTIONS_PER_PEER,
-                inbound_upgrade_timeout=HANDSHAKE_DEADLINE,
-                outbound_upgrade_timeout=HANDSHAKE_DEADLINE,
-                outbound_stream_protocol_negotiation_timeout=OPEN_DEADLINE,
-                inbound_stream_protocol_negotiation_timeout=OPEN_DEADLINE,
-            ),
-            transports=[self._tcp],
-            disable_identify_address_discovery=True,
-        )
-        for_relays = {NOISE: self._noise(self._relays, on_refused)}
-        guard.harden(host, muxers, SecurityChoice(security, on_refused, self._relays, for_relays))
-        return host
-
-    def _security(self, on_refused: RefusalHandler) -> dict[TProtocol, ISecureTransport]:
-        """Return the one way in which members' connections are encrypted: our channel, or standard Noise."""
-        admitted = Admitted(self._roster, self.guests)
-        if self._suite is None or self._channel is None:
-            return {NOISE: self._noise(admitted, on_refused)}
-        channel = ChannelTransport(self._suite, self._key_pair, self._channel.charter, admitted, on_refused)
-        return {channel.protocol: channel}
-
-    def _noise(self, roster: Collection[PeerId], on_refused: RefusalHandler) -> RosterGate:
-        noise = NoiseTransport(self._key_pair, noise_privkey=create_noise_key_pair().private_key)
-        return RosterGate(noise, self._identity, roster, on_refused)
-
     def _relay_addresses(self) -> list[str]:
         """Return this relay's own addresses: those that it announces, or those that it listens at."""
-        bound = [str(address) for listener in self._tcp.listeners for address in listener.get_addrs()]
-        return [each for each in self._announced or bound if not parse(each).relay]
-
-    async def _listen(self, host: BasicHost, listen: list[Address]) -> Sequence[str]:
-        """Listen, and return the bound addresses. One of an IP version that the machine lacks is left out."""
-        missing: list[str] = []
-        for address in listen:
-            if not address.is_ip or address.relay:
-                raise InvalidConfig(f"{address}: listen on an IP address, such as /ip4/0.0.0.0/tcp/4001")
-            if address.tls and self._site.certificate is None:
-                raise InvalidConfig(f"{address}: TLS needs a certificate; set certificate in peer.toml")
-            if await host.get_network().listen(Multiaddr(str(address))):
-                continue
-            error = self._tcp.bind_error
-            if error is not None and is_address_in_use(error):
-                raise AddressInUse(
-                    f"{address} is taken by another process: stop it, or listen on another port"
-                ) from error
-            if not is_family_missing(error, address):
-                raise InvalidConfig(f"cannot listen on {address}: {error}") from error
-            missing.append(str(address))
-        if listen and len(missing) == len(listen):
-            raise InvalidConfig(f"cannot listen on {', '.join(missing)}: this machine has no such addresses")
-        return [str(address) for listener in self._tcp.listeners for address in listener.get_addrs()]
-
-    async def _shut_down(self, host: BasicHost) -> None:
-        """Close all connections cleanly, then the sockets of those that did not react."""
-        with trio.CancelScope(shield=True):
-            with trio.move_on_after(GOODBYE_DEADLINE):
-                await self._close(host.get_network().get_connections())
-            self._tcp.abort_all()
-            with trio.move_on_after(GOODBYE_DEADLINE):
-                await host.close()
-
-    async def _close(self, connections: Sequence[object]) -> None:
-        async with trio.open_nursery() as nursery:
-            for connection in connections:
-                nursery.start_soon(close_quietly, connection)
+        return [each for each in self._announced or bound_addresses(self._tcp) if not parse(each).relay]
 
     async def _serve(self, kind: LaneKind, on_lane: LaneHandler, on_refused: RefusalHandler, stream: NetStream) -> None:
         peer = PeerId(str(stream.muxed_conn.peer_id))
@@ -429,7 +309,7 @@ class Libp2pTransport:
         if self._host is None:
             return
         with trio.CancelScope(shield=True), trio.move_on_after(GOODBYE_DEADLINE):
-            await self._close(self._host.get_network().get_connections(ID.from_base58(peer)))
+            await close_all(self._host.get_network().get_connections(ID.from_base58(peer)))
         self._tcp.abort_peer(peer)
 
     def _running(self) -> BasicHost:

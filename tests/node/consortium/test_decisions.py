@@ -11,6 +11,7 @@ from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions
+from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.client import Consortium, JobEnded
 from p2pfl.node.consortium.files import RESULT, path_for
 from p2pfl.node.consortium.job_folder import JobFolder
@@ -176,7 +177,7 @@ def test_each_versions_training_is_charged_to_the_default_data_set(banks):
         charter = Charter.model_validate({**terms, "version": number, **values})
         file.ledger.present = charter.hash().hex()
         file.ledger.versions[file.ledger.present] = Version(charter, 0.0)
-        decisions.charge_own_training(file)
+        charge_own_training(file)
 
     charge(2, **noisy)
     charge(2, **noisy)

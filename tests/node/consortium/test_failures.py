@@ -17,7 +17,8 @@ from p2pfl.gossip.consortium.endings import failed_end
 from p2pfl.gossip.consortium.rules import DAY, job_status
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.failures import cause_of_error
-from p2pfl.node.consortium.job_folder import JobFolder, own_job
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.jobs.kind_outputs import Result
 from tests.node.consortium import offline

@@ -14,8 +14,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Approve, End
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions, process
-from p2pfl.node.consortium.budgets import PolicyTotal, policy_total
+from p2pfl.node.consortium.budgets import charge_own_training
 from p2pfl.node.consortium.policies import _against_job, apply_policies, verify_policies
+from p2pfl.node.consortium.policy_total import PolicyTotal, policy_total
 from p2pfl.node.doctor.policy_checks import policy_findings
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import EarlierJob, Job
@@ -269,7 +270,7 @@ def test_a_key_that_a_job_would_ignore_stops_every_approval(banks, key):
 def test_a_tasks_own_keys_under_data_are_no_limits_of_a_charters_training(banks):
     banks.configure("bank-b", lambda values: values.update(data={"epsilon": [0.1, 0.2]}))
     verify_policies(banks["bank-b"].file.home)
-    decisions.charge_own_training(banks["bank-b"].file)
+    charge_own_training(banks["bank-b"].file)
     assert (banks.folders["bank-b"] / "ledger" / "datasets.json").exists()
 
 

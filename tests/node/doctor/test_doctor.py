@@ -34,7 +34,8 @@ from p2pfl.node.doctor.examine import Report, examine
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.member_checks import ROUND_BYTES, link_finding, member_findings
 from p2pfl.node.doctor.probes import Visit
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
 from p2pfl.node.monitoring.doctor_protocol import PROTOCOL, Answers, DoctorServer
 from p2pfl.node.monitoring.status import status_of

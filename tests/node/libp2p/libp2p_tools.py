@@ -9,7 +9,8 @@ from typing import Any
 import trio
 
 from p2pfl.core.ids import PeerId
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 

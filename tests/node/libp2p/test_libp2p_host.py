@@ -12,7 +12,8 @@ import trio.testing
 
 from p2pfl.core.errors import InvalidConfig, NotAMember, OutOfTurn, StreamReset, Unreachable, WrongCharter
 from p2pfl.node.libp2p import tcp
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.addresses import Address
 from p2pfl.node.network.transport import DuplexStream, IncomingLane, LaneKind, OutgoingLane
 from tests.node.libp2p.libp2p_tools import (

@@ -18,7 +18,8 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p import relay as relay_module
 from p2pfl.node.libp2p.circuits import HOP, Needs, open_circuit
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.network.transport import LaneKind
 from tests.memory import run_trio

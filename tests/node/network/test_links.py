@@ -17,7 +17,8 @@ from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.node.driver import Driver, Hooks
-from p2pfl.node.libp2p.host import ChannelTerms, Libp2pTransport
+from p2pfl.node.libp2p.host import Libp2pTransport
+from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network import framing
 from p2pfl.node.network.budget import SEND_SECONDS
 from p2pfl.node.network.discovery import Directory, sign_whereabouts

@@ -11,9 +11,10 @@ from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.privacy import rho_for
 from p2pfl.core.verdict import Verdict
 from p2pfl.gossip.consortium import costs
-from p2pfl.node.consortium import decisions
-from p2pfl.node.consortium.budgets import dataset_budgets, names_of
+from p2pfl.node.consortium import budgets, decisions
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import MARKER_FILE
 from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.jobs import study_noise
@@ -95,7 +96,7 @@ def test_wrong_budgets_are_noticed(tmp_path, monkeypatch):
         wrong.setattr(costs, "total_epsilon", lambda spent: max(costs.trainings_epsilon(spent), right(spent).epsilon))
         assert noticed(check_a_training_pays_from_the_rest)
     with monkeypatch.context() as wrong:  # The signature records no cost.
-        wrong.setattr(decisions, "spent_on", lambda *_: [])
+        wrong.setattr(budgets, "spent_on", lambda *_: [])
         assert noticed(check_two_approved_together_cannot_both_spend_the_rest, tmp_path / "1")
     with monkeypatch.context() as wrong:
         wrong.setattr(study_noise, "person_column", lambda _: None)

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from p2pfl.core.ledger import Sign
-from p2pfl.node.consortium.budgets import dataset_budgets
+from p2pfl.node.consortium.budget_report import dataset_budgets
 from tests.living import Living, make_consortium
 from tests.studies.noisy.banks import EACH, NAMES, with_budgets
 

@@ -11,7 +11,7 @@ from p2pfl.commands.text.jobs import summary_lines
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
 from p2pfl.core.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
-from p2pfl.node.consortium.job_folder import job_in_force
+from p2pfl.node.consortium.job_objects import job_in_force
 from p2pfl.node.jobs import study_noise
 from p2pfl.node.jobs.kind import judgment_of
 from p2pfl.node.jobs.kind_outputs import Checked

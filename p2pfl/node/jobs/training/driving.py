@@ -18,7 +18,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.node.attendant import Attendant
 from p2pfl.node.disk.warnings_file import add_warning
-from p2pfl.node.driver import Driver, Hooks, Worker
+from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.training.awaited_neighbors import begin_without_dropouts, report_missing_neighbors
 from p2pfl.node.jobs.training.recorder import Recorder
 from p2pfl.node.jobs.training.run_metrics import metrics_publisher
@@ -27,6 +27,7 @@ from p2pfl.node.jobs.training.script_task import same_of, warn_script
 from p2pfl.node.jobs.training.setup import Peer, TrainingMachine
 from p2pfl.node.jobs.training.stop_signals import stop_on_signal
 from p2pfl.node.network.discovery import address_signer
+from p2pfl.node.worker_threads import Worker
 
 
 class Ended(NamedTuple):

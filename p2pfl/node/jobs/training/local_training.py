@@ -38,7 +38,7 @@ class _State(NamedTuple):
 
 
 class LocalTraining:
-    """The `p2pfl.node.driver.Worker` of a peer.
+    """The `p2pfl.node.worker_threads.Worker` of a peer.
 
     Args:
         trainer: makes the local steps.
@@ -73,7 +73,7 @@ class LocalTraining:
         self._reported_spent = False
 
     def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
-        """Make a round's local steps; see `p2pfl.node.driver.Worker`.
+        """Make a round's local steps; see `p2pfl.node.worker_threads.Worker`.
 
         `vector` is the model to start from. `mixed` says whether it is the average that has this peer's last update.
         With noise in the gradients the loss is left out, because it is computed without noise.

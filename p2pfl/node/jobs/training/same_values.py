@@ -24,10 +24,10 @@ from p2pfl.core.ids import PeerId, Round, Seconds
 from p2pfl.core.machine import Trained, Vector
 from p2pfl.core.trace import Event, Note
 from p2pfl.crypto.suite import suite
-from p2pfl.node.driver import Worker
 from p2pfl.node.jobs.training.script_channel import MAX_SAME_KEYS
 from p2pfl.node.network.requests import Hash, decode, encode, read_answer, write_frame
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
+from p2pfl.node.worker_threads import Worker
 
 PROTOCOL = "/p2pfl/same/1"
 ASK_SECONDS = Seconds(20.0)

@@ -1,0 +1,66 @@
+"""Checks a job before this member approves it: the privacy budget, the terms, the member's data, and who takes part.
+
+A person approves a job, or a *policy*, a rule in the member's settings. The result has notes and warnings for the
+approver, and *conditions*: values that go into the approval, which all members see. `proposing.py` and `approving.py`
+call the check.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.consortium.costs import RHO
+from p2pfl.node.consortium.budget_report import (
+    missing_spending,
+    spending_with,
+    unlimited_names,
+    unseen_jobs_without_noise,
+)
+from p2pfl.node.consortium.budgets import verify_budget_covers
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.policy_total import CHARGE, CHARGED_ORDERS
+from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob
+from p2pfl.node.jobs.kind_outputs import Checked
+
+Confirm = Callable[[OwnJob[Any], Checked], None]
+"""Shows a person what the check of the data found, before anything is signed. It raises to call that off."""
+
+
+def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool = False) -> Checked:
+    """Return the notes, warnings and conditions of an approval. If a policy approves, no row is read.
+
+    Raises:
+        InvalidConfig: the job cannot be approved.
+    """
+    kind = kind_named(job.kind)
+    cost = kind.cost(job.charter)
+    verify_budget_covers(file, job.dataset, cost)
+    checked = kind.check_terms(job) if is_by_policy else kind.check(job)
+    if not kind.gives_settings_to_task(job.charter):
+        job.dataset.verify_keys()
+    warnings = [*checked.warnings]
+    if cost:
+        warnings += missing_spending(file, job.dataset.name)
+    notes = [*checked.notes]
+    is_noisy_study = RHO in cost  # Only these have a cost in zero-concentrated differential privacy.
+    if is_noisy_study:
+        # The approval may ask for more colluders than the terms, and then fewer members' noise counts.
+        as_approved = kind.charter(job.charter.terms(), job.proposer, {job.member: checked.conditions})
+        notes.append(spending_with(file, job.dataset, kind.cost(as_approved)))
+        warnings += unseen_jobs_without_noise(file, job.dataset.name)
+    if not is_by_policy:  # A policy's author has chosen its data set, and `p2pfl doctor` gives this warning there.
+        warnings += unlimited_names(file, job.dataset.name)
+    try:
+        kind.verify_members(job)
+    except InvalidConfig as error:  # fewer may take part in the end, so only the start decides
+        if job.min_members == len(job.charter.members):
+            raise
+        warnings.append(f"if all who are invited take part: {error}")
+    conditions = dict(checked.conditions)
+    # Policies have a privacy limit of their own, and the *charge* is what this job takes of it. It is stored in the
+    # approval itself, so no approval can reach other members without having been counted.
+    if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
+        conditions[CHARGE] = divergences
+    return replace(checked, notes=tuple(notes), warnings=tuple(warnings), conditions=conditions)

@@ -1,0 +1,150 @@
+"""Approves a job for this member, after a check of its own data. `decisions.py` lists all steps of a job.
+
+A person approves, or a *policy*, a rule in the member's settings. The approval is an entry in the *ledger*, the log of
+signed entries that all members share; `file` is this member's copy. It names the data set, and has *conditions*, which
+all members see. The approver's *options* stay in the job's folder, and may change until this member signs the job.
+"""
+
+import json
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, End, Sign
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.entries import commitment_for
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import State, job_status, proposal_of
+from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
+from p2pfl.node.consortium.dataset_choice import dataset_for, other_name
+from p2pfl.node.consortium.dataset_names import remember_datasets
+from p2pfl.node.consortium.decisions import verify_open_jobs
+from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.consortium.job_objects import open_job, with_own_part
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.home import Dataset
+from p2pfl.node.jobs.kind_outputs import Checked
+
+RESERVE = 100
+"""A member may write only so many entries a day. This many are kept for the peer, to sign and end the open jobs."""
+
+
+def approve(
+    file: LedgerFile,
+    signer: Signer,
+    job: JobEntries,
+    dataset: str | None,
+    options: Mapping[str, Any],
+    confirm: Confirm,
+    policy: int | None = None,
+) -> None:
+    """Check this member's data, and approve a job. Until this member has signed, a second call changes the options.
+
+    Args:
+        file: the ledger.
+        signer: the member's keys.
+        job: the job.
+        dataset: the data set to give; None for that of `dataset_for`.
+        options: see `p2pfl.node.jobs.kind.Kind.options`.
+        confirm: see `Confirm`.
+        policy: the number of the policy that approves; None for a person.
+
+    Raises:
+        InvalidConfig: the job takes no approval, the data does not fit, or a limit is reached.
+    """
+    folder = JobFolder.of(file.home, job.id)
+    earlier_approval = job.first(Approve, file.me)
+    _verify_may_approve(file, job)
+    if missing := folder.missing(proposal_of(job)):
+        raise InvalidConfig(
+            f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
+        )
+    name = dataset or dataset_for(file.home, job)
+    own = with_own_part(file, open_job(file, job), name, options)
+    # A person may add options to a policy's approval, but its conditions stay as they are.
+    is_by_policy = policy is not None or (earlier_approval is not None and earlier_approval.policy is not None)
+    try:
+        checked = check_for_approval(file, own, is_by_policy=is_by_policy)
+    except InvalidConfig as error:
+        folder.note_failed_check(str(error))
+        raise
+    folder.note_failed_check("")
+    if difference := other_name(job, name):
+        # No warning, which would stop every policy: members often have different names for one cohort.
+        checked = replace(checked, notes=(difference, *checked.notes))
+    confirm(own, checked)
+    _write_approval(file, signer, job, approval_of(job.id, signer, own.dataset, checked, policy), options)
+
+
+def _write_approval(
+    file: LedgerFile, signer: Signer, job: JobEntries, approval: Approve, options: Mapping[str, Any]
+) -> None:
+    """Write an approval and its options. If this member has approved the job before, no entry is added."""
+    folder = JobFolder.of(file.home, job.id)
+    with file.locked():
+        # Again, because the ledger may have changed during the check and the confirmation.
+        _verify_may_approve(file, job)
+        earlier = job.first(Approve, file.me)
+        if earlier is not None:
+            if approval.policy is not None:
+                return  # a person was quicker than this policy
+            if (earlier.dataset, earlier.conditions) != (approval.dataset, approval.conditions):
+                raise InvalidConfig(
+                    f"{file.me} has approved job {job.id[:8]} with the data set {earlier.dataset}, and that and its "
+                    "conditions cannot change; refuse the job, and have it proposed again"
+                )
+            _replace_approval(file, job, options)
+        else:
+            folder.keep_options(options)
+            remember_datasets(file)
+            file.write(file.entry(approval, signer, job.version))
+        folder.note_problem("")
+
+
+def _replace_approval(file: LedgerFile, job: JobEntries, options: Mapping[str, Any]) -> None:
+    """Change the options of this member's approval, and its recorded person: what runs is what that one approved."""
+    folder = JobFolder.of(file.home, job.id)
+    entry = next(entry for entry, _ in job.of(Approve) if entry.author == file.me)
+    # In this order, a crash may leave no name, but never a name beside another person's options.
+    earlier_person = file.remove_person(entry)
+    folder.keep_options(options)
+    file.record_person(entry)
+    line = f"approved again by {file.person}" if file.person else "approved again"
+    folder.log(f"{line}; this replaces the approval of {earlier_person}" if earlier_person else line)
+
+
+def approval_of(job: str, signer: Signer, dataset: Dataset, checked: Checked, policy: int | None) -> Approve:
+    """Return the content of an approval. `policy` is the number of the policy that approves; None for a person."""
+    conditions = json.loads(json.dumps(dict(checked.conditions)))  # as the ledger will give them back
+    commitment = commitment_for(job, signer)
+    return Approve(job=job, commitment=commitment, dataset=dataset.name, conditions=conditions, policy=policy)
+
+
+def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
+    me = file.me
+    status = job_status(file.ledger, job, me)
+    what = f"job {job.id[:8]}"
+    file.verify_not_restored()
+    if me not in proposal_of(job).invited:
+        raise InvalidConfig(f"{what}: {me} is not invited")
+    if not status.state.is_open or job.first(End, me) is not None:
+        state = status.state if not status.state.is_open else State.LAPSED
+        raise InvalidConfig(f"{what} takes no approval: its state is {state}; {job.proposer} can propose it again")
+    if status.participants is not None and me not in status.participants.members:
+        raise InvalidConfig(f"{what} has started without {me}")
+    if job.first(Sign, me) is not None:
+        raise InvalidConfig(f"{what}: {me} has approved and signed it already")
+    if job.first(Approve, me) is None:
+        verify_daily_entries(file)
+        verify_open_jobs(file)
+
+
+def verify_daily_entries(file: LedgerFile) -> None:
+    """Raise `InvalidConfig` if only the `RESERVE` is left of the entries that this member may write today."""
+    if rules.allowance(file.ledger, file.ledger.present, file.me, time.time()) <= RESERVE:
+        raise InvalidConfig(
+            f"{file.me} has nearly reached the limit of {rules.ENTRIES_A_DAY} entries a day; go on tomorrow"
+        )

@@ -1,0 +1,70 @@
+"""Finds all the names that a member's data set has, or has had, so that its spent privacy budget follows it.
+
+The *ledger*, the members' record of jobs, knows a data set only by its name in `peer.toml`. A second name for the same
+file must not begin with a fresh budget. So `ledger/datasets.json` ties each name to the files that it has stood for.
+"""
+
+import hashlib
+import json
+import os
+
+from p2pfl.core.config import DEFAULT_DATASET
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.store import KEY_MODE, read_bytes, write_atomic
+
+DATASETS_FILE = "datasets.json"
+
+
+def names_of(file: LedgerFile, dataset: str) -> set[str]:
+    """Return a data set's name, and all others that stand or have stood for one of its files.
+
+    A former name, which peer.toml no longer has, brings in its own former names. So renaming a data set and exporting
+    it anew, in turns, loses no spending.
+    """
+    files_of = _files_by_name(file)
+    its_files = files_of.get(dataset, set())
+    names = {dataset, *(name for name, files in files_of.items() if its_files & files)}
+    unvisited = files_of.keys() - set(file.home.dataset_names())
+    while former := {name for name in unvisited if its_files & files_of[name]}:
+        names |= former
+        unvisited -= former
+        its_files = its_files.union(*(files_of[name] for name in former))
+    return names
+
+
+def remember_datasets(file: LedgerFile) -> None:
+    """Write down the files for which the data sets' names stand now. Call it under the ledger's lock."""
+    files_of = _files_by_name(file)
+    if files_of != _remembered_files(file):
+        content = json.dumps({name: sorted(digests) for name, digests in files_of.items()})
+        write_atomic(file.folder / DATASETS_FILE, content.encode(), KEY_MODE)
+
+
+def _files_by_name(file: LedgerFile) -> dict[str, set[str]]:
+    """Return, for each name of a data set, the digests of the files for which it stands or has stood."""
+    files_of = _remembered_files(file)
+    home = file.home
+    settings = {DEFAULT_DATASET: home.data} | {name: home.dataset(name).data for name in home.config.datasets}
+    for name, data in settings.items():
+        if isinstance(path := data.get("path"), str):
+            files_of.setdefault(name, set()).add(_digest_of(path, home))
+    return files_of
+
+
+def _digest_of(path: str, home: Home) -> str:
+    """Name a file by a hash, since a URL may hold a password; and from the member's folder, which may move."""
+    place = path if "://" in path else os.path.relpath(os.path.realpath(path), os.path.realpath(home.path))
+    return hashlib.sha256(os.fsencode(place)).hexdigest()
+
+
+def _remembered_files(file: LedgerFile) -> dict[str, set[str]]:
+    path = file.folder / DATASETS_FILE
+    if not path.exists():
+        return {}
+    try:
+        stored = json.loads(read_bytes(path, "the record of data sets"))
+        return {name: set(digests) for name, digests in stored.items()}
+    except (ValueError, TypeError, AttributeError) as error:
+        raise InvalidConfig(f"{path}: is damaged; restore it from your backup") from error

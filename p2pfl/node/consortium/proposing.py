@@ -1,0 +1,183 @@
+"""Proposes a job to the other members: drafts its terms, checks this member's data, and writes the proposal.
+
+A job's *kind*, such as a training, drafts its *terms*, the settings. The proposal goes into the *ledger*, the log of
+signed entries that all members share, together with the proposer's own approval; `file` is this member's copy. Until
+then the job is in a temporary folder, so a failure leaves nothing behind. `decisions.py` lists the steps that follow.
+"""
+
+import hashlib
+import json
+import os
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import TERMS_FILE, File, Propose
+from p2pfl.core.settings import validate
+from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.rules import proposal_of
+from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
+from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
+from p2pfl.node.consortium.dataset_choice import usual_dataset
+from p2pfl.node.consortium.dataset_names import remember_datasets
+from p2pfl.node.consortium.job_folder import JOBS_FOLDER, JobFolder
+from p2pfl.node.consortium.job_objects import finished_job, open_job, with_own_part
+from p2pfl.node.consortium.ledger_file import LedgerFile
+from p2pfl.node.consortium.peer_state import read_peer_state
+from p2pfl.node.disk.store import KEY_MODE, make_folder, sync_folder, write_atomic
+from p2pfl.node.jobs.kind import kind_named
+from p2pfl.node.jobs.kind_inputs import OwnJob, Request
+
+_NO_ID_YET = "0" * 64
+"""Stands for the id of a job that is being drafted. Its id is the hash of the proposal, which is signed last."""
+
+
+@dataclass(frozen=True)
+class JobRequest:
+    """A job that a member wants to propose.
+
+    Attributes:
+        kind: the kind of job.
+        values: its settings; see `p2pfl.node.jobs.kind_inputs.Request`.
+        beside: the folder of the files that they name.
+        title: None for the kind's own.
+        note: the proposer's words for the others.
+        members: whom to invite; None for all.
+        min_members: None for all who are invited.
+        continues: the beginning of the id of a job with whose model to begin.
+        dataset: the proposer's data set; None for its usual one.
+        options: the proposer's options as an approver.
+        like: the id of a job whose terms to take; `values` then has only what is to differ. See `proposing_again`.
+    """
+
+    kind: str
+    values: Mapping[str, Any]
+    beside: Path = Path()
+    title: str | None = None
+    note: str = ""
+    members: tuple[str, ...] | None = None
+    min_members: int | None = None
+    continues: str | None = None
+    dataset: str | None = None
+    options: Mapping[str, Any] = field(default_factory=dict)
+    like: str | None = None
+
+
+def propose(
+    file: LedgerFile, signer: Signer, request: JobRequest, tell: Callable[[str], None], confirm: Confirm
+) -> str:
+    """Propose a job, and approve it for this member; return its id. After an error, nothing has changed.
+
+    Raises:
+        InvalidConfig: a setting is wrong, this member's data does not fit, or a limit is reached.
+    """
+    home = file.home
+    kind = kind_named(request.kind)
+    version = file.ledger.present
+    file.create()
+    file.verify_not_restored()
+    invited = _invited(file, request.members)
+    dataset = home.dataset(request.dataset or usual_dataset(home))
+    fewest = len(invited) if request.min_members is None else request.min_members
+    if not 2 <= fewest <= len(invited):
+        raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
+    options = validate(kind.options, dict(request.options), f"the options of a job of the kind {request.kind}")
+    earlier = None if request.continues is None else _continued(file, request.kind, request.continues)
+    make_folder(home.path / JOBS_FOLDER)
+    with tempfile.TemporaryDirectory(prefix=".draft-", dir=home.path / JOBS_FOLDER) as made:
+        folder = JobFolder(Path(made, "job"))
+        folder.create()
+        drafting = Request(
+            kind=request.kind,
+            values=request.values,
+            beside=request.beside,
+            files=folder.files,
+            home=home,
+            dataset=dataset,
+            options=options,
+            invited=invited,
+            continues=earlier,
+            tell=tell,
+            min_members=fewest,
+            # Peers after release 0.2 always send their contact details, even if these are empty. So a member that has
+            # sent none may still run 0.2.
+            maybe_0_2=tuple(sorted({*invited} - {file.me, *read_peer_state(file).contacts})),
+        )
+        proposal = _draft(file, request, drafting)
+        drafted = open_job(file, JobEntries(_NO_ID_YET, version, [], proposal, file.me), folder)
+        rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+        own = with_own_part(file, drafted, dataset.name, request.options)
+        checked = check_for_approval(file, own)
+        confirm(own, checked)
+        folder.keep_options(request.options)
+        with file.locked():
+            # Again, because the ledger may have changed during the check and the confirmation.
+            rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+            verify_daily_entries(file)
+            proposed = file.entry(proposal, signer, version)
+            approval = approval_of(proposed.id, signer, dataset, checked, policy=None)
+            approved = file.entry(approval, signer, version, after=proposed)
+            folder.path.rename(JobFolder.of(home, proposed.id).path)
+            sync_folder(home.path / JOBS_FOLDER)
+            remember_datasets(file)
+            file.write(proposed, approved)
+    return proposed.id
+
+
+def _draft(file: LedgerFile, request: JobRequest, drafting: Request) -> Propose:
+    """Let the kind of job draft the terms, write them beside its other files, and return the proposal of these."""
+    kind = kind_named(request.kind)
+    if request.like is None:
+        title, terms = kind.draft(drafting)
+    else:
+        original = file.find(request.like)
+        title, terms = kind.draft_again(drafting, open_job(file, original))
+        if not request.values:  # only the same terms keep the title; others may ask another question
+            title = proposal_of(original).title
+    # Members that are not invited see the file's hash, and without the random part could guess the terms.
+    content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
+    write_atomic(drafting.files / TERMS_FILE, content.encode(), KEY_MODE)
+    values = {
+        "kind": request.kind,
+        "title": title[:200] if request.title is None else request.title,
+        "note": request.note,
+        "invited": drafting.invited,
+        "min_members": drafting.min_members,
+        "continues": None if drafting.continues is None else drafting.continues.id,
+        "files": {path.name: _described(path) for path in sorted(drafting.files.iterdir()) if path.is_file()},
+    }
+    return validate(Propose, values, "the proposal")
+
+
+def _invited(file: LedgerFile, members: tuple[str, ...] | None) -> tuple[str, ...]:
+    names = file.charter.names()
+    invited = names if members is None else tuple(sorted({file.me, *members}))
+    if strangers := {*invited} - {*names}:
+        raise InvalidConfig(f"{min(strangers)} is not a member; the members are {', '.join(names)}")
+    if len(invited) < 2:
+        raise InvalidConfig(f"a job needs another member beside {file.me}; the members are {', '.join(names)}")
+    if without_jobs := {*invited} & {*read_peer_state(file).without_jobs}:
+        raise InvalidConfig(
+            f"{min(without_jobs)} takes no jobs: it runs `p2pfl peer` or an older release; ask it to run "
+            "`p2pfl serve`, or leave it out"
+        )
+    return invited
+
+
+def _continued(file: LedgerFile, kind: str, prefix: str) -> OwnJob[Any]:
+    job = file.find(prefix)
+    if not kind_named(kind).can_continue or proposal_of(job).kind != kind:
+        raise InvalidConfig(f"--continue {prefix}: only a training can begin with the model of another training")
+    return finished_job(file, job)
+
+
+def _described(path: Path) -> File:
+    """Make a file durable, and return its hash and size."""
+    with path.open("rb") as opened:
+        os.fsync(opened.fileno())
+        return File(sha256=hashlib.file_digest(opened, "sha256").hexdigest(), size=path.stat().st_size)
