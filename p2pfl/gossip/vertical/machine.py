@@ -13,15 +13,13 @@ is ever saved, so none can serve twice. A link that breaks only delays an attemp
 
 For each input, the machine
 1. notes what has happened,
-2. runs the script until it has to wait,
-3. sends each member its status, if that has changed or a tick has passed, and the next pieces of its stream,
+2. runs the script until it has to wait (`runner.py`),
+3. sends each member its status, if that has changed or a tick has passed, and the next pieces (`other_member.py`),
 4. and finishes if no member's script is running any more.
 """
 
 import hashlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -32,7 +30,6 @@ from p2pfl.core.machine import (
     AcceptBulk,
     BulkOffered,
     BulkReceived,
-    Compute,
     Computed,
     Disconnect,
     Effect,
@@ -40,7 +37,6 @@ from p2pfl.core.machine import (
     Input,
     LinkDown,
     LinkUp,
-    Persist,
     Persisted,
     Received,
     RefuseBulk,
@@ -53,11 +49,11 @@ from p2pfl.core.machine import (
     WorkKey,
 )
 from p2pfl.core.text import elapsed_text
-from p2pfl.core.upload_log import Record
 from p2pfl.core.wire import JobMessage, Message
 from p2pfl.gossip.vertical.messages import DATA, DATA_HEADER, STATUS, State, Status, decode_status
-from p2pfl.gossip.vertical.script import Keep, Progress, Read, Script, Step, Work, Write
-from p2pfl.gossip.vertical.stream import Incoming, Outgoing
+from p2pfl.gossip.vertical.other_member import OtherMember
+from p2pfl.gossip.vertical.runner import Runner
+from p2pfl.gossip.vertical.script import Progress, Script
 
 INCARNATION_BYTES = 16
 ATTEMPT_BYTES = 16
@@ -65,55 +61,10 @@ NO_ATTEMPT = bytes(ATTEMPT_BYTES)
 """Stands for the attempt's id until the incarnations of all members are known."""
 TICK = 2.0
 """Seconds after which a status is sent again, and deadlines are looked at."""
-RESEND = 60.0
-"""Seconds without a confirmation after which pieces count as lost, although the link seems to be up."""
 FAREWELL = 10.0
 """Seconds for which a member that has failed stays, so that the others hear of it."""
 MAX_INCARNATIONS = 10
 """How many processes of one member may take part before the job fails, by default."""
-MAX_WORK = 16
-"""Most tasks that are given to the driver at once. A new attempt waits for them."""
-IN_A_THREAD = 1 << 30
-"""A size of a `Compute` that is so large that the driver always takes a thread."""
-
-
-@dataclass
-class _Other:
-    """What this member knows of another one.
-
-    Attributes:
-        incarnations: all that it has shown, the present one last.
-        attempt, state: as in its last `Status`.
-        written: how many bytes its script has written for this member in all. It says so only when that has ended.
-        heard_at: when that status came.
-        progressed_at: when a piece was last sent to it, or confirmed by it.
-        sent_status: the last status that it was sent; None if the next one is to be sent even if it is the same.
-    """
-
-    name: str
-    incarnations: list[bytes] = field(default_factory=list)
-    attempt: bytes = b""
-    state: State = State.RUNNING
-    written: int = 0
-    is_linked: bool = False
-    heard_at: float = 0.0
-    progressed_at: float = 0.0
-    sent_status: Status | None = None
-    outgoing: Outgoing = field(default_factory=Outgoing)
-    incoming: Incoming = field(default_factory=Incoming)
-
-
-@dataclass
-class _StepTasks:
-    """The tasks of the step for which the script waits. A `Work` step has any number, and a `Keep` step has one.
-
-    Attributes:
-        begun: how many were given to the driver.
-        results: those that the driver has returned, by the task's index.
-    """
-
-    begun: int = 0
-    results: dict[int, Any] = field(default_factory=dict)
 
 
 class ScriptMachine:
@@ -129,7 +80,6 @@ class ScriptMachine:
         max_incarnations: how many processes of another member may take part.
 
     Attributes:
-        result: what the script has returned.
         error: why this member has given up.
     """
 
@@ -144,7 +94,6 @@ class ScriptMachine:
         *,
         max_incarnations: int = MAX_INCARNATIONS,
     ) -> None:
-        self.result: Any = None
         self.error: P2pflError | None = None
         self._charter = charter
         self._incarnation = incarnation
@@ -152,26 +101,17 @@ class ScriptMachine:
         self._patience = patience
         self._progress = progress
         self._max_incarnations = max_incarnations
-        self._others = {peer: _Other(name) for peer, name in others.items()}
-        self._by_name = {other.name: other for other in self._others.values()}
-
-        # The attempt and its script
+        self._others = {peer: OtherMember(name) for peer, name in others.items()}
+        self._runner = Runner(self._others.values(), progress)
         self._attempt = NO_ATTEMPT
-        self._state = State.RUNNING
-        self._script: Script[Any] | None = None
-        """This attempt's script; None before it has begun, and after it has ended."""
-        self._step: Step | None = None
-        """What the script has last yielded, and waits for."""
-        self._tasks = _StepTasks()
-        self._tasks_at_driver = 0
-        """How many tasks the driver has not answered, those of earlier attempts included."""
-        self._last_sender = ""
-        """The member whose bytes the script has read last. It is named if the script finds the protocol broken."""
-
-        # The end
         self._leave_at = float("inf")
         """When this member finishes without waiting for the others any longer."""
         self._is_finished = False
+
+    @property
+    def result(self) -> Any:
+        """What the script has returned; None before."""
+        return self._runner.result
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
         """See `p2pfl.core.machine.Machine`."""
@@ -193,13 +133,9 @@ class ScriptMachine:
         return effects
 
     def _have_all_ended(self) -> bool:
-        if self._state == State.RUNNING:
+        if self._runner.state == State.RUNNING:
             return False
-        return all(self._has_ended(other) for other in self._others.values())
-
-    def _has_ended(self, other: _Other) -> bool:
-        """Return whether a member's script is done or has failed, in the present attempt."""
-        return other.attempt == self._attempt and other.state != State.RUNNING
+        return all(other.has_ended(self._attempt) for other in self._others.values())
 
     # 1. Noting what has happened
 
@@ -210,10 +146,7 @@ class ScriptMachine:
                     other.heard_at = now
                 return [SetTimer("tick", Seconds(now + TICK))]
             case LinkUp(peer) | LinkDown(peer):
-                other = self._others[peer]
-                other.is_linked = isinstance(input, LinkUp)
-                other.sent_status = None
-                other.outgoing.rewind()  # Unconfirmed pieces may be lost, so they are sent again.
+                self._others[peer].note_link(is_up=isinstance(input, LinkUp))
             case Received(peer, JobMessage(topic=topic, body=body)):
                 status = decode_status(body) if topic == STATUS else None
                 if status is None:
@@ -222,9 +155,9 @@ class ScriptMachine:
             case BulkReceived(peer, message, payload) if self._is_next_piece(peer, message):
                 self._others[peer].incoming.add(payload)
             case Computed(WorkKey(chunk=int(index)), result):
-                self._note_result(index, result)
+                self._runner.note_result(index, result)
             case Persisted():  # The only task of a `Keep` step is done.
-                self._note_result(0, None)
+                self._runner.note_result(0, None)
             case TimerFired():
                 self._tick(now)
                 return [SetTimer("tick", Seconds(now + TICK))]
@@ -233,27 +166,15 @@ class ScriptMachine:
                 self.error = self.error or P2pflError("stopped before the end; the job begins again with the peer")
         return []
 
-    def _note_result(self, index: int, result: object) -> None:
-        self._tasks_at_driver -= 1
-        # A new script begins only when the driver has no task left. So a result is for this script, if there is one.
-        if self._script is not None:
-            self._tasks.results[index] = result
-
-    def _note_status(self, other: _Other, status: Status, now: float) -> None:
+    def _note_status(self, other: OtherMember, status: Status, now: float) -> None:
         if status.incarnation in other.incarnations[:-1]:  # a late status of a process that has crashed since
             return
         other.heard_at = now
-        if status.incarnation not in other.incarnations and self._state != State.FAILED:
+        if status.incarnation not in other.incarnations and self._runner.state != State.FAILED:
             self._note_incarnation(other, status.incarnation)
-        other.attempt = status.attempt
-        other.state = status.state
-        other.written = status.written
-        if status.attempt == self._attempt:
-            if status.received > other.outgoing.confirmed:
-                other.progressed_at = now
-            other.outgoing.confirm(status.received, status.limit)
+        other.note_status(status, self._attempt, now)
 
-    def _note_incarnation(self, other: _Other, incarnation: bytes) -> None:
+    def _note_incarnation(self, other: OtherMember, incarnation: bytes) -> None:
         """Note that a member has started or restarted. Begin a new attempt if all members' incarnations are known."""
         if len(other.incarnations) == self._max_incarnations:
             raise RoundFailed(f"{other.name} has crashed {self._max_incarnations} times; ask its operator why")
@@ -265,11 +186,9 @@ class ScriptMachine:
         """Drop the script and the streams. `_advance` makes the new script."""
         incarnations = sorted([self._incarnation, *(other.incarnations[-1] for other in self._others.values())])
         self._attempt = hashlib.sha256(b"".join(incarnations)).digest()[:ATTEMPT_BYTES]
-        self._state = State.RUNNING
-        self._script = None
+        self._runner.drop_script(State.RUNNING)
         for other in self._others.values():
-            other.outgoing = Outgoing()
-            other.incoming = Incoming()
+            other.begin_attempt()
 
     def _is_next_piece(self, peer: PeerId, message: Message) -> bool:
         if not isinstance(message, JobMessage) or message.topic != DATA or len(message.body) != DATA_HEADER.size:
@@ -280,9 +199,7 @@ class ScriptMachine:
     def _tick(self, now: float) -> None:
         """Have the statuses and overdue pieces sent again, and raise if a member has been silent for too long."""
         for other in self._others.values():
-            other.sent_status = None
-            if now - other.progressed_at > RESEND:
-                other.outgoing.rewind()
+            other.repeat(now)
             if not other.is_linked:
                 self._progress(f"waiting for {other.name}", 0, 0)
             is_done = other.state == State.DONE and other.attempt == self._attempt
@@ -295,105 +212,32 @@ class ScriptMachine:
 
     def _fail(self, error: P2pflError, now: float) -> None:
         if isinstance(error, RemoteError):
-            error = RoundFailed(f"{self._last_sender} broke the protocol: {error.reason}")
-        self._state = State.FAILED
+            error = RoundFailed(f"{self._runner.last_sender} broke the protocol: {error.reason}")
+        self._runner.drop_script(State.FAILED)
         self.error = self.error or error
-        self._script = None
         self._leave_at = min(self._leave_at, now + FAREWELL)
 
     # 2. Running the script
 
     def _advance(self) -> list[Effect]:
-        """Run the script until it ends, or has to wait for bytes or for tasks."""
-        if self._may_begin_script():
-            self._script = self._new_script()
-            self._resume(None)
-        while self._script is not None:
-            match self._step:
-                case Write(member, data):
-                    self._by_name[member].outgoing.write(data)
-                    self._resume(None)
-                case Read(member, size):
-                    arrived = self._by_name[member].incoming.read(size)
-                    if arrived is None:
-                        break
-                    self._last_sender = member
-                    self._resume(arrived)
-                case Work() as work:
-                    self._verify_results()
-                    self._report_progress(work)
-                    if len(self._tasks.results) < len(work.tasks):
-                        return self._begin_tasks(work)
-                    self._resume([self._tasks.results[index] for index in range(len(work.tasks))])
-                case Keep(record):
-                    if not self._tasks.results:
-                        return self._begin_writing(record)
-                    self._resume(None)
+        """Begin the script if an attempt lacks one, and run it until it ends or has to wait."""
+        if self._attempt != NO_ATTEMPT and self._runner.may_begin:
+            self._runner.begin(self._new_script())
+        effects = self._runner.advance()
         # This comes last: a member that has given up may have written why, and the script should read that first.
-        self._verify_others()
-        return []
-
-    def _may_begin_script(self) -> bool:
-        """Return whether an attempt has begun that has no script yet, and all tasks of the earlier script are done."""
-        lacks_script = self._state == State.RUNNING and self._script is None
-        return lacks_script and self._attempt != NO_ATTEMPT and not self._tasks_at_driver
-
-    def _resume(self, value: object) -> None:
-        """Give the script the result of its step, and take its next step."""
-        self._tasks = _StepTasks()
-        try:
-            self._step = self._script.send(value)  # type: ignore[union-attr]
-        except StopIteration as end:
-            self._script = None
-            self._state = State.DONE
-            self.result = end.value
-
-    def _verify_results(self) -> None:
-        """Raise the error of the first task that has failed, if any has."""
-        errors = [result for result in self._tasks.results.values() if isinstance(result, P2pflError)]
-        if errors:
-            raise errors[0]
-
-    def _report_progress(self, work: Work) -> None:
-        if work.text:
-            tasks = len(work.tasks) if len(work.tasks) > 1 else 0  # A single task has no progress to count.
-            self._progress(work.text, work.done + len(self._tasks.results), work.total or tasks)
-
-    def _begin_tasks(self, work: Work) -> list[Effect]:
-        """Give the driver as many further tasks as `MAX_WORK` allows."""
-        room = MAX_WORK - self._tasks_at_driver
-        indices = range(self._tasks.begun, min(len(work.tasks), self._tasks.begun + room))
-        self._tasks.begun = indices.stop
-        self._tasks_at_driver += len(indices)
-        return [
-            Compute(WorkKey("work", chunk=index), partial(_result_or_error, work.tasks[index]), IN_A_THREAD)
-            for index in indices
-        ]
-
-    def _begin_writing(self, record: Record) -> list[Effect]:
-        """Give the driver a record to write, unless it has it already."""
-        if self._tasks.begun:
-            return []
-        self._tasks.begun = 1
-        self._tasks_at_driver += 1
-        return [Persist("record", record)]
+        if not self._runner.awaits_tasks:
+            self._verify_others()
+        return effects
 
     def _verify_others(self) -> None:
         """Raise if the job cannot succeed because another member's script has ended."""
         for other in self._others.values():
-            if not self._has_ended(other):
+            if not other.has_ended(self._attempt):
                 continue
-            has_failed_while_we_are_done = other.state == State.FAILED and self._state == State.DONE
-            if has_failed_while_we_are_done or self._waits_in_vain_for(other):
+            has_failed_while_we_are_done = other.state == State.FAILED and self._runner.state == State.DONE
+            is_awaited_in_vain = self._runner.awaits_bytes_from(other.name) and not other.can_send_more()
+            if has_failed_while_we_are_done or is_awaited_in_vain:
                 raise RoundFailed(f"{other.name} has given up the job; its operator sees why")
-
-    def _waits_in_vain_for(self, ended: _Other) -> bool:
-        """Return whether the script waits for bytes from a member whose script has ended, and no more can come."""
-        if self._script is None or not isinstance(self._step, Read) or self._step.member != ended.name:
-            return False
-        has_all_arrived = ended.incoming.received >= ended.written
-        is_gone = ended.state == State.FAILED and not ended.is_linked
-        return has_all_arrived or is_gone
 
     # 3. Sending
 
@@ -402,29 +246,11 @@ class ScriptMachine:
         for peer, other in self._others.items():
             if not other.is_linked:
                 continue
-            status = self._status_for(other)
-            if status != other.sent_status:
-                other.sent_status = status
+            status = other.due_status(self._incarnation, self._attempt, self._runner.state)
+            if status is not None:
                 effects.append(Send(peer, JobMessage(self._charter, Round(0), STATUS, status.encode())))
-            if other.attempt != self._attempt:
-                continue
-            for piece in other.outgoing.due():
+            for piece in other.due_pieces(self._attempt, now):
                 body = DATA_HEADER.pack(self._attempt, piece.offset)
                 header = JobMessage(self._charter, Round(0), DATA, body, len(piece.data))
-                other.progressed_at = now
                 effects.append(SendBulk((peer,), header, np.frombuffer(piece.data, np.uint8)))
         return effects
-
-    def _status_for(self, other: _Other) -> Status:
-        # The total only matters once it is final. Until then it stays 0, so that not every write changes the status.
-        written = 0 if self._state == State.RUNNING else other.outgoing.written
-        incoming = other.incoming
-        return Status(self._incarnation, self._attempt, self._state, written, incoming.received, incoming.limit)
-
-
-def _result_or_error(task: Callable[[], object]) -> object:
-    """Return a task's error as its result, so that it ends only the attempt to which the task belongs."""
-    try:
-        return task()
-    except P2pflError as error:
-        return error

@@ -1,4 +1,4 @@
-"""A reliable stream of bytes between two members, on a link that may lose messages. `machine.py` uses it.
+"""A reliable stream of bytes between two members, on a link that may lose messages. `other_member.py` keeps two.
 
 The sender cuts its bytes into *pieces*. The receiver confirms how many bytes it has, and sets a *limit*: the offset in
 the stream before which a piece must begin. So the sender cannot fill the receiver's memory.
