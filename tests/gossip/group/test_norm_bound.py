@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Compute
+from p2pfl.core.machine import Computed
 from p2pfl.core.trace import Note, PeerFinished, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import suite
@@ -131,10 +131,10 @@ def test_after_training_a_stubborn_neighbor_draws_nobody_far(lies):
     roster = charter.roster()
 
     class Stubborn(PeerMachine):
-        def _average(self):
-            timer, compute = super()._average()
-            lie = Compute(compute.key, lambda: replace(compute.work(), vector=lies * FAR), compute.size)
-            return [timer, lie if self._is_settling else compute]
+        def handle(self, input, now):
+            if isinstance(input, Computed) and self._state.is_settling:
+                input = replace(input, result=replace(input.result, vector=lies * FAR))
+            return super().handle(input, now)
 
     class Limited(OverlayPump):
         def build(self, peer, known):

@@ -26,10 +26,11 @@ from p2pfl.core.machine import (
 from p2pfl.core.trace import MemberChanged, Note, PeerFinished
 from p2pfl.core.upload_log import Checkpoint, Resume
 from p2pfl.core.wire import Hello, Message, Ping, Update
-from p2pfl.gossip.overlay.machine import LOOKAHEAD, PeerMachine
+from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.neighborhood import MAX_SOUGHT
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.settle import Claim, Settling, Verdict
+from p2pfl.gossip.overlay.state import LOOKAHEAD
 from p2pfl.gossip.theory.consensus import consensus_distance
 from tests.gossip.overlay.test_peer_machine import SIZE, initial_vectors, keep, records
 from tests.pump import OverlayPump, charter_for
