@@ -8,9 +8,17 @@ import hashlib
 from array import array
 from collections.abc import Sequence
 
+from p2pfl.core.ledger import Content, End, Sign
+
 BUCKETS = 256
 BUCKET_BYTES = 16
 """The length of a bucket's hash."""
+
+
+def is_exchanged(kind: type[Content], *, is_present: bool) -> bool:
+    """Return whether members exchange entries of a type, under the present version or under an earlier one."""
+    # So a member that has been removed cannot go on proposing under the version that it was in.
+    return is_present or kind in (Sign, End)
 
 
 class Shelf:

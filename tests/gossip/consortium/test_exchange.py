@@ -25,7 +25,8 @@ from p2pfl.core.machine import (
 from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import JobMessage
 from p2pfl.gossip.consortium import costs, exchange, rules
-from p2pfl.gossip.consortium.exchange import NEWS, Exchange, Topic
+from p2pfl.gossip.consortium.exchange import NEWS, Exchange
+from p2pfl.gossip.consortium.messages import MAX_PAYLOAD, Topic
 from p2pfl.gossip.consortium.rules import Duty
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Partition, Reorder, Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec
@@ -217,7 +218,7 @@ def test_a_wrong_message_costs_its_sender_the_link(topic, payload):
 
 def test_no_memory_is_taken_for_a_payload_beyond_the_limit():
     machine, _ = machine_of()
-    message = JobMessage(FIRST.hash(), Round(0), int(Topic.ENTRIES), FIRST.hash(), exchange.MAX_PAYLOAD + 1)
+    message = JobMessage(FIRST.hash(), Round(0), int(Topic.ENTRIES), FIRST.hash(), MAX_PAYLOAD + 1)
     assert isinstance(machine.handle(BulkOffered(PEERS["b"], message), 0.0)[-1], Disconnect)
 
 
