@@ -19,7 +19,7 @@ from p2pfl.core.study import Array, StudyMember
 from p2pfl.crypto.shares.gates import Circuit
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
-from p2pfl.gossip.study.machine import Party
+from p2pfl.gossip.study.party import Party
 from p2pfl.simulation.simnet import Conditions, Network, PeerSpec
 from p2pfl.studies.fitted import Fitted, read_fitted
 from p2pfl.studies.rehearsal import rehearse_rows

@@ -25,7 +25,8 @@ from p2pfl import studies
 from p2pfl.core.ids import PeerId
 from p2pfl.core.study import StudyMember, SumRequest, Sums
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.study.machine import Party, StudyMachine
+from p2pfl.gossip.study.machine import StudyMachine
+from p2pfl.gossip.study.party import Party
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.simnet import Conditions, Network, PeerSpec
 from p2pfl.simulation.standard import Case, standard_network

@@ -19,7 +19,7 @@ from p2pfl.crypto.shares import streams
 from p2pfl.crypto.shares.clear import run_in_clear
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
-from p2pfl.gossip.study.machine import Party
+from p2pfl.gossip.study.party import Party
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.study import KIND
 from p2pfl.node.jobs.study_run import keep_agreed, study_machine

@@ -29,7 +29,8 @@ from p2pfl.crypto.shares.engine import Engine
 from p2pfl.crypto.shares.gates import Circuit, roles_among
 from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.shares.script import read_tag, run_circuit, tag_of
-from p2pfl.gossip.study.machine import LINGER, MAX_STARTS, TICK, Party, Tell
+from p2pfl.gossip.study.machine import LINGER, MAX_STARTS, TICK
+from p2pfl.gossip.study.party import Party, Tell
 from p2pfl.gossip.vertical.machine import INCARNATION_BYTES, ScriptMachine
 from p2pfl.gossip.vertical.script import Keep, Script, Write
 

@@ -1,4 +1,4 @@
-"""Stores the parts of a study's sums for `machine.py`: those that have come, and those that may have to be sent again.
+"""Stores the parts of a study's sums for `sums.py`: those that have come, and those that may have to be sent again.
 
 A *part* is one member's masked upload, or its result for one piece of a sum. An *attempt* is one run of the study under
 one set of keys; its sums are numbered from 0. A part's *tag* begins with the id of its attempt.

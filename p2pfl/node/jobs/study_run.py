@@ -23,7 +23,8 @@ from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.core.upload_log import Answered, Record
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
-from p2pfl.gossip.study.machine import Party, StudyMachine
+from p2pfl.gossip.study.machine import StudyMachine
+from p2pfl.gossip.study.party import Party
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import OwnJob, Runtime

@@ -6,7 +6,7 @@ from functools import partial
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.shares.machine import SharesMachine
-from p2pfl.gossip.study.machine import Party
+from p2pfl.gossip.study.party import Party
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.network.spec import PeerSpec

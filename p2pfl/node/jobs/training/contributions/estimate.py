@@ -29,7 +29,8 @@ from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.study import NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.study.machine import MAX_STARTS, Party, StudyMachine
+from p2pfl.gossip.study.machine import MAX_STARTS, StudyMachine
+from p2pfl.gossip.study.party import Party
 from p2pfl.learning.baselines import Training, alone_models
 from p2pfl.learning.task import Data, Task, make_model, read_data
 from p2pfl.learning.trainers.trainer import Trainer
