@@ -79,7 +79,7 @@ def _named(consortium: "Consortium", prefixes: list[str]) -> list["Leftovers"]:
 
 
 def _old(consortium: "Consortium", days: int | None) -> list["Leftovers"]:
-    from p2pfl.gossip.consortium.rules import DAY
+    from p2pfl.gossip.consortium.limits import DAY
     from p2pfl.node.upkeep.cleaning import all_leftovers
 
     if days is None:

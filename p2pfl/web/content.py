@@ -21,7 +21,7 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import TERMS_FILE, Sign
 from p2pfl.core.trace import Evaluated
 from p2pfl.gossip.consortium.ledger import Ledger
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.budget_report import dataset_budgets

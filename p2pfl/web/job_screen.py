@@ -13,7 +13,7 @@ from starlette.responses import Response
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.ledger import Approve, End
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView

@@ -11,7 +11,7 @@ from p2pfl.commands.text.verdict import verdict_lines
 from p2pfl.core.causes import Cause
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.text import datasets_text, quoted
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder

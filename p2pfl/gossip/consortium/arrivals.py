@@ -13,8 +13,8 @@ from p2pfl.core.machine import (
 from p2pfl.core.upload_log import NewEntries
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import Ledger
+from p2pfl.gossip.consortium.limits import allowance
 from p2pfl.gossip.consortium.messages import MAX_BATCH
-from p2pfl.gossip.consortium.rules import allowance
 from p2pfl.gossip.consortium.shelf import is_exchanged
 
 

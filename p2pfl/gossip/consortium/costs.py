@@ -25,7 +25,7 @@ from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.privacy import honest_members, rho_for, study_epsilon
 from p2pfl.core.text import rounded_up
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
-from p2pfl.gossip.consortium.rules import job_status
+from p2pfl.gossip.consortium.status import job_status
 
 Cost = Mapping[str, float]
 RHO = "rho"

@@ -3,7 +3,8 @@
 from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import Approve, End, Entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
-from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, DAY, has_other_key
+from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, DAY
+from p2pfl.gossip.consortium.status import has_other_key
 
 _PREFIX = "cause."
 """A cause travels as the name of a figure, because release 0.2 drops the link to whoever sends a key that it lacks."""

@@ -47,9 +47,9 @@ from p2pfl.core.machine import (
 from p2pfl.core.wire import JobMessage
 from p2pfl.gossip.consortium.arrivals import Arrivals
 from p2pfl.gossip.consortium.ledger import Ledger
+from p2pfl.gossip.consortium.limits import allowance
 from p2pfl.gossip.consortium.messages import ID_BYTES, MAX_BATCH, Topic, checked, pull_payload, read_pull
 from p2pfl.gossip.consortium.neighbor import Neighbor
-from p2pfl.gossip.consortium.rules import allowance
 from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS, Shelf, is_exchanged
 
 PERIOD, SILENCE = 5.0, 30.0

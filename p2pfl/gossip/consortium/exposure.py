@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from p2pfl.core.ledger import End, Sign
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
-from p2pfl.gossip.consortium.rules import State, job_status, valid_starts
+from p2pfl.gossip.consortium.participants import valid_starts
+from p2pfl.gossip.consortium.status import State, job_status
 
 
 class Exposure(NamedTuple):

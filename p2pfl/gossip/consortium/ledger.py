@@ -5,7 +5,7 @@ statement about a job, such as `Propose`, `Approve` or `End`. A job's id is the 
 entry is written under one *version* of the charter, the contract that lists the consortium's members.
 
 Entries arrive in any order. An entry's *place* is its position in the order of arrival at this member. This module only
-stores them; `rules.py` derives a job's state from them.
+stores them; `status.py` derives a job's state from them.
 """
 
 from bisect import insort

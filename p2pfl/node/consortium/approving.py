@@ -14,10 +14,11 @@ from typing import Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.entries import commitment_for
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import State, job_status, proposal_of
+from p2pfl.gossip.consortium.limits import ENTRIES_A_DAY, allowance
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.dataset_choice import dataset_for, other_name
 from p2pfl.node.consortium.dataset_names import remember_datasets
@@ -144,7 +145,5 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
 
 def verify_daily_entries(file: LedgerFile) -> None:
     """Raise `InvalidConfig` if only the `RESERVE` is left of the entries that this member may write today."""
-    if rules.allowance(file.ledger, file.ledger.present, file.me, time.time()) <= RESERVE:
-        raise InvalidConfig(
-            f"{file.me} has nearly reached the limit of {rules.ENTRIES_A_DAY} entries a day; go on tomorrow"
-        )
+    if allowance(file.ledger, file.ledger.present, file.me, time.time()) <= RESERVE:
+        raise InvalidConfig(f"{file.me} has nearly reached the limit of {ENTRIES_A_DAY} entries a day; go on tomorrow")

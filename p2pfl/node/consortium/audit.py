@@ -20,7 +20,7 @@ from p2pfl.crypto.charter.comparison_code import comparison_code, is_code
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.entries import verify_entry
 from p2pfl.gossip.consortium.ledger import Ledger, Version
-from p2pfl.gossip.consortium.rules import job_status
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, AuditFile, NotVerified, is_audit_file, read_audit_file
 from p2pfl.node.consortium.audit_passport import check_files, check_job
 from p2pfl.node.consortium.audit_report import Audit

@@ -32,7 +32,8 @@ from p2pfl.core.settings import Settings
 from p2pfl.core.terms import Sha256
 from p2pfl.crypto.keyring import Signer, verify_statement
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import job_status, proof_of
+from p2pfl.gossip.consortium.results import proof_of
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import done_job
 from p2pfl.node.consortium.ledger_file import LedgerFile

@@ -12,7 +12,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, End
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
-from p2pfl.gossip.consortium.rules import Participants, job_status, proposal_of
+from p2pfl.gossip.consortium.participants import Participants, proposal_of
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.audit_file import Passport, sha256_in
 from p2pfl.node.consortium.audit_report import Audit
 from p2pfl.node.consortium.job_folder import terms_in

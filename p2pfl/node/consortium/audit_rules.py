@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from p2pfl.core.ledger import Approve, End, Sign, Start
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
-from p2pfl.gossip.consortium.rules import proposal_of, valid_starts
+from p2pfl.gossip.consortium.participants import proposal_of, valid_starts
 from p2pfl.node.consortium.audit_report import Audit
 
 

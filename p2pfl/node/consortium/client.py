@@ -21,7 +21,8 @@ from p2pfl.core.text import printable
 from p2pfl.core.verdict import Judgment
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import State, proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions

@@ -19,10 +19,12 @@ from p2pfl.core.ledger import MAX_NOTE, Content, End, Refuse, Sign, Withdraw
 from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.costs import units_of
+from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Duty, State, job_status, proposal_of
+from p2pfl.gossip.consortium.limits import MAX_OPEN_JOBS, open_jobs
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.budgets import verify_budget_covers
 from p2pfl.node.consortium.dataset_names import remember_datasets
 from p2pfl.node.consortium.job_objects import own_job
@@ -77,15 +79,15 @@ def start(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         state = _state_of_own_proposal(file, job, "start")
         if state is State.WAITING:
             verify_open_jobs(file)
-            _write(file, signer, job, rules.start_of(file.ledger, job))
+            _write(file, signer, job, start_of(file.ledger, job))
         elif state not in (State.SIGNING, State.RUNNING, State.DONE):
             raise InvalidConfig(f"job {job.id[:8]} cannot start: its state is {state}; propose it again")
 
 
 def verify_open_jobs(file: LedgerFile) -> None:
     """Raise `InvalidConfig` if this member has as many open jobs as it may have."""
-    taken = rules.open_jobs(file.ledger, file.me)
-    if len(taken) >= rules.MAX_OPEN_JOBS:
+    taken = open_jobs(file.ledger, file.me)
+    if len(taken) >= MAX_OPEN_JOBS:
         raise InvalidConfig(
             f"{file.me} has {len(taken)} open jobs, the most allowed: {', '.join(job[:8] for job in taken)}; wait "
             "until one has ended, or refuse one"
@@ -107,7 +109,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
     """
     with file.locked():
         participants = job_status(file.ledger, job, file.me).participants
-        if participants is None or rules.duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
+        if participants is None or next_duty(file.ledger, job, file.me, time.time()) is not Duty.SIGN:
             return
         own = own_job(file, job)
         kind = kind_named(own.kind)

@@ -10,7 +10,8 @@ from collections import Counter
 from p2pfl.core.ledger import End, Sign
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Participants, job_status, proposal_of
+from p2pfl.gossip.consortium.participants import Participants, proposal_of
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.jobs.kind_inputs import EarlierJob

@@ -17,7 +17,8 @@ from pydantic import Field
 from p2pfl.core.errors import Malformed, StreamReset
 from p2pfl.core.ids import PeerId
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import job_status, proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import store_failed

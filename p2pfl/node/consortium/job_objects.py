@@ -26,7 +26,8 @@ from p2pfl.core.settings import validate
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.consortium.entries import charter_values
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Participants, job_status, proposal_of
+from p2pfl.gossip.consortium.participants import Participants, proposal_of
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.earlier_jobs import earlier_jobs
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile

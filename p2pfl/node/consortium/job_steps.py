@@ -17,10 +17,12 @@ import trio
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Refuse
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.duties import Duty
 from p2pfl.gossip.consortium.endings import departed
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Duty, JobStatus, Participants, State, proposal_of
+from p2pfl.gossip.consortium.limits import MAX_OPEN_JOBS, open_jobs
+from p2pfl.gossip.consortium.participants import Participants, proposal_of
+from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import job_in_force
@@ -86,8 +88,8 @@ class JobSteps:
         """Let a child process approve or refuse a job by the policies; return whether it has done either."""
         file = self._file
         async with self._policy_lock:  # one at a time, so that `per_day` and `training_epsilon` hold
-            if len(rules.open_jobs(file.ledger, file.me)) >= rules.MAX_OPEN_JOBS:
-                raise InvalidConfig(f"its policy waits, because {file.me} has {rules.MAX_OPEN_JOBS} open jobs")
+            if len(open_jobs(file.ledger, file.me)) >= MAX_OPEN_JOBS:
+                raise InvalidConfig(f"its policy waits, because {file.me} has {MAX_OPEN_JOBS} open jobs")
             with trio.move_on_after(CHECK_SECONDS):
                 await self._run_child(Work.APPROVE, job)
             file.refresh()
@@ -133,7 +135,7 @@ class JobSteps:
             self._board.remove(own.charter)
             del self.runners[job.id]
         # Do not leave this to the scheduler: another member may send a request as soon as it sees the job's end.
-        self.offer_answers(job, rules.job_status(self._file.ledger, job, self._file.me))
+        self.offer_answers(job, job_status(self._file.ledger, job, self._file.me))
 
     def offer_answers(self, job: JobEntries, status: JobStatus) -> None:
         """Accept other members' requests for a finished job of a kind that answers them, until this member refuses."""

@@ -32,7 +32,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.rules import State, has_other_key, job_states
+from p2pfl.gossip.consortium.status import State, has_other_key, job_states
 from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.consortium.entries_file import EntriesFile
 from p2pfl.node.consortium.entries_on_disk import EntriesOnDisk

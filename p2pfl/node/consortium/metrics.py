@@ -18,7 +18,7 @@ from prometheus_client.registry import Collector
 
 from p2pfl.core.errors import P2pflError
 from p2pfl.gossip.consortium.costs import total_epsilon
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium.budgets import spent_on
 from p2pfl.node.consortium.job_folder import JobFolder

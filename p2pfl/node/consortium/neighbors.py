@@ -24,7 +24,7 @@ from p2pfl.core.upload_log import NewEntries, Record
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium import files
 from p2pfl.node.consortium.contacts import Contacts
 from p2pfl.node.consortium.job_folder import JobFolder

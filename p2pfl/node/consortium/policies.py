@@ -25,7 +25,8 @@ from p2pfl.core.ledger import Approve, End
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import DAY, proposal_of
+from p2pfl.gossip.consortium.limits import DAY
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.approving import approve
 from p2pfl.node.consortium.dataset_choice import meant_dataset

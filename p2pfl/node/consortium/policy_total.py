@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from p2pfl.core.example_privacy import conversion_cost
 from p2pfl.core.ledger import Approve
 from p2pfl.core.verdict import SAFE_DELTA
-from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import Ledger
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
 
@@ -77,6 +77,6 @@ def _policy_charges(ledger: Ledger, me: str, names: frozenset[str]) -> tuple[tup
             continue
         if isinstance(charge := approval.conditions.get(CHARGE), dict):
             charges.append({int(order): float(str(divergence)) for order, divergence in charge.items()})
-        elif rules.proposal_of(job).kind == "training":
+        elif proposal_of(job).kind == "training":
             unbounded += 1
     return tuple(charges), unbounded

@@ -9,9 +9,10 @@ from collections.abc import Iterable
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
-from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import State, proposal_of
+from p2pfl.gossip.consortium.limits import verify_room
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 
@@ -47,7 +48,7 @@ class ProposalRoom:
             of_proposer = (each for each in open_jobs if each.proposer == job.proposer)
             self._stored[job.proposer] = [each for each in of_proposer if self._takes_room(each)]
         try:
-            rules.verify_room(self._stored[job.proposer], proposal_of(job), job.proposer)
+            verify_room(self._stored[job.proposer], proposal_of(job), job.proposer)
         except InvalidConfig as error:
             self._queues[job.proposer].append(job.id)
             raise PutOff(str(error)) from error
@@ -64,4 +65,4 @@ class ProposalRoom:
         """Return whether a job's files are stored here, and not all its members have signed it yet."""
         if not self._has_files(job):
             return False
-        return rules.job_status(self._file.ledger, job, self._file.me).state in (State.WAITING, State.SIGNING)
+        return job_status(self._file.ledger, job, self._file.me).state in (State.WAITING, State.SIGNING)

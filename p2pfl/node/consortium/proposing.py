@@ -18,9 +18,9 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, File, Propose
 from p2pfl.core.settings import validate
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import proposal_of
+from p2pfl.gossip.consortium.limits import open_proposals, verify_room
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.approval_check import Confirm, check_for_approval
 from p2pfl.node.consortium.approving import approval_of, verify_daily_entries
 from p2pfl.node.consortium.dataset_choice import usual_dataset
@@ -110,14 +110,14 @@ def propose(
         )
         proposal = _draft(file, request, drafting)
         drafted = open_job(file, JobEntries(_NO_ID_YET, version, [], proposal, file.me), folder)
-        rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+        verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
         own = with_own_part(file, drafted, dataset.name, request.options)
         checked = check_for_approval(file, own)
         confirm(own, checked)
         folder.keep_options(request.options)
         with file.locked():
             # Again, because the ledger may have changed during the check and the confirmation.
-            rules.verify_room(rules.open_proposals(file.ledger, file.me), proposal, file.me)
+            verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
             verify_daily_entries(file)
             proposed = file.entry(proposal, signer, version)
             approval = approval_of(proposed.id, signer, dataset, checked, policy=None)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.proposing import JobRequest

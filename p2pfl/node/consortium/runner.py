@@ -30,9 +30,11 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import End, Refuse
 from p2pfl.core.settings import validate
 from p2pfl.crypto.keyring import Signer
+from p2pfl.gossip.consortium.duties import is_stale
 from p2pfl.gossip.consortium.endings import failed_end, without_result
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Participants, agreed_result, is_stale
+from p2pfl.gossip.consortium.participants import Participants
+from p2pfl.gossip.consortium.results import agreed_result
 from p2pfl.node.consortium.failures import has_noise
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.process import FAILED, FINAL, Work, run_process

@@ -6,7 +6,7 @@ it. Whenever something is new, and every few seconds, it makes a *review*: it ta
 
 1. Fetch the proposal's files from another member.
 2. Apply the *policies*, the operator's rules for approving jobs automatically. If none fits, a person approves.
-3. Do each *duty* that `p2pfl.gossip.consortium.rules.duty` names: start the job as its proposer, sign it, run it.
+3. Do each *duty* that `p2pfl.gossip.consortium.duties.next_duty` names: start the job as its proposer, sign it, run it.
 4. *Settle* it: no review looks at it until another entry about it arrives. Some kinds of job then answer other
    members' requests, such as those to score rows with a joint model.
 
@@ -29,9 +29,10 @@ import trio
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.ledger import Approve, Refuse, Sign
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.duties import Duty, next_duty
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import Duty, JobStatus, State, proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.good_settings import SettingsWatcher
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_steps import RETRY_SECONDS, JobSteps
@@ -134,10 +135,10 @@ class JobScheduler:
         ledger = self._file.ledger
         self._entries_read = len(ledger.entries)
         for job in ledger.proposals():
-            status = rules.job_status(ledger, job, self._file.me)
+            status = job_status(ledger, job, self._file.me)
             self._open[job.id] = _OpenJob(job, status.state)
             with self._guarded(job):
-                if not status.state.is_open and rules.duty(ledger, job, self._file.me, time.time()) is None:
+                if not status.state.is_open and next_duty(ledger, job, self._file.me, time.time()) is None:
                     self._settle(job, status)
 
     def _take_new_entries(self) -> None:
@@ -151,7 +152,7 @@ class JobScheduler:
                 continue
             if job.id not in self._open:
                 is_new_proposal = entry.id == job.id
-                reported_state = None if is_new_proposal else rules.job_status(ledger, job, self._file.me).state
+                reported_state = None if is_new_proposal else job_status(ledger, job, self._file.me).state
                 self._open[job.id] = _OpenJob(job, reported_state)
             elif entry.author == self._file.me:  # a person may have approved what a policy would not
                 self._open[job.id].retry_at = 0.0
@@ -205,7 +206,7 @@ class JobScheduler:
 
     def _look_after(self, job: JobEntries) -> None:
         """Take the next step that a job needs of this member, if there is one."""
-        status = rules.job_status(self._file.ledger, job, self._file.me)
+        status = job_status(self._file.ledger, job, self._file.me)
         self._report_state(job, status.state)
         if job.id in self._tasks:
             self._cancel_needless_task(job, status)
@@ -221,7 +222,7 @@ class JobScheduler:
         """Take the first of these steps that applies: fetch files, do a duty, apply the policies, settle."""
         file = self._file
         folder = JobFolder.of(file.home, job.id)
-        duty = rules.duty(file.ledger, job, file.me, time.time(), has_begun=folder.has_begun)
+        duty = next_duty(file.ledger, job, file.me, time.time(), has_begun=folder.has_begun)
         members = proposal_of(job).invited if status.participants is None else status.participants.members
         takes_part = file.me in members
         needs_files = takes_part and (status.state.is_open or duty is Duty.RUN)

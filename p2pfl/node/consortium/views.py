@@ -16,7 +16,8 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import Approve, End, Refuse, Sign, Withdraw
 from p2pfl.gossip.consortium.endings import causes_of, departed
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import JobStatus, State, job_status, proposal_of
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder, Step
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState, read_peer_state

@@ -17,8 +17,11 @@ from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, End, Refuse
+from p2pfl.gossip.consortium.duties import next_duty
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, State, duty, job_status, proposal_of
+from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
@@ -89,7 +92,7 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             needed_for = "its model still scores; `p2pfl refuse` ends that"
         elif is_held(folder.path):
             needed_for = "a process of it still runs"
-        elif is_recent and duty(file.ledger, job, file.me, now) is not None:
+        elif is_recent and next_duty(file.ledger, job, file.me, now) is not None:
             # The peer still has a step to take, and while approvals are valid, a late signature can start the job.
             needed_for = "`p2pfl serve` has yet to end it"
         elif job.id in continued:

@@ -18,7 +18,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve
 from p2pfl.core.settings import Settings
 from p2pfl.gossip.consortium.ledger import JobEntries
-from p2pfl.gossip.consortium.rules import APPROVAL_SECONDS, DAY, State
+from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, DAY
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import PeerState

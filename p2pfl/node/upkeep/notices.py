@@ -12,7 +12,7 @@ from typing import Literal
 from p2pfl.core.settings import Settings
 from p2pfl.core.text import counted, elapsed_text, printable, quoted, size_text
 from p2pfl.core.upkeep_config import NoticeEvent
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.views import SHORT, JobView
 from p2pfl.node.disk.home import Home

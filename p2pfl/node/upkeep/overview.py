@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.ledger import Approve
 from p2pfl.gossip.consortium.costs import total_epsilon
-from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium.budgets import spent_on
 from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile

@@ -7,7 +7,7 @@ removes only what has been marked for a day. So after a slip in the setting ther
 import os
 from typing import NamedTuple
 
-from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.upkeep.cleaning import MARK_FILE, Leftovers
 
 

@@ -24,10 +24,13 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import JobMessage
-from p2pfl.gossip.consortium import costs, exchange, rules
+from p2pfl.gossip.consortium import costs, exchange, limits
+from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.gossip.consortium.messages import MAX_PAYLOAD, Topic
-from p2pfl.gossip.consortium.rules import Duty
+from p2pfl.gossip.consortium.participants import valid_starts
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Partition, Reorder, Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec
 from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
@@ -83,7 +86,7 @@ class Member:
         if now < FAULTS_END and draw.random() < 0.04:
             return [proposal(min_members=draw.choice([2, 3]), title=f"{now}")]
         for job in ledger.proposals():
-            seen, duty = rules.job_status(ledger, job, me), rules.duty(ledger, job, me, 0.0)
+            seen, duty = job_status(ledger, job, me), next_duty(ledger, job, me, 0.0)
             if seen.state == "waiting" and not (job.first(Approve, me) or job.first(Refuse, me)):
                 if job.proposer != me and draw.random() < 0.3:
                     return [Refuse(job=job.id)]
@@ -93,7 +96,7 @@ class Member:
                 if now < DECIDING_ENDS and (lies := self.lies(job)):
                     return lies
             elif duty is Duty.START:
-                return [rules.start_of(ledger, job)]
+                return [start_of(ledger, job)]
             elif duty is Duty.SIGN and costs.total_epsilon([*costs.signed_costs(ledger, me, "loans"), COST]) <= BUDGET:
                 return [bank.signature(job, seen.participants, cost=COST)]
             elif duty is Duty.RUN:
@@ -112,7 +115,7 @@ class Member:
             return [Start(job=job.id, approvals=tuple(draw.sample(approvals, draw.randint(2, len(approvals)))))]
         signed = {sign.start for _, sign in job.of(Sign, LIAR)}
         unsigned = [
-            each for each in rules.valid_starts(bank.ledger, job) if LIAR in each.members and each.start not in signed
+            each for each in valid_starts(bank.ledger, job) if LIAR in each.members and each.start not in signed
         ]
         return [bank.signature(job, each) for each in unsigned if draw.random() < 0.5]
 
@@ -162,7 +165,7 @@ def test_under_faults_all_get_every_entry_and_no_job_runs_without_approval(seed)
     for name in set(NAMES) - {LIAR}:
         assert all(len({sign.start for _, sign in job.of(Sign, name)}) <= 1 for job in ledgers[name].proposals())
         assert costs.total_epsilon(costs.signed_costs(ledgers[name], name, "loans")) <= BUDGET
-        duties = {rules.duty(ledgers[name], job, name, 0.0) for job in ledgers[name].proposals()}
+        duties = {next_duty(ledgers[name], job, name, 0.0) for job in ledgers[name].proposals()}
         assert duties <= {None, Duty.SIGN}, "all is done, but for what a budget does not cover"
 
 
@@ -223,12 +226,12 @@ def test_no_memory_is_taken_for_a_payload_beyond_the_limit():
 
 
 def test_an_author_has_so_many_entries_for_each_day(monkeypatch):
-    monkeypatch.setattr(rules, "ENTRIES_A_DAY", 3)
+    monkeypatch.setattr(limits, "ENTRIES_A_DAY", 3)
     machine, ledger = machine_of()
     flood = [Bank("b", ledger).entry(proposal(title=str(number))) for number in range(9)]
     send(machine, ledger, Topic.ENTRIES, lines(*flood, Bank("c", ledger).entry(proposal())))
     assert [entry.author for entry in ledger.entries] == ["b", "b", "b", "c"]
-    send(Exchange(ledger, "a", lambda: rules.DAY), ledger, Topic.ENTRIES, lines(*flood))
+    send(Exchange(ledger, "a", lambda: DAY), ledger, Topic.ENTRIES, lines(*flood))
     assert len(ledger.entries) == 7
 
 

@@ -11,9 +11,9 @@ from p2pfl.core.machine import Finish, Send, SendBulk, SetTimer, Started, TimerF
 from p2pfl.core.wire import encode_header
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyring import Signer
-from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
-from p2pfl.gossip.consortium.rules import Duty
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.simulation.faults import Partition, Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec
 from tests.gossip.consortium.banks import SIGNERS, Bank, ledger_under, proposal, version_of
@@ -49,12 +49,12 @@ class Member:
         (job,) = ledger.proposals()
         if job.first(Approve, me) is None:
             return self.bank.approval(job)
-        duty = rules.duty(ledger, job, me, 0.0)
+        duty = next_duty(ledger, job, me, 0.0)
         if duty is Duty.SIGN:
-            return self.bank.signature(job, rules.job_status(ledger, job, me).participants)
+            return self.bank.signature(job, job_status(ledger, job, me).participants)
         if duty is Duty.RUN:
             return End(job=job.id, outcome="done", result="1" * 64)
-        return rules.start_of(ledger, job) if duty is Duty.START else None
+        return start_of(ledger, job) if duty is Duty.START else None
 
 
 @pytest.mark.long
@@ -75,6 +75,6 @@ def test_a_hundred_members_run_a_job_although_a_tenth_is_cut_off_for_a_while(mon
     for name, member in members.items():
         ledger = member.bank.ledger
         assert len(ledger.entries) == 2 + 3 * MEMBERS
-        assert rules.job_status(ledger, ledger.proposals()[0], name).state == "done"
+        assert job_status(ledger, ledger.proposals()[0], name).state == "done"
         assert member.sent["messages"] < 25 * MEMBERS
         assert member.sent["bytes"] < 3e6

@@ -6,12 +6,23 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, RemoteError
 from p2pfl.core.ledger import MAX_ENTRY_BYTES, Approve, Propose, Refuse, Start, Withdraw, read_entry
-from p2pfl.gossip.consortium import costs, rules
+from p2pfl.gossip.consortium import costs
+from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.entries import charter_values, verify_entry
-from p2pfl.gossip.consortium.rules import Duty, State, duty, job_status, valid_starts
+from p2pfl.gossip.consortium.limits import (
+    APPROVAL_SECONDS,
+    MAX_OPEN_JOBS,
+    MAX_OPEN_PROPOSALS,
+    open_jobs,
+    open_proposals,
+    verify_room,
+)
+from p2pfl.gossip.consortium.participants import valid_starts
+from p2pfl.gossip.consortium.results import agreed_result, proof_of
+from p2pfl.gossip.consortium.status import State, job_status
 from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
 
-LATE = rules.APPROVAL_SECONDS + 1
+LATE = APPROVAL_SECONDS + 1
 
 
 class Table:
@@ -41,7 +52,7 @@ class Table:
         return [job_status(self.ledger, job, name).state for name in NAMES]
 
     def duties(self, job, now=0.0, **values):
-        return [duty(self.ledger, job, name, now, **values) for name in NAMES]
+        return [next_duty(self.ledger, job, name, now, **values) for name in NAMES]
 
 
 @pytest.fixture
@@ -55,7 +66,7 @@ def test_a_job_goes_from_its_proposal_to_its_end(table):
     assert table.duties(job) == [None] * 4
     table.d.write(Refuse(job=job.id))
     assert table.duties(job) == [Duty.START, None, None, None]
-    table.a.write(rules.start_of(table.ledger, job))
+    table.a.write(start_of(table.ledger, job))
     assert table.duties(job) == [Duty.SIGN] * 3 + [None]
     table.sign(job, "ab")
     assert table.duties(job) == [None, None, Duty.SIGN, None]
@@ -123,7 +134,7 @@ def test_a_late_approval_is_not_in_the_job(table):
     job = table.in_force()
     table.d.write(table.d.approval(job))
     assert table.duties(job)[3] is Duty.LAPSE
-    assert rules.open_jobs(table.ledger, "d") == []
+    assert open_jobs(table.ledger, "d") == []
 
 
 def test_a_second_start_cannot_use_an_approval_that_the_first_left_out(table):
@@ -164,7 +175,7 @@ def test_a_withheld_signature_cannot_begin_a_job_after_two_weeks(table):
     table.sign(job, "ab", cost={"member": 3.0})
     assert table.duties(job, LATE)[:3] == [Duty.LAPSE] * 3
     table.a.end(job, "lapsed")
-    assert (costs.signed_costs(table.ledger, "a", "loans"), rules.open_jobs(table.ledger, "a")) == ([], [])
+    assert (costs.signed_costs(table.ledger, "a", "loans"), open_jobs(table.ledger, "a")) == ([], [])
     table.sign(job, "c")
     assert table.duties(job, LATE)[:2] == [None, Duty.GIVE_UP]
     assert table.duties(job, LATE, has_begun=True)[1] is Duty.RUN
@@ -183,8 +194,8 @@ def test_a_new_version_lets_proposals_lapse_and_jobs_go_on(table):
     for entry in table.ledger.entries:
         second.add(entry)
     assert job_status(second, second.job(waiting.id), "a").state is State.LAPSED
-    assert duty(second, second.job(waiting.id), "a", 0.0) is None
-    assert duty(second, second.job(running.id), "a", 0.0) is Duty.RUN
+    assert next_duty(second, second.job(waiting.id), "a", 0.0) is None
+    assert next_duty(second, second.job(running.id), "a", 0.0) is Duty.RUN
 
 
 def test_a_member_with_a_new_key_writes_nothing_about_the_jobs_of_its_old_one(table):
@@ -193,12 +204,12 @@ def test_a_member_with_a_new_key_writes_nothing_about_the_jobs_of_its_old_one(ta
     second = ledger_under(FIRST, FIRST.model_copy(update={"version": 2, "members": tuple(members)}))
     for entry in table.ledger.entries:
         second.add(entry)
-    assert [duty(second, second.job(job.id), name, 0.0) for name in "ab"] == [None, Duty.RUN]
-    assert rules.open_jobs(second, "a") == []
+    assert [next_duty(second, second.job(job.id), name, 0.0) for name in "ab"] == [None, Duty.RUN]
+    assert open_jobs(second, "a") == []
 
 
 def test_a_proposer_starts_no_fifth_job(table):
-    for number in range(rules.MAX_OPEN_JOBS):
+    for number in range(MAX_OPEN_JOBS):
         table.a.now = number
         first = table.in_force()
     job = table.propose("abcd")
@@ -209,12 +220,12 @@ def test_a_proposer_starts_no_fifth_job(table):
 
 def test_open_proposals_and_their_files_have_limits(table):
     with pytest.raises(InvalidConfig, match=r"4\.3 GB"):
-        rules.verify_room([table.propose(size=3 << 30)], proposal(size=2 << 30), "a")
-    jobs = [table.propose(title=str(number)) for number in range(rules.MAX_OPEN_PROPOSALS - 1)]
+        verify_room([table.propose(size=3 << 30)], proposal(size=2 << 30), "a")
+    jobs = [table.propose(title=str(number)) for number in range(MAX_OPEN_PROPOSALS - 1)]
     with pytest.raises(InvalidConfig, match="20 open proposals"):
-        rules.verify_room(rules.open_proposals(table.ledger, "a"), proposal(), "a")
+        verify_room(open_proposals(table.ledger, "a"), proposal(), "a")
     table.a.write(Withdraw(job=jobs[0].id))
-    rules.verify_room(rules.open_proposals(table.ledger, "a"), proposal(), "a")
+    verify_room(open_proposals(table.ledger, "a"), proposal(), "a")
 
 
 @pytest.mark.parametrize(
@@ -241,9 +252,9 @@ def test_a_result_is_fetched_only_if_more_members_name_it_than_collude(table):
     table.b.end(job, result="2" * 64)
     table.b.end(job, result="2" * 64)
     table.c.end(job)
-    assert rules.agreed_result(job, participants, "a", 1) is None
+    assert agreed_result(job, participants, "a", 1) is None
     table.d.end(job)
-    end, holders = rules.agreed_result(job, participants, "a", 1)
+    end, holders = agreed_result(job, participants, "a", 1)
     assert (end.result, holders) == ("1" * 64, ("c", "d"))
 
 
@@ -300,4 +311,4 @@ def test_a_flood_and_contradicting_ends_give_the_same_state_in_any_order(table):
     assert [each.state for each in seen(entries)] == [State.RUNNING, State.FAILED, State.FAILED, State.FAILED]
     for seed in range(10):
         assert seen(random.Random(seed).sample(entries, len(entries))) == seen(entries)
-    assert len(rules.proof_of(job, job_status(table.ledger, job, "a").participants)) == 1 + 3 + 1 + 3 + 2
+    assert len(proof_of(job, job_status(table.ledger, job, "a").participants)) == 1 + 3 + 1 + 3 + 2

@@ -8,7 +8,7 @@ from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.core.verdict import Judgment, Verdict
-from p2pfl.gossip.consortium.rules import Duty, duty
+from p2pfl.gossip.consortium.duties import Duty, next_duty
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.kind import Kind
@@ -98,7 +98,7 @@ class Offline(Living):
         """Do what a member's peer would do next for a job."""
         file, signer = self[name].file, self[name].signer
         entries = file.ledger.job(job.id)
-        match duty(file.ledger, entries, name, time.time()):
+        match next_duty(file.ledger, entries, name, time.time()):
             case Duty.START:
                 decisions.start(file, signer, entries)
             case Duty.SIGN:

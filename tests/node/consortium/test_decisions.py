@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
-from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium import limits
 from p2pfl.gossip.consortium.ledger import Version
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.budgets import charge_own_training
@@ -142,7 +142,7 @@ def test_a_failed_check_stays_in_sight_of_its_member_and_of_no_other(banks, p2pf
 
 
 def test_a_fifth_open_job_and_too_many_proposals_are_refused(banks, monkeypatch):
-    monkeypatch.setattr(rules, "MAX_OPEN_PROPOSALS", 5)
+    monkeypatch.setattr(limits, "MAX_OPEN_PROPOSALS", 5)
     jobs = [banks.propose(approvers=["bank-b"] if number < 4 else []) for number in range(5)]
     with pytest.raises(InvalidConfig, match="has 4 open jobs"):
         banks["bank-b"].job(jobs[4].id).approve()

@@ -13,7 +13,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE, Approve
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.crypto.charter.signing import CHARTER_DOMAIN
-from p2pfl.gossip.consortium import rules
+from p2pfl.gossip.consortium import limits
 from p2pfl.node.consortium import audit_file, files
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder, terms_in
@@ -56,7 +56,7 @@ def review(scheduler):
 
 @trio_test
 async def test_proposals_beyond_the_limit_cost_no_work_until_there_is_room(banks, monkeypatch):
-    monkeypatch.setattr(rules, "MAX_OPEN_PROPOSALS", 3)
+    monkeypatch.setattr(limits, "MAX_OPEN_PROPOSALS", 3)
     jobs = lie(banks, "bank-a", *(proposal(NAMES, title=str(number)) for number in range(30)))
     review(scheduler := scheduler_of(banks["bank-b"]))
     assert scheduler.begun == set(scheduler._open) == set(jobs[:3])

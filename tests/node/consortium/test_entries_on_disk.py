@@ -8,7 +8,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End, Refuse, Withdraw
 from p2pfl.gossip.consortium.exchange import Exchange
 from p2pfl.gossip.consortium.messages import Topic
-from p2pfl.gossip.consortium.rules import State
+from p2pfl.gossip.consortium.status import State
 from p2pfl.node.consortium import entries_file
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.views import first_job_views, job_views, open_job_views

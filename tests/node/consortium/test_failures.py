@@ -14,7 +14,8 @@ from p2pfl.core.causes import Cause
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.endings import failed_end
-from p2pfl.gossip.consortium.rules import DAY, job_status
+from p2pfl.gossip.consortium.limits import DAY
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.consortium.failures import cause_of_error
 from p2pfl.node.consortium.job_folder import JobFolder

@@ -7,7 +7,7 @@ import torch
 import trio
 
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import job_status
+from p2pfl.gossip.consortium.status import job_status
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.consortium import decisions, process, runner
 from p2pfl.node.disk.run_files import AVERAGE_FILE, BEST_FILE, MODEL_FILE

@@ -10,7 +10,7 @@ import trio.testing
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive, is_held
 from p2pfl.node.jobs import study, study_history

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from p2pfl.core.ledger import End
-from p2pfl.gossip.consortium.rules import DAY
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.job_folder import JobFolder

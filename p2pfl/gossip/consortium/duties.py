@@ -1,0 +1,88 @@
+"""Says what a member's peer has to do next for a job, from the *ledger*: the members' signed entries about jobs.
+
+After the invited have approved a job, its proposer writes a *start*, which names those who take part. Once all of these
+have signed the job's charter, the job is *in force*, and they run it. Each writes an *end* when it is over for it, also
+if it will never run it. docs/design/consortium.md gives the reason for each rule.
+"""
+
+from enum import Enum, auto
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, End, Sign, Start
+from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
+from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, MAX_OPEN_JOBS, open_jobs
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import JobStatus, State, has_other_key, job_status
+
+
+class Duty(Enum):
+    """What a member's peer has to do next for a job."""
+
+    START = auto()  # As the proposer, name who takes part: all have answered.
+    SIGN = auto()  # Sign the job's charter.
+    RUN = auto()  # All have signed, so run the job.
+    LAPSE = auto()  # Say that the job will not come into force with this member.
+    LEAVE = auto()  # End a job in force that this member has refused since.
+    GIVE_UP = auto()  # The job is in force, but the approval got too old before it began here.
+
+
+def next_duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun: bool = False) -> Duty | None:
+    """Return what the peer of `me` has to do for a job; None for nothing, or not yet.
+
+    Args:
+        ledger: its ledger.
+        job: a job whose proposal is there.
+        me: the member.
+        now: its own time, in seconds since 1970.
+        has_begun: whether it has started the job's process before.
+    """
+    if job.first(Approve, me) is None or job.first(End, me) is not None or has_other_key(ledger, job.version, me):
+        return None
+    status = job_status(ledger, job, me)
+    participants = status.participants
+    if participants is None:
+        return _duty_before_start(ledger, job, status, me, now)
+    if me not in participants.members:
+        # The job has started without this member. It must write an end, which voids its approval. Else the proposer
+        # could use that approval in a second start, when the member takes the job to be over.
+        return Duty.LAPSE
+    if participants.is_in_force:
+        if status.state is State.REFUSED:
+            return Duty.LEAVE
+        return Duty.GIVE_UP if is_stale(job, me, now) and not has_begun else Duty.RUN
+    if not status.state.is_open or is_stale(job, me, now):
+        # Others that have signed wait for this member, unless it tells them that it never will.
+        return Duty.LAPSE
+    return Duty.SIGN if job.first(Sign, me) is None else None
+
+
+def _duty_before_start(ledger: Ledger, job: JobEntries, status: JobStatus, me: str, now: float) -> Duty | None:
+    """Return what a member that has approved a job has to do while no start counts for it."""
+    if not status.state.is_open:
+        has_signed = job.first(Sign, me) is not None  # Then others may count on it.
+        return Duty.LAPSE if has_signed else None
+    if is_stale(job, me, now):
+        return Duty.LAPSE
+    have_all_answered = me == job.proposer and status.waits_for == (me,)
+    return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
+
+
+def is_stale(job: JobEntries, me: str, now: float) -> bool:
+    """Return whether a member's approval is too old to begin a job with, by its own clock."""
+    return all(now - entry.body.at > APPROVAL_SECONDS for entry, _ in job.of(Approve, me))
+
+
+def start_of(ledger: Ledger, job: JobEntries) -> Start:
+    """Return the start of a job with all who have approved so far.
+
+    Raises:
+        InvalidConfig: they are too few.
+    """
+    status = job_status(ledger, job, job.proposer)
+    needed = proposal_of(job).min_members
+    if len(status.approved) < needed:
+        raise InvalidConfig(
+            f"job {job.id[:8]} needs {needed} members, and only {', '.join(status.approved) or 'nobody'} approved; "
+            f"wait for {', '.join(status.waits_for)}, or propose it again with a lower --min-members"
+        )
+    return Start(job=job.id, approvals=tuple(next(job.of(Approve, name))[0].id for name in status.approved))

@@ -1,0 +1,72 @@
+"""The limits that keep one member of a consortium from using up the others' processors and disks.
+
+They are counted in the *ledger*, the signed entries that the members write about jobs. A job is *open* while it may
+still run, or runs (`status.py`). Each entry belongs to a *version* of the consortium's charter.
+"""
+
+from collections.abc import Iterable
+
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.ledger import Approve, Propose
+from p2pfl.core.text import size_text
+from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
+from p2pfl.gossip.consortium.participants import proposal_of
+from p2pfl.gossip.consortium.status import OUTSIDER, State, job_status
+
+DAY = 86_400
+APPROVAL_SECONDS = 14 * DAY
+"""How long an approval holds. Else a member that keeps its signature back could begin a job years later."""
+MAX_OPEN_JOBS = 4
+"""The most jobs that a member has approved or started, and that have not ended. Each may take a process."""
+MAX_OPEN_PROPOSALS = 20
+MAX_OPEN_BYTES = 4 << 30
+"""The most open proposals of one member, and the most bytes of all their files, which the invited store."""
+ENTRIES_A_DAY = 1000
+"""How many entries an author may have for each day since a version began. A job takes three to five."""
+
+
+def open_jobs(ledger: Ledger, me: str) -> list[str]:
+    """Return the ids of the jobs that count toward a member's `MAX_OPEN_JOBS`."""
+    return [job.id for job in ledger.unended_with(Approve, me) if _is_committed_to(ledger, job, me)]
+
+
+def _is_committed_to(ledger: Ledger, job: JobEntries, me: str) -> bool:
+    """Return whether a member may have to run a job that it has approved, and has not ended."""
+    status = job_status(ledger, job, me)
+    if not status.state.is_open:
+        return False
+    if status.participants is None:  # The proposer is not bound before it writes the start.
+        return job.proposer != me
+    return me in status.participants.members
+
+
+def open_proposals(ledger: Ledger, proposer: str) -> list[JobEntries]:
+    """Return a member's proposals that wait for answers, in the order of their arrival."""
+    unended = (job for job in ledger.unended_with(Propose, proposer) if job.version == ledger.present)
+    return [job for job in unended if job_status(ledger, job, OUTSIDER).state in (State.WAITING, State.SIGNING)]
+
+
+def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str) -> None:
+    """Check that a proposal is within the limits, beside the open ones that came before it.
+
+    Raises:
+        InvalidConfig: it is not.
+    """
+    proposals = [*map(proposal_of, earlier), proposal]
+    if len(proposals) > MAX_OPEN_PROPOSALS:
+        raise InvalidConfig(f"{proposer} has {MAX_OPEN_PROPOSALS} open proposals, the most allowed; withdraw one first")
+    size = sum(file.size for each in proposals for file in each.files.values())
+    if size > MAX_OPEN_BYTES:
+        raise InvalidConfig(
+            f"the open proposals of {proposer} would have {size_text(size)} of files, and may have "
+            f"{size_text(MAX_OPEN_BYTES)}; withdraw one, or take a smaller model"
+        )
+
+
+def allowance(ledger: Ledger, version: str, author: str, now: float) -> int:
+    """Return how many more entries of an author this member accepts, at its own time `now`.
+
+    The limit keeps a dishonest member from filling the others' disks. It grows by `ENTRIES_A_DAY` with each day.
+    """
+    days = 1 + int(max(0.0, now - ledger.versions[version].since) // DAY)
+    return days * ENTRIES_A_DAY - ledger.counts[version, author]

@@ -1,0 +1,47 @@
+"""What the *ledger*, the members' signed entries about jobs, shows of a job that has run.
+
+The job's *start* names its participants. Each of them writes an *end* when the job is over for it, and may name its
+result there.
+"""
+
+from itertools import islice
+
+from p2pfl.core.ledger import End, Entry, Refuse, Sign, Start, Withdraw
+from p2pfl.gossip.consortium.ledger import JobEntries
+from p2pfl.gossip.consortium.participants import Participants
+
+
+def proof_of(job: JobEntries, participants: Participants) -> list[Entry]:
+    """Return the entries that show how a job ran, in the order of their arrival: at most one of a type by an author.
+
+    They are the proposal, the start with its approvals, the valid signatures, each participant's first end, and each
+    member's first refusal and withdrawal.
+    """
+    start = next(content for entry, content in job.of(Start, job.proposer) if entry.id == participants.start)
+    ids = {job.id, participants.start, *start.approvals}
+    for name, counted in participants.signs.items():
+        ids.add(next(entry.id for entry, sign in job.of(Sign, name) if sign == counted))
+    statements: list[tuple[type[End | Refuse | Withdraw], str]] = [(End, name) for name in participants.members]
+    statements += [(kind, name) for kind in (Refuse, Withdraw) for name in job.firsts(kind)]
+    for kind, name in statements:
+        ids.update(entry.id for entry, _ in islice(job.of(kind, name), 1))
+    return [entry for entry in job.entries if entry.id in ids]
+
+
+def agreed_result(
+    job: JobEntries, participants: Participants, me: str, colluders: int
+) -> tuple[End, tuple[str, ...]] | None:
+    """Return an end whose result enough other members report, and their names; None if there is no such result.
+
+    Up to `colluders` members may lie together, so one more must agree. If there are not so many others, all must.
+    """
+    others = participants.members.keys() - {me}
+    by_result: dict[str, dict[str, End]] = {}
+    for name, end in job.firsts(End).items():
+        if name in others and end.outcome == "done" and end.result is not None:
+            by_result.setdefault(end.result, {})[name] = end
+    agreeing = max(by_result.values(), key=len, default={})
+    needed = min(colluders + 1, len(others))
+    if len(agreeing) < needed:
+        return None
+    return next(iter(agreeing.values())), tuple(agreeing)
