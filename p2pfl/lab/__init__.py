@@ -3,8 +3,10 @@
 | file or folder | what is in it |
 |---|---|
 | `settings/` | the settings of a scenario, its file, and users' own classes that it names |
-| `setup.py`, `scenario_task.py`, `scenario_topology.py` | a scenario's algorithm, task, data and topology |
-| `attacks.py` | what attackers send, and how they poison data |
+| `setup.py` | prepares a scenario for any engine, with the next four files |
+| `scenario_task.py`, `scenario_partition.py` | its task and data; which peer has which examples |
+| `scenario_optimizer.py`, `scenario_topology.py` | its optimizer and learning rate; its topology |
+| `attacks/` | what attackers send, and how they poison data |
 | `simulate.py` | runs a scenario on one of the three engines below |
 | `dense/`, `dense_run.py` | thousands of peers as stacked tensors; a scenario on this engine |
 | `peers.py`, `simnet/` | real peers' protocol and trainers over a simulated network |

@@ -9,26 +9,23 @@ FILE.py:CLASS. `is_own` tests a setting for that form, and `load_own` makes an o
 
 import dataclasses
 import math
-from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.options import options_for
 from p2pfl.lab.attacks import poisoned
-from p2pfl.lab.dense.kernels.optimizers import is_steered
 from p2pfl.lab.dense.plugin_checks import called
 from p2pfl.lab.dense.sampling import Shares, derived
 from p2pfl.lab.dense.suitability import verify_suits
 from p2pfl.lab.exchange.compressed import EachSeed
+from p2pfl.lab.scenario_optimizer import local_optimizer, rate_schedule_of
+from p2pfl.lab.scenario_partition import partition_of
 from p2pfl.lab.scenario_task import loop_data, metric_names, task_and_data
 from p2pfl.lab.scenario_topology import topology_of
-from p2pfl.lab.settings.contracts import Partition
 from p2pfl.lab.settings.noise import with_noise
-from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own, shares_of
-from p2pfl.lab.settings.rates import RATES, Constant, RateSchedule
+from p2pfl.lab.settings.plugins import OwnCompressor, attack_of, load_own
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.theory.compress import Compressor, Identity, compressor
 from p2pfl.lab.theory.schedule import Schedule
@@ -36,10 +33,8 @@ from p2pfl.learning.algorithms import Algorithm, ChocoSgd, PartialSharing
 from p2pfl.learning.algorithms.factory import make_algorithm
 from p2pfl.learning.examples import joined
 from p2pfl.learning.loading.class_files import is_own
-from p2pfl.learning.loading.task_loader import copy_of, with_learning_rate
-from p2pfl.learning.partition import by_classes, by_owner, by_quantity, dirichlet, iid
-from p2pfl.learning.task import Data, LoopTask, Task, blame, make_model
-from p2pfl.learning.trainers.make_trainer import learning_rate
+from p2pfl.learning.loading.task_loader import with_learning_rate
+from p2pfl.learning.task import Data, LoopTask, Task, make_model
 from p2pfl.learning.vector import layout
 
 _SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
@@ -79,8 +74,8 @@ class Setup:
         if isinstance(algorithm, ChocoSgd):  # This algorithm applies the compressor itself; otherwise the engine does.
             algorithm = dataclasses.replace(algorithm, compress=EachSeed(self.compress, scenario.seeds))
 
-        self._rate_schedule = _rate_schedule(scenario)
-        self.lr, self.has_own_optimizer = _local_optimizer(scenario, self.task, algorithm, self._rate_schedule)
+        self._rate_schedule = rate_schedule_of(scenario)
+        self.lr, self.has_own_optimizer = local_optimizer(scenario, self.task, algorithm, self._rate_schedule)
         self.algorithm = with_noise(algorithm, scenario)
 
         self.attackers = scenario.attackers.among(scenario.peers)
@@ -154,7 +149,7 @@ class Setup:
         Raises:
             InvalidConfig: there are too few examples, or they cannot be poisoned.
         """
-        clean = self._divide(seed)
+        clean = partition_of(self._scenario, self.data, seed)
         if self.attack is None or not self.attack.poisons:
             return clean
         order = clean.order.copy()
@@ -171,39 +166,13 @@ class Setup:
         self.pool = joined([self.pool, *added])
         return Shares(order, starts, clean.counts)
 
-    def _divide(self, seed: int) -> Shares:
-        data = self._scenario.data
-        peers = self._scenario.peers
-        train = self.data.train
-        seed = derived(seed, "partition") % 2**32
-        if is_own(data.partition):
-            return shares_of(load_own(self._scenario, "data.partition", Partition), self.data, peers, seed)
-        if data.partition in ("dirichlet", "classes") and getattr(train.targets, "ndim", 0) != 1:
-            raise InvalidConfig(
-                f'data.partition is {data.partition}, and {data.task} has no classes; take "order" or "iid"'
-            )
-        match data.partition:
-            case "iid":
-                return Shares.of(iid(len(train), peers, seed))
-            case "dirichlet":
-                return Shares.of(dirichlet(train.targets.numpy(), peers, data.alpha, seed))
-            case "classes":
-                return Shares.of(by_classes(train.targets.numpy(), peers, data.classes, seed))
-            case "quantity":
-                return Shares.of(by_quantity(len(train), peers, data.alpha, seed))
-            case "order":
-                return Shares.of(np.array_split(np.arange(len(train)), peers))
-            case "owners":
-                if self.data.owners is None:
-                    raise InvalidConfig(
-                        f"data.partition is owners, and {data.task} does not say whose the examples are; take another "
-                        "partition, or return Data(..., owners=...) from the task"
-                    )
-                return Shares.of(by_owner(self.data.owners, peers, seed))
-            case _:  # "replacement": each peer draws `data.examples` examples with replacement.
-                chosen = np.random.RandomState(seed).randint(len(train), size=(peers, data.examples))
-                starts = np.arange(peers) * data.examples
-                return Shares(chosen.ravel().astype(np.int64), starts, np.full(peers, data.examples))
+
+def _algorithm_of(scenario: Scenario) -> Algorithm:
+    training = scenario.training
+    if is_own(training.algorithm):
+        algorithm: Algorithm = load_own(scenario, "training.algorithm", Algorithm)
+        return algorithm
+    return make_algorithm(training.algorithm, training.options, ChocoSgd(Identity(), scenario.compression.gamma))
 
 
 def _shared_part(task: Task, algorithm: Algorithm) -> tuple[list[tuple[int, ...]], NDArray[np.int64] | None]:
@@ -219,77 +188,11 @@ def _shared_part(task: Task, algorithm: Algorithm) -> tuple[list[tuple[int, ...]
     return shapes, np.flatnonzero(np.repeat(is_shared, sizes))
 
 
-def _algorithm_of(scenario: Scenario) -> Algorithm:
-    training = scenario.training
-    if is_own(training.algorithm):
-        algorithm: Algorithm = load_own(scenario, "training.algorithm", Algorithm)
-        return algorithm
-    return make_algorithm(training.algorithm, training.options, ChocoSgd(Identity(), scenario.compression.gamma))
-
-
 def _compressor_of(scenario: Scenario, shapes: list[tuple[int, ...]]) -> Compressor:
     terms = scenario.compression
     if is_own(terms.name):
         return OwnCompressor(load_own(scenario, "compression.name", Compressor, {"shapes": tuple(shapes)}))
     return compressor(terms.name, shapes, **terms.model_dump(exclude={"name", "options"}))
-
-
-def _rate_schedule(scenario: Scenario) -> RateSchedule:
-    """Make the learning-rate schedule of a scenario."""
-    training = scenario.training
-    if is_own(training.schedule):
-        own: RateSchedule = load_own(scenario, "training.schedule", RateSchedule)
-        return own
-    kind = RATES[training.schedule]
-    return kind(**options_for(kind, training.schedule_options, "training.schedule_options", training.schedule))
-
-
-class _LocalOptimizer(NamedTuple):
-    """What makes the local steps: plain SGD with this learning rate, or the optimizer that the task provides."""
-
-    rate: float
-    is_from_task: bool
-
-
-def _local_optimizer(scenario: Scenario, task: Task, algorithm: Algorithm, schedule: RateSchedule) -> _LocalOptimizer:
-    """Choose between plain SGD and the task's optimizer.
-
-    Raises:
-        InvalidConfig: the algorithm or the schedule needs plain SGD, and no learning rate is known for that.
-    """
-    if scenario.training.learning_rate:
-        return _LocalOptimizer(scenario.training.learning_rate, is_from_task=False)
-    has_schedule = not isinstance(schedule, Constant)
-    needs_plain_sgd = algorithm.plain or has_schedule
-    # A built-in task may state a rate that suits it if plain SGD replaces its optimizer.
-    if needs_plain_sgd and (suggested_rate := getattr(task, "plain_rate", None)):
-        return _LocalOptimizer(suggested_rate, is_from_task=False)
-    optimizer = _optimizer_of_task(task, algorithm)
-    if optimizer.is_from_task and has_schedule:
-        raise InvalidConfig("training.schedule changes the rate of plain SGD; set training.learning_rate")
-    return optimizer
-
-
-def _optimizer_of_task(task: Task, algorithm: Algorithm) -> _LocalOptimizer:
-    """Inspect the task's optimizer. If it is nothing but plain SGD, the simulator makes the steps at its rate.
-
-    Raises:
-        InvalidConfig: it is not plain SGD, and the algorithm needs that.
-    """
-    if isinstance(task, LoopTask):  # The task's training loop does not show its optimizer.
-        return _LocalOptimizer(math.nan, is_from_task=True)
-    model = make_model(task)
-    with blame(task, "optimizer"):
-        optimizer = copy_of(task).optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
-    try:
-        sgd_rate = learning_rate(task)
-    except InvalidConfig:  # The optimizer is not plain SGD.
-        if algorithm.plain:
-            raise
-        rates = {float(group["lr"]) for group in optimizer.param_groups}
-        return _LocalOptimizer(rates.pop() if len(rates) == 1 else math.nan, is_from_task=True)
-    # Even plain SGD must run as the task made it if it has hooks or a scheduler, or leaves out some parameters.
-    return _LocalOptimizer(sgd_rate, is_from_task=is_steered(optimizer, model))
 
 
 def _steps(scenario: Scenario, examples: int) -> int:

@@ -17,7 +17,8 @@ from p2pfl.core.machine import Persist, Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.simulation.fixed_point import FixedPoint
 from p2pfl.simulation.invariants import Check, InvariantViolated, PeerView, Step
-from p2pfl.simulation.results import Results, SessionFacts
+from p2pfl.simulation.results import Results
+from p2pfl.simulation.sessions import SessionFacts, Sessions
 
 
 class AveragesComputed(Check):
@@ -55,7 +56,8 @@ class AveragesComputed(Check):
         self._rounds = rounds
         self._bounds = bounds
         self._initial = initial
-        self._results = Results(len(initial), bounds, words, changes, medians_from)
+        self._sessions = Sessions(len(initial), bounds, words, changes)
+        self._results = Results(self._sessions, medians_from)
         self._bases: dict[int, Vector] = {}
         """By a peer's index, the base in its last checkpoint."""
         self._released = {initial.tobytes()}
@@ -88,7 +90,7 @@ class AveragesComputed(Check):
         self._bases[peer.place] = base
         if base is before or base.tobytes() in self._released or base.tobytes() == before.tobytes():
             return
-        sessions = self._results.sessions.values()
+        sessions = self._sessions.by_id.values()
         is_moved = self._is_moved_back(base, before, Round(checkpoint.round - 1))
         if is_moved or any(self._is_made_of(base, facts, filler=None) for facts in sessions):
             self._released.add(base.tobytes())
@@ -111,7 +113,7 @@ class AveragesComputed(Check):
         low = np.minimum(before, self._initial)
         high = np.maximum(before, self._initial)
         is_an_average_farther = False
-        for facts in self._results.sessions.values():
+        for facts in self._sessions.by_id.values():
             average = before.copy()
             for chunk, result in facts.results.items():
                 first, end = self._bounds(len(base), facts.chunks, chunk)
@@ -124,12 +126,12 @@ class AveragesComputed(Check):
 
     def _complete_sessions(self, round: int) -> list[SessionFacts]:
         """Return the sessions of a round of which every result is known; for the subclass in `medians.py`."""
-        return [facts for facts in self._results.sessions.values() if facts.round == round and facts.is_complete]
+        return [facts for facts in self._sessions.by_id.values() if facts.round == round and facts.is_complete]
 
     def _complete_averages(self) -> set[bytes]:
         """Return the averages of all sessions of which every result is known, and the initial model."""
         whole = {self._initial.tobytes()}
-        for facts in self._results.sessions.values():
+        for facts in self._sessions.by_id.values():
             if facts.is_complete:
                 whole.add(facts.average().tobytes())
         return whole

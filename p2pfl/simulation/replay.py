@@ -25,13 +25,14 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.machine import WorkKey
 from p2pfl.core.statements import Statement
+from p2pfl.simulation.case import decode_case, encode_case
 from p2pfl.simulation.faults import Schedule, encode_schedule
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import FaultEntry, LostEntry, StepEntry
 from p2pfl.simulation.mixes import MIXES
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.soak import PATIENCE
-from p2pfl.simulation.standard import Case, decode_case, encode_case, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 
 SHORT = 8
 """How many bytes of a byte string a trace shows."""

@@ -19,11 +19,13 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from p2pfl.simulation.case import HORIZON, decode_case, encode_case
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.mixes import MIXES
 from p2pfl.simulation.shrink import shrink
-from p2pfl.simulation.standard import HORIZON, Case, decode_case, encode_case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 
 __all__ = [
     "HORIZON",

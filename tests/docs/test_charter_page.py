@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 MESSAGES = (ROOT / "docs/reference/errors.md").read_text("utf-8")
 SOURCES = (
     "core/charter.py", "core/config.py", "core/table_terms.py", "core/terms/task.py", "core/terms/training.py",
-    "core/terms/averaging.py", "core/terms/privacy.py", "core/terms/network.py",
+    "core/terms/averaging.py", "core/terms/privacy.py", "core/terms/network.py", "core/base_charter.py",
     "crypto/charter/signing.py", "crypto/charter/merging.py",
     "crypto/keyfile.py", "gossip/contribution.py", "gossip/group/feasibility.py", "learning/training_terms.py",
     "node/disk/addresses.py", "node/disk/charter_file.py", "node/disk/federation.py", "node/disk/home.py",

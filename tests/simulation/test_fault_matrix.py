@@ -18,7 +18,7 @@ from p2pfl.core.trace import Note, Refused, RoundEnded
 from p2pfl.gossip.round import chunks
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
-from p2pfl.simulation import standard
+from p2pfl.simulation import case_checks, standard
 from p2pfl.simulation.absence import PEERS, absence_network, absences, story
 from p2pfl.simulation.faults import Crash
 from p2pfl.simulation.invariants import Check
@@ -295,7 +295,7 @@ def test_a_falsified_sum_with_noise_is_found_out(monkeypatch: pytest.MonkeyPatch
     """Noise hides no lie: what is checked is what was contributed, noise and all."""
     noise = Noise(clip=1.0, multiplier=2.0, honest=2)
     monkeypatch.setattr(standard, "MaskTerms", partial(MaskTerms, noise=noise))
-    monkeypatch.setattr(standard, "AveragesComputed", lambda *_: Check())  # no average is that of the updates
+    monkeypatch.setattr(case_checks, "AveragesComputed", lambda *_: Check())  # no average is that of the updates
     for seed in range(3):
         network, _ = matrix_network(Plan(seed, 4, 0, lie="falsify"))  # its judge knows exact averages alone
         network.run(PATIENCE)

@@ -14,6 +14,7 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Disconnect, Effect, Emit, Finish, Persist, Started
 from p2pfl.core.trace import MemberConvicted, Refused, RoundEnded
 from p2pfl.core.upload_log import Checkpoint, Uploading
+from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.distance import NearHonestMean
 from p2pfl.simulation.faults import Lie, Schedule
@@ -23,7 +24,7 @@ from p2pfl.simulation.lies import salts
 from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, Verdict, draw_lie, matrix_network, run_all, run_plan
 from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.soak import PATIENCE
-from p2pfl.simulation.standard import Case, charter_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 
 
 def failures(verdicts: list[Verdict]) -> str:

@@ -24,9 +24,11 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.simulation import simnet, standard
+from p2pfl.simulation.case import CLIP
+from p2pfl.simulation.case_plans import charter_of, plans_of
 from p2pfl.simulation.faults import Crash, Cut, Freeze, Lie, Partition, Schedule
 from p2pfl.simulation.soak import PATIENCE
-from p2pfl.simulation.standard import CLIP, SECRET, Case, charter_of, plans_of, standard_network
+from p2pfl.simulation.standard import SECRET, Case, standard_network
 
 
 def run(*faults, seed=1, **settings):

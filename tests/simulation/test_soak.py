@@ -21,6 +21,7 @@ from p2pfl.gossip.round.chunks import averaged
 from p2pfl.gossip.round.output import Output
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.simulation import soak
+from p2pfl.simulation.case_plans import charter_of
 from p2pfl.simulation.faults import (
     Crash,
     Cut,
@@ -48,7 +49,6 @@ from p2pfl.simulation.soak import (
     shrink_case,
     standard_network,
 )
-from p2pfl.simulation.standard import charter_of
 
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 

@@ -16,7 +16,7 @@ import p2pfl
 PACKAGE = Path(p2pfl.__file__).parent
 SOURCES = (
     "web/*.py", "studies/**/*.py", "vertical/**/*.py", "tables/*.py", "node/jobs/**/*.py", "core/charter.py",
-    "core/example_privacy.py", "core/settings.py", "core/table_terms.py", "core/terms/*.py",
+    "core/base_charter.py", "core/example_privacy.py", "core/settings.py", "core/table_terms.py", "core/terms/*.py",
     "gossip/consortium/costs.py", "gossip/consortium/duties.py", "gossip/consortium/limits.py",
     "gossip/consortium/participants.py", "gossip/shares/*.py", "gossip/vertical/*.py",
     "learning/images.py", "learning/leaf.py", "learning/number_files.py", "learning/tasks/tabular.py",

@@ -20,12 +20,13 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Effect, Input, Persist, Send, SendBulk
 from p2pfl.core.upload_log import NewEntries
 from p2pfl.core.wire import Chunk, Part, StatementMessage
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Fault
 from p2pfl.simulation.matrix.cases import BY_LEADERS, RESTART, Plan, Strike
 from p2pfl.simulation.matrix.witness import Witness
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
-from p2pfl.simulation.standard import Case, plans_of
+from p2pfl.simulation.standard import Case
 
 
 @dataclass(frozen=True)

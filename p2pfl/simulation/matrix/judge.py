@@ -22,6 +22,7 @@ from p2pfl.core.guards import guards_of
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.round.chunks import bounds
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.matrix.cases import DISPUTING, TO_HALF, Plan
 from p2pfl.simulation.matrix.director import Victim
@@ -37,7 +38,7 @@ from p2pfl.simulation.matrix.outcomes import (
 )
 from p2pfl.simulation.matrix.witness import Witness
 from p2pfl.simulation.simnet import Network
-from p2pfl.simulation.standard import Case, plans_of
+from p2pfl.simulation.standard import Case
 
 PATIENCE = 400.0
 """Virtual seconds within which a case has to end."""

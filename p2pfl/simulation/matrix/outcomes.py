@@ -18,7 +18,7 @@ import numpy as np
 from p2pfl.core.machine import Vector
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.simulation.standard import CLIP
+from p2pfl.simulation.case import CLIP
 
 LEVELS = ("Ready", "Acknowledged", "Vote", "Reveal")
 """Statements that show how far a member got before it was lost. After the last one, no sum needs it any more."""

@@ -18,10 +18,11 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.core.upload_log import Uploading
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.enrolled import session_id
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.matrix.outcomes import LEVELS, votes_needed
 from p2pfl.simulation.network.host import Host
-from p2pfl.simulation.standard import Case, plans_of
+from p2pfl.simulation.standard import Case
 
 
 @dataclass

@@ -18,8 +18,9 @@ from p2pfl.gossip.overlay.bounds import Bounds as OverlayBounds
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Lie, Schedule
-from p2pfl.simulation.standard import Case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 from tests.pump import GroupPump, OverlayPump, charter_for
 
 

@@ -8,11 +8,12 @@ from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.round.enrolling import omissions
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Cut, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
 from p2pfl.simulation.network import connections
-from p2pfl.simulation.standard import Case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.round import test_late_ready
 from tests.gossip.round.test_all_sums import events, outcomes, run
 

@@ -9,8 +9,9 @@ from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.group.star_pace import StarPace
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Lie, Schedule, Slow
-from p2pfl.simulation.standard import Case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.group.test_unready import forget_as_liar
 
 

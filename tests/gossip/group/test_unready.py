@@ -12,10 +12,11 @@ from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.group.unready import Unready
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_message, each_own
-from p2pfl.simulation.standard import Case, plans_of, standard_network
+from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.round.test_all_sums import events, outcomes, run
 
 LIAR = 1

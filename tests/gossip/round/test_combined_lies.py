@@ -14,12 +14,13 @@ from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
 from p2pfl.simulation.lies.updating import WithoutSuspensions
 from p2pfl.simulation.simnet import SimulatedKeyring
-from p2pfl.simulation.standard import Case, plans_of
+from p2pfl.simulation.standard import Case
 from tests.gossip.round.test_all_sums import events, outcomes, run
 
 

@@ -13,7 +13,7 @@ from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
-from p2pfl.simulation import standard
+from p2pfl.simulation import case_plans
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_message, each_own
@@ -143,8 +143,8 @@ def miss_a_round(liar, sent):
 @pytest.mark.slow
 @pytest.mark.parametrize("tell", [stay_for_the_rest, miss_a_round])
 def test_a_few_wait_for_members_that_are_held_in_the_round_before(monkeypatch, tell):
-    monkeypatch.setattr(standard, "Deadlines", lambda **given: Deadlines(**{**given, "round": 20.0}))
-    monkeypatch.setattr(standard, "_plans", standard._plans.__wrapped__)
+    monkeypatch.setattr(case_plans, "Deadlines", lambda **given: Deadlines(**{**given, "round": 20.0}))
+    monkeypatch.setattr(case_plans, "_plans", case_plans._plans.__wrapped__)
     monkeypatch.setitem(LIES, "two go", Way("", tell, LetsTwoGo))
     found = sizes(run(Case(1, "none", None, 8, 8, 4, masked=True, protection=4), "two go")[1])
     assert min(found) >= 6, found

@@ -42,6 +42,7 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.steps import Step
+from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Fault, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.enrolling import OfFew
@@ -49,7 +50,7 @@ from p2pfl.simulation.lies.liar import Liar, Way, each_own
 from p2pfl.simulation.lies.updating import Overlong, learn_the_largest
 from p2pfl.simulation.simnet import Network, SimulatedKeyring
 from p2pfl.simulation.soak import PATIENCE
-from p2pfl.simulation.standard import SECRET, Case, plans_of, standard_network
+from p2pfl.simulation.standard import SECRET, Case, standard_network
 from tests.gossip.group.test_group_machine import chain, die_at, says
 from tests.gossip.round.test_one_liar import is_upload
 from tests.gossip.round.test_two_faces import letters, tell, tell_apart

@@ -1,0 +1,92 @@
+"""Chooses the invariants for a run of the standard simulated network (`standard.py`).
+
+*Invariants* watch every step of a run, and fail it if the protocol breaks a promise. Which promises hold depends on the
+run's settings, its `Case`. What follows from these for all peers alike, such as the groups and the fewest members of a
+sum, is read from one peer's *plan*.
+"""
+
+import math
+
+from p2pfl.core.guards import guards_of
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import Vector
+from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.round.chunks import bounds
+from p2pfl.simulation.averages import AveragesComputed
+from p2pfl.simulation.case import CHANGE_CLIP, CLIP, Case
+from p2pfl.simulation.distance import NearHonestMean
+from p2pfl.simulation.fixed_point import FixedPoint
+from p2pfl.simulation.invariants import (
+    AgreementProven,
+    Bounds,
+    Check,
+    DoneWithLastAverage,
+    HonestUnharmed,
+    LeastSizes,
+    OffersAnswered,
+    SpentOnce,
+)
+from p2pfl.simulation.medians import MeansComputed, MediansComputed
+from p2pfl.simulation.promise import Promise
+
+
+def invariants_of(case: Case, plan: GroupPlan, initial: Vector) -> list[Check]:
+    """Return what every run is checked for, given any peer's plan and the initial model."""
+    promise = _promise(case, plan, initial)
+    checks = [
+        SpentOnce(),
+        OffersAnswered(),
+        Bounds(),
+        _check_of_averages(case, plan, promise),
+        HonestUnharmed(plan.roster, case.schedule().liars),
+        LeastSizes(plan.min_survivors, has_median=case.median or plan.combines),
+        NearHonestMean(promise),
+    ]
+    if case.topology == "groups":
+        checks += [AgreementProven(), DoneWithLastAverage(case.rounds)]
+    return checks
+
+
+def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> AveragesComputed:
+    """Return the invariant that each average that a peer adopts is what the uploads of its round give."""
+    # On an overlay, gossip follows the training, and its averages are not checked here.
+    checked_rounds = math.inf if case.topology == "groups" else case.rounds
+    # At the highest protection, the rounds after training take medians in place of means.
+    first_median_round = case.rounds if guards_of(case.protection).checks_all else math.inf
+    model_encoding = FixedPoint(CLIP)
+    change_encoding = FixedPoint(CHANGE_CLIP, 16)
+    # The three classes take the same arguments. They differ in how they expect the groups' averages to be combined.
+    arguments = (
+        promise.initial, bounds, model_encoding, checked_rounds, change_encoding, promise.radius, first_median_round,
+    )  # fmt: skip
+    check: AveragesComputed
+    if case.median:
+        check = MediansComputed(*arguments)
+        check.groups = len(plan.groups(Round(0)))
+        check.training = case.rounds
+    elif plan.combines:
+        check = MeansComputed(*arguments)
+        check.rounds = promise.means
+        check.is_masked = case.masked
+    else:
+        check = AveragesComputed(*arguments)
+    return check
+
+
+def _promise(case: Case, plan: GroupPlan, initial: Vector) -> Promise:
+    """Return the settings from which invariants derive how far an average may be from that of the honest peers."""
+    return Promise(
+        initial,
+        members=case.peers,
+        rounds=case.rounds,
+        clip=CLIP if case.masked else math.inf,
+        change_clip=CHANGE_CLIP,
+        least_sum=plan.min_survivors,
+        least_weight=plan.min_weight / WEIGHT_ONE,
+        clip_norm=case.clip_norm,
+        protection=case.protection,
+        has_median=case.median,
+        are_measured=case.measured,
+        means=frozenset(round for round in range(case.rounds) if plan.takes_mean(Round(round))),
+    )

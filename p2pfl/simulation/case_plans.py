@@ -1,0 +1,95 @@
+"""Turns the settings of a simulated run, a `Case`, into what real peers would have: a charter, and plans.
+
+The *charter* is the agreement under which members train. From it each peer derives its *plan*: with whom it averages
+in each round, and by which rules. Peers average in random groups, or in *stars* on a fixed graph, the *overlay*. A
+peer's *place* is its index among the members. `standard.py` builds the peers from these plans.
+"""
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, Literal, NamedTuple, get_args
+
+from p2pfl.core.charter import Charter, Member
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.terms import AveragingTerms, Deadlines, ModelTerms, TaskTerms, TrainingTerms
+from p2pfl.gossip.contribution import weight_for
+from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.gossip.norm_bound import NormBound
+from p2pfl.gossip.overlay.plan import Plan
+from p2pfl.simulation.case import LOCAL_STEPS, Case
+
+
+class Plans(NamedTuple):
+    """What the peers derive from a case's charter, each by place.
+
+    Attributes:
+        rounds: the plans of the rounds in groups or stars.
+        settling: the plans of the gossip that follows the training on an overlay; none in groups.
+        weights: in averages, in units of 1 / WEIGHT_ONE.
+    """
+
+    rounds: tuple[GroupPlan, ...]
+    settling: tuple[Plan, ...]
+    weights: tuple[int, ...]
+
+
+def plans_of(case: Case) -> Plans:
+    """Return the peers' plans and weights.
+
+    Raises:
+        InvalidConfig: there is no such topology, or it needs masks.
+    """
+    known = get_args(AveragingTerms.model_fields["topology"].annotation)
+    if case.topology not in known:
+        raise InvalidConfig(f"no topology is named {case.topology}; there are {', '.join(known)}")
+    if case.topology != "groups" and not case.masked:
+        raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
+    # Plans do not depend on these fields. With fixed values, all seeds share one entry of the cache.
+    return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says=""))
+
+
+@lru_cache(maxsize=8)
+def _plans(case: Case) -> Plans:
+    charter = charter_of(case)
+    settling = () if case.topology == "groups" else tuple(Plan.for_peer(charter, peer) for peer in charter.roster())
+    weights = tuple(weight_for(charter.averaging, place + 1) for place in range(case.peers))
+    plans = (GroupPlan.for_peer(charter, peer) for peer in charter.roster())
+    limit = NormBound.of(charter, case.clip_norm, case.words)
+    changed = (
+        replace(plan, max_step=case.clip_norm, has_median=case.median, are_measured=case.measured, norm_bound=limit)
+        for plan in plans
+    )
+    return Plans(tuple(changed), settling, weights)
+
+
+def charter_of(case: Case) -> Charter:
+    """Return the charter of a simulated consortium, without salts and signatures."""
+    masks: Literal["on", "off"] = "on" if case.masked else "off"
+    topology: Any = case.topology
+    protection: Any = case.protection if case.protection > 1 else None
+    digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
+    members = tuple(
+        Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
+        for place in range(case.peers)
+    )
+    charter = Charter(
+        name="simulated",
+        task=TaskTerms(source="digits", sha256="0" * 64),
+        model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=case.words),
+        training=TrainingTerms(
+            rounds=case.rounds, local_steps=LOCAL_STEPS, window=2.0, clip_norm=case.clip_norm,
+            patience=case.rounds if case.together else None,
+        ),
+        averaging=AveragingTerms(
+            topology=topology,
+            masks=masks,
+            group_size=case.group,
+            settle_rounds=10 if topology == "groups" else 100,
+            weights="samples" if case.weighted else "equal",
+            samples_max=case.peers if case.weighted else None,
+            protection=protection,
+        ),
+        deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
+        members=members,
+    )  # fmt: skip
+    return charter.grown() if case.combined else charter  # `grown` adds the settings for large consortia.
