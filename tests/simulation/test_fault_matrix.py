@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Noise
 from p2pfl.core.statements import Reveal
 from p2pfl.core.trace import Note, Refused, RoundEnded
-from p2pfl.gossip.round import chunks
+from p2pfl.gossip.round import chunk_format
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.simulation import case_checks, standard
@@ -173,14 +173,14 @@ def test_the_sum_is_one_of_integers() -> None:
 
 
 def test_an_average_that_is_off_by_one_unit_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = chunks.decode_into
+    right = chunk_format.decode_into
 
     def off(ring, total, contributors, divisor, out, *others, **options):  # type: ignore[no-untyped-def]
         squared = right(ring, total, contributors, divisor, out, *others, **options)
         out += np.float32(ring.step)
         return squared
 
-    monkeypatch.setattr(chunks, "decode_into", off)
+    monkeypatch.setattr(chunk_format, "decode_into", off)
     assert "nobody computed" in run_plan(Plan(1, 4, 0)).reason
 
 

@@ -18,7 +18,8 @@ from p2pfl.core.statements import (
     Enrollment,
 )
 from p2pfl.core.upload_log import SESSION_BYTES
-from p2pfl.gossip.round.chunks import Format, pair
+from p2pfl.gossip.round.chunk_format import Format
+from p2pfl.gossip.round.chunks import pair
 from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
 

@@ -17,13 +17,9 @@ That returns who is convicted, or raises `Malformed` if the proof shows nothing.
 checks prevent *framing*: combining an honest member's statements so that they look like a lie.
 """
 
-from collections.abc import Sequence
-from contextlib import suppress
-
 import numpy as np
 
 from p2pfl.core.errors import Malformed, RemoteError
-from p2pfl.core.ids import PeerId
 from p2pfl.core.statements import (
     Advert,
     Complaint,
@@ -35,19 +31,16 @@ from p2pfl.core.statements import (
     ReturnedShares,
     Statement,
 )
-from p2pfl.crypto.masking.layout import Layout
-from p2pfl.crypto.masking.masker import Masker
-from p2pfl.crypto.masking.masks import Mask, pair_masks
 from p2pfl.crypto.masking.projections import add_up, length
-from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
-from p2pfl.crypto.masking.shares import Share, recover, verified_shares
-from p2pfl.crypto.masking.sum_header import HEADER_WORD, read_header
+from p2pfl.crypto.masking.session_keys import pair_mask_key
 from p2pfl.gossip.round.conviction import Conviction, Lie
 from p2pfl.gossip.round.deals import Advertised, Setting, about_attempt
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.longest_update import longest_projection
-from p2pfl.gossip.round.rules import Terms, threshold
+from p2pfl.gossip.round.opened_headers import is_possible, opened_keys
+from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.share_checks import Secret, advertised_secret, returned_shares, shares_needed, valid_shares
 from p2pfl.gossip.round.statement_store import content_as
 
 
@@ -125,58 +118,31 @@ class MaskedAccusation:
         The proof is: Enrollment, the dealer's Advert, its Deal, and the ReturnedShares of several members.
         """
         _, advertised, dealt, *returned = self.proof
-        dealer = self._advert(advertised)
+        advert = self._advert(advertised)
         deal = content_as(Deal, dealt)
         who = dealt.signer
         members = self.enrolled.members
-        suite = self.masks.suite
         self._verify_session(deal.session)
         # Right shares would not match another member's advert, which would frame the dealer.
         if advertised.signer != who or len({each.signer for each in returned}) != len(returned):
             raise Malformed("sent a proof with the advert of another member, or shares twice")
         if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
-        needed = max(2, threshold(len(members)))
-        shares = self._shares_of(who, returned)
-        # The x at which each holder's share evaluates the polynomial. The secret is at 0.
-        points = {self.setting.roster[member]: point for point, member in enumerate(members, start=1)}
+        by_holder = {each.signer: content_as(ReturnedShares, each) for each in returned}
+        for content in by_holder.values():
+            self._verify_session(content.session)
+        shares = returned_shares(self.setting, who, by_holder)
         has_enough_shares = False
         # The proof does not say which of the dealer's two secrets the shares are of, so both are tried.
-        for commitments, purpose in ((deal.of_seed, b"seed"), (deal.of_key, b"key")):
-            valid, _ = verified_shares(suite, self.setting.about(who) + purpose, shares, points, commitments)
-            if len(valid) >= needed:
+        for which in Secret:
+            valid = valid_shares(self.setting, who, deal, which, shares)
+            if len(valid) >= shares_needed(self.setting):
                 has_enough_shares = True
-                if not self._recovers_secret(valid, needed, who, dealer, is_seed=purpose == b"seed"):
+                if advertised_secret(self.setting, who, advert, which, valid) is None:
                     return self._conviction(who, Lie.SHARES)
         if has_enough_shares:
             raise Malformed("sent shares that give the right secret")
         raise Malformed("sent too few shares for a proof")
-
-    def _shares_of(self, dealer: int, returned: Sequence[Statement]) -> dict[PeerId, Share]:
-        """Return the shares of a dealer's secret that members have returned, by holder."""
-        shares: dict[PeerId, Share] = {}
-        for statement in returned:
-            content = content_as(ReturnedShares, statement)
-            self._verify_session(content.session)
-            data = dict(zip(content.owners, content.shares, strict=False)).get(dealer)
-            if data is not None and statement.signer in self.enrolled.members:
-                holder = self.setting.roster[statement.signer]
-                with suppress(Malformed):  # it may be the accused that returns no share
-                    shares[holder] = Share.from_bytes(data, holder)
-        return shares
-
-    def _recovers_secret(
-        self, shares: Sequence[Share], needed: int, who: int, advert: Advertised, is_seed: bool
-    ) -> bool:
-        """Return whether shares give the seed, or the private mask key, to which a member's advert commits."""
-        try:
-            secret = recover(shares, needed, self.setting.roster[who])
-            if not is_seed:
-                return self.masks.suite.agreement.public_key(secret) == advert.mask_key
-            self.setting.verify_seed(who, secret, advert.commitment)
-        except RemoteError:
-            return False
-        return True
 
     def header(self) -> Conviction:
         """Convict a member whose headers, once unmasked, have values that no honest member could send.
@@ -215,61 +181,3 @@ class MaskedAccusation:
 
     def _conviction(self, who: int, lie: Lie) -> Conviction:
         return Conviction(who, lie, self.enrolled.terms.round, self.proof)
-
-
-def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, bytes]:
-    """Return the keys in an opening that match the commitments in the owner's deal.
-
-    The *owner* is the member whose headers are opened. It shares one key with each other member, by whom they are
-    listed.
-    """
-    members = setting.members
-    owner = opening.owner
-    keys = dict[int, bytes]()
-    if any(len(each) != len(members) for each in (opening.header_keys, opening.key_digests, deal.pairs)):
-        return {}
-    for other, key, digest, commitment in zip(
-        members, opening.header_keys, opening.key_digests, deal.pairs, strict=True
-    ):
-        is_key = other != owner and len(key) == setting.suite.key_bytes
-        if is_key and setting.commit_to_digests(owner, other, digest, key) == commitment:
-            keys[other] = key
-    return keys
-
-
-def is_possible(
-    enrolled: Enrolled, masks: MaskTerms, who: int, headers: Headers, seed: bytes, keys: dict[int, bytes]
-) -> bool:
-    """Remove the masks from a member's headers, and return whether an honest member could have sent them.
-
-    Args:
-        enrolled: the session.
-        masks: how its vectors are masked.
-        who: the member.
-        headers: what it signed.
-        seed: of its self mask.
-        keys: the header keys that it shares with all other members.
-    """
-    terms = enrolled.terms
-    members = enrolled.members
-    layout = Layout(terms.parameters, len(enrolled.aggregators), masks.bits)
-    if len(headers.headers) != layout.chunks:
-        return False
-    # A mask is removed by adding it again with the opposite sign. The self mask was added with +1.
-    minus_self_mask = Mask(self_mask_key(masks.suite, seed, enrolled.id), sign=-1)
-    if len(set(keys.values())) != len(keys):
-        return False  # Keys of different pairs are equal only if their members have arranged that.
-    pairs = pair_masks(terms.roster[who], {terms.roster[other]: key for other, key in keys.items()})
-    masker = Masker(masks.suite, [minus_self_mask, *(Mask(mask.key, -mask.sign) for mask in pairs)])
-    unmasked: set[bytes] = set()
-    for chunk, header in enumerate(headers.headers):
-        words = np.frombuffer(bytearray(header), HEADER_WORD)
-        masker.add(words, layout.chunk(chunk).position)
-        unmasked.add(words.tobytes())
-    if len(unmasked) != 1:  # All chunks of a member have the same header.
-        return False
-    try:
-        read_header(unmasked.pop(), contributors=1, members=len(members), min_weight=terms.min_weight)
-    except RemoteError:
-        return False
-    return True

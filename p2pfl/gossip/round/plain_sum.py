@@ -21,7 +21,8 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.machine import Payload, Vector
 from p2pfl.crypto.masking.checksums import CHECKSUM_BYTES
 from p2pfl.crypto.masking.sum_header import MAX_LOSS, MAX_STEPS
-from p2pfl.gossip.round.chunks import HEADER, Checksums, Format, averaged
+from p2pfl.gossip.round.chunk_format import Format
+from p2pfl.gossip.round.chunks import HEADER, Checksums, averaged
 from p2pfl.gossip.vectors import write_median
 
 TOLERANCE = 2.0**-22

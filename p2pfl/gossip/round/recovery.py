@@ -27,7 +27,8 @@ from p2pfl.crypto.masking.shares import (
     SECRET_BYTES,
 )
 from p2pfl.gossip.round.deals import Setting
-from p2pfl.gossip.round.held_shares import HeldShares, Secret
+from p2pfl.gossip.round.held_shares import HeldShares
+from p2pfl.gossip.round.share_checks import Secret
 
 
 class Recovery:

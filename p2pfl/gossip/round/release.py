@@ -18,7 +18,8 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Bytes, Vector
 from p2pfl.core.statements import DIGEST_BYTES, Adopted, Statement
-from p2pfl.gossip.round.chunks import Format, digest
+from p2pfl.gossip.round.chunk_format import Format
+from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.statement_store import Statements, content_as
 

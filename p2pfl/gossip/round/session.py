@@ -423,7 +423,7 @@ class Session:
 
     @property
     def is_member(self) -> bool:
-        """Whether this peer is one of them, and does not only follow the session."""
+        """Whether this peer is a member of the session, and does not only follow it."""
         return self._enroll.is_member
 
     @property
@@ -508,7 +508,7 @@ class Session:
         unready = self._context.suspended.unready
         return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})
 
-    # The own update
+    # This peer's own update
 
     @property
     def is_trained(self) -> bool:

@@ -55,17 +55,14 @@ from p2pfl.crypto.masking.envelope import seal
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.masks import Mask, own_masks, pair_masks
 from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
-from p2pfl.crypto.masking.shares import (
-    SECRET_BYTES,
-    commit,
-    split,
-)
+from p2pfl.crypto.masking.shares import SECRET_BYTES, commit, split
 from p2pfl.crypto.masking.sum_header import Metrics
 from p2pfl.gossip.round.deals import SEED, Advertised, Setting
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.held_shares import HeldShares, Secret
+from p2pfl.gossip.round.held_shares import HeldShares
 from p2pfl.gossip.round.recovery import Recovery
 from p2pfl.gossip.round.secure_sum import MaskTerms
+from p2pfl.gossip.round.share_checks import Secret, shares_needed
 from p2pfl.gossip.round.vector_masking import VectorMasking
 
 
@@ -163,7 +160,7 @@ class Secrets:
         suite = self._terms.suite
         entropy = self._terms.entropy
         holders = len(self._members)
-        needed = self._shares.needed
+        needed = shares_needed(self.setting)
         context = self.setting.about(self._me)
         of_seed = split(suite, context + Secret.SEED.value, self._seed, needed, holders, entropy)
         of_key = split(suite, context + Secret.MASK_KEY.value, self._mask_key.private, needed, holders, entropy)

@@ -12,7 +12,8 @@ from p2pfl.core.statements import Adopted, Commitments, Products, Recount, Revea
 from p2pfl.core.trace import MemberConvicted, RoundEnded
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.chunks import Format, averaged, cut
+from p2pfl.gossip.round.chunk_format import Format
+from p2pfl.gossip.round.chunks import averaged, cut
 from p2pfl.gossip.round.plain_sum import add_up_to, multiply
 from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.chance import stream

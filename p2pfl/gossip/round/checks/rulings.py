@@ -4,11 +4,11 @@ Vectors are summed in chunks. A chunk's *aggregator* signs its sum, the *result*
 `check.py` checks the results by checksums, in a first *run*, and in a second one for results that were made again.
 A chunk of a run is `pending` until one of these is called:
 
-    method    the chunk is then in    what follows
-    `close`   `holdings.results.verdicts`  its result is decoded, unless the verdict is `LOST`
-    `refute`  `holdings.results.refuted`   the deputy sums it again, for the second run; if nobody can, it is lost
-    `doubt`   `doubts`                members *recount* it: they compare the result with the uploads themselves.
-                                      Then `recount.py` or `star_recount.py` calls `close` or `give_up`
+    method    the chunk is then in          what follows
+    `close`   `holdings.results.verdicts`   its result is decoded, unless the verdict is `LOST`
+    `refute`  `holdings.results.refuted`    the deputy sums it again, for the second run; if nobody can, it is lost
+    `doubt`   `doubts`                      members *recount* it: they compare the result with the uploads themselves.
+                                            Then `recount.py` or `star_recount.py` calls `close` or `give_up`
 
 Whatever this peer has found, a result counts once enough others have checked it. Then `adopt.py` calls `settle`.
 """

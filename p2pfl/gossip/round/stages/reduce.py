@@ -22,7 +22,8 @@ from p2pfl.core.machine import Bytes, Compute, Effect, Payload, Vector
 from p2pfl.core.statements import Result
 from p2pfl.crypto.masking.sum_header import Totals
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.chunks import Format, bounds
+from p2pfl.gossip.round.chunk_format import Format
+from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.contribution import Contribution
 from p2pfl.gossip.round.deadlines import Wait
