@@ -93,7 +93,7 @@ class MemberConvicted:
 
     Attributes:
         member: its name.
-        lie: what it did; see `Lie` in `p2pfl.gossip.round.conviction`.
+        lie: what it did; see `Lie` in `p2pfl.gossip.round.blame.conviction`.
         round: in which round.
     """
 

@@ -16,8 +16,8 @@ from p2pfl.core.privacy import Noise
 from p2pfl.core.statements import Reveal
 from p2pfl.core.trace import Note, Refused, RoundEnded
 from p2pfl.gossip.round import chunk_format
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.simulation import case_checks, standard
 from p2pfl.simulation.absence import PEERS, absence_network, absences, story
 from p2pfl.simulation.faults import Crash

@@ -12,7 +12,7 @@ the next 16 sums. Members are numbered by their places in the roster, and `Terms
 
 from collections.abc import Collection
 
-from p2pfl.gossip.round.losses import FORGIVEN
+from p2pfl.gossip.round.blame.losses import FORGIVEN
 from p2pfl.gossip.round.rules import Terms
 
 TURNS = 0, 4, 16, 64

@@ -21,8 +21,8 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.training import LocalTraining
 from p2pfl.gossip.membership import Standing
+from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.check_verdicts import Verdict
-from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.session import Session
 

@@ -10,7 +10,7 @@ from p2pfl.core.wire import Proof
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.conviction import Conviction
+from p2pfl.gossip.round.blame.conviction import Conviction
 
 
 class Excluded:

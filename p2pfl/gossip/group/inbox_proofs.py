@@ -13,7 +13,7 @@ from p2pfl.core.machine import Effect
 from p2pfl.core.wire import Proof
 from p2pfl.gossip.group.members import MESSAGE_BURST
 from p2pfl.gossip.group.state import GroupState
-from p2pfl.gossip.round.accusations import convict, is_accusation
+from p2pfl.gossip.round.blame.accusations import convict, is_accusation
 from p2pfl.gossip.round.release_proof import verified_release
 
 PROOF_CHECK_COST = MESSAGE_BURST / 8

@@ -14,8 +14,8 @@ from p2pfl.core.machine import (
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.suspension import Suspensions
-from p2pfl.gossip.round.accusations import convict
-from p2pfl.gossip.round.elimination import Elimination
+from p2pfl.gossip.round.blame.accusations import convict
+from p2pfl.gossip.round.blame.elimination import Elimination
 from p2pfl.gossip.round.session import Session
 
 

@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from p2pfl.gossip.round.losses import FORGIVEN
+from p2pfl.gossip.round.blame.losses import FORGIVEN
 from p2pfl.gossip.round.rules import Terms
 
 FAILURES = 3

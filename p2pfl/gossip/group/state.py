@@ -20,10 +20,10 @@ from p2pfl.gossip.group.model_state import Carried
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.presence import Presence
 from p2pfl.gossip.membership import NO_ROUND
-from p2pfl.gossip.round.conviction import Conviction
+from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS
-from p2pfl.gossip.round.deals import WrongKeys
 from p2pfl.gossip.round.keyring import Keyring
+from p2pfl.gossip.round.masking.deals import WrongKeys
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session

@@ -4,10 +4,10 @@ A suspended member adds nothing to a sum, still adopts its average, and returns 
 `suspended` before each round, and calls `note` after it. There are four rules, each in a file of its own. This file
 tells each rule what it needs to know about a round, and turns its decisions into events for the trace:
 
-    standstill.py      rounds fail, and nobody knows why
-    unready.py         the member has kept sessions from beginning
-    round/losses.py    chunks, the pieces in which vectors are summed, were lost because of the member
-    common_cause.py    the member was in all sums that were *spoiled*: their average was far, or checksums were false
+    standstill.py          rounds fail, and nobody knows why
+    unready.py             the member has kept sessions from beginning
+    round/blame/losses.py  chunks, the pieces in which vectors are summed, were lost because of the member
+    common_cause.py        the member was in all sums that were *spoiled*: by a far average, or by false checksums
 
 A *session* is the sum of one round. Its members vote on its *survivors*, those whose vectors are in the sum. It is
 *released* if it gave a whole average. An average is *far* if it is much further from this peer's model than honest
@@ -20,8 +20,8 @@ from p2pfl.gossip.group.common_cause import CommonCause
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.group.standstill import Standstill
 from p2pfl.gossip.group.unready import Unready
+from p2pfl.gossip.round.blame.losses import Losses
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.losses import Losses
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.suspended import Suspended

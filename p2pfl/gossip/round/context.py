@@ -30,8 +30,8 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.wire import Chunk, Part, StatementMessage
-from p2pfl.gossip.round.accusations import convict
-from p2pfl.gossip.round.conviction import Conviction
+from p2pfl.gossip.round.blame.accusations import convict
+from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.deadlines import REPEATS, Timeouts, Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.keyring import Keyring

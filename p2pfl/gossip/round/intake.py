@@ -12,8 +12,8 @@ from enum import Enum, auto
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import Advert, Enrollment, Ready, Result, Statement
+from p2pfl.gossip.round.blame.conviction import signed_once
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.conviction import signed_once
 from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.enroll import Enroll
 

@@ -38,10 +38,10 @@ from p2pfl.core.wire import Chunk, Have, Want, Withheld
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.round import intake
+from p2pfl.gossip.round.blame.conviction import Conviction
 from p2pfl.gossip.round.checks.adopt import Adoption
 from p2pfl.gossip.round.conclusion import conclusion, with_average, without_average
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.conviction import Conviction
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.findings import Findings

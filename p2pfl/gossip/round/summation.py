@@ -32,8 +32,8 @@ from p2pfl.gossip.round.checks.recount import Recount
 from p2pfl.gossip.round.checks.star_recount import StarRecount
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import STAR_CHUNK, Holdings
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.reduce import Reduce
 from p2pfl.gossip.round.stages.unmask import Unmask
 from p2pfl.gossip.round.stages.upload import Upload

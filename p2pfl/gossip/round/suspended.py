@@ -18,7 +18,7 @@ class Suspended:
         unready: the member that has kept earlier sessions from beginning; see `p2pfl.gossip.group.unready`.
         follows_failure: whether the last round of this peer gave it no whole average.
         for_losses: members that may have caused the loss of chunks. This peer does not acknowledge their uploads; see
-            `p2pfl.gossip.round.losses`.
+            `p2pfl.gossip.round.blame.losses`.
     """
 
     for_mismatch: frozenset[int] = frozenset()

@@ -20,8 +20,8 @@ from p2pfl.core.machine import Effect, Send, SendBulk
 from p2pfl.core.statements import Advert, Content, Deal, Enrollment, ReturnedShares, Reveal
 from p2pfl.core.wire import Have, Proof, StatementMessage
 from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.session import Session
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.statement_store import MAX_SESSIONS
 from p2pfl.simulation.lies.liar import Liar, each_message, each_own, resigned

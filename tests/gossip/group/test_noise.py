@@ -17,9 +17,9 @@ from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.contribution import noise_of
 from p2pfl.gossip.group.feasibility import privacy_faults
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
-from p2pfl.gossip.round.session_secrets import Secrets
 from tests.gossip.round.test_audit import LIAR, LIES, Audited
 from tests.pump import GroupPump, Node, charter_for
 

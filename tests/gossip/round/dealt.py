@@ -9,14 +9,14 @@ from p2pfl.core.statements import Advert, Enrollment, Headers, Ready, Vote, deco
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE, Metrics
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.deals import about_attempt
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.masking.deals import about_attempt
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
-from p2pfl.gossip.round.session_secrets import Secrets
 from tests.pump import FastKeyring
 
 ROUND, MEMBERS, OUTSIDER = Round(0), (0, 1, 2, 3), 5

@@ -37,11 +37,11 @@ from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.session_keys import pair_mask_key
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
 from p2pfl.gossip.group.plan import GroupPlan
-from p2pfl.gossip.round.conviction import Lie
+from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.enrolled import session_id
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import masked_chunk
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.enroll import Enroll
 from tests.gossip.group.test_group_machine import chain, die_at, says
 from tests.gossip.round.test_audit import Star

@@ -10,8 +10,8 @@ from p2pfl.core.ids import Round
 from p2pfl.core.machine import Received
 from p2pfl.core.statements import Content, FalseSum, Result, SecondVote, Statement, decode_statement, encode_body
 from p2pfl.core.wire import Proof, StatementMessage
-from p2pfl.gossip.round.accusations import convict
-from p2pfl.gossip.round.conviction import Lie
+from p2pfl.gossip.round.blame.accusations import convict
+from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.simulation import faults
 from p2pfl.simulation.liars import LyingMachine

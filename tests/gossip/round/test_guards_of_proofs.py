@@ -8,8 +8,8 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import Adopted, FalseSum, Projection, Ready, Result, Vote
 from p2pfl.crypto.masking.sum_header import Metrics
-from p2pfl.gossip.round.accusations import convict
-from p2pfl.gossip.round.conviction import Lie
+from p2pfl.gossip.round.blame.accusations import convict
+from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.release import NO_RESULTS, results_digest
 from p2pfl.gossip.round.release_proof import proof_of, verified_release

@@ -31,10 +31,10 @@ from p2pfl.crypto.masking.checksums import words_of
 from p2pfl.crypto.masking.projections import Words, add_up, project
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
-from p2pfl.gossip.round.accusations import convict
+from p2pfl.gossip.round.blame.accusations import convict
+from p2pfl.gossip.round.blame.conviction import Lie as Found
+from p2pfl.gossip.round.blame.elimination import Elimination
 from p2pfl.gossip.round.chunks import digest
-from p2pfl.gossip.round.conviction import Lie as Found
-from p2pfl.gossip.round.elimination import Elimination
 from p2pfl.gossip.round.longest_update import shortened
 from p2pfl.gossip.round.patience import Patience
 from p2pfl.gossip.round.rules import Terms

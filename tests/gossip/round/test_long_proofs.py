@@ -20,7 +20,7 @@ from p2pfl.core.statements import (
     encode_body,
 )
 from p2pfl.core.trace import MemberConvicted
-from p2pfl.gossip.round.accusations import convict
+from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.liars import LIES

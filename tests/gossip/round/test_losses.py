@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.core.trace import MemberConvicted, Note
-from p2pfl.gossip.round.losses import FORGIVEN, Losses
+from p2pfl.gossip.round.blame.losses import FORGIVEN, Losses
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.standard import Case, standard_network
 from tests.gossip.round.test_blame import ProtectedStar

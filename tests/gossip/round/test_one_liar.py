@@ -32,10 +32,10 @@ from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import Terms, threshold
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.survivors import acknowledged, shared

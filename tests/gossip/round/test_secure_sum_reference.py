@@ -26,9 +26,9 @@ from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.machine import Effect, SendBulk, Vector
 from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Part
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session_secrets import Secrets
 from tests.pump import GroupPump, Node
 
 CLIP, CHANGE_CLIP, WORD = 2.0**16, 64.0, 2**32

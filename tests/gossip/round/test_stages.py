@@ -10,10 +10,10 @@ from p2pfl.core.statements import Proposal, Ready, Vote
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began, Certificate
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.stages.agree import Agree
 from tests.pump import GroupPump
 

@@ -31,8 +31,8 @@ from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
-from p2pfl.gossip.round.session_secrets import Secrets
 
 
 class Check:

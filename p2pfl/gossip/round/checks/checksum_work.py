@@ -20,9 +20,9 @@ from p2pfl.gossip.round import plain_sum
 from p2pfl.gossip.round.audit import is_bound
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.masked_checksums import OwnUpload, SignersUpload, multiply
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.second_vote import unmasking_statements
-from p2pfl.gossip.round.session_secrets import Secrets
 
 
 def checksum_work(

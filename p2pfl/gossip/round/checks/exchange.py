@@ -23,8 +23,8 @@ from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Finding, c
 from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.steps import Step
 
 FIRST_RUN, SECOND_RUN = 0, 1

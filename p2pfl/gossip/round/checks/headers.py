@@ -34,9 +34,9 @@ from p2pfl.crypto.masking.masks import Mask
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD, read_header
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.gates import Certificate
-from p2pfl.gossip.round.opened_headers import is_possible, opened_keys
+from p2pfl.gossip.round.masking.opened_headers import is_possible, opened_keys
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.second_vote import unmasking_statements, vote_again
-from p2pfl.gossip.round.session_secrets import Secrets
 
 
 class _OpenedPair(NamedTuple):

@@ -10,7 +10,7 @@ model from which all members began the round, and from which updates are measure
     too long    A member whose projection is too long has signed the proof against itself, and is convicted.
     sum         Projections are linear. Those of the survivors must add up to that of the sum. If they do not, somebody
                 has lied, and nobody adopts anything. The members sign who took part (`Mismatch`), and
-                `p2pfl.gossip.round.elimination` finds out from several such sessions who it was.
+                `p2pfl.gossip.round.blame.elimination` finds out from several such sessions who it was.
     silence     If some survivors sign no projection, the rest of the sum must be short enough to be their updates.
 
 **What it guarantees.** t liars move an adopted average by at most about 2 `SLACK` t C / n, where n is the number of
@@ -35,10 +35,10 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.longest_update import longest_projection
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.session_secrets import Secrets
 
 
 def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:

@@ -26,13 +26,13 @@ from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Result, Statement
 from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS
+from p2pfl.gossip.round.blame.conviction import witnesses_needed
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.comparisons import witnesses_against
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
 from p2pfl.gossip.round.checks.recounter import Recounter, confirmations_needed
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.holdings import Holdings

@@ -25,11 +25,11 @@ from p2pfl.core.statements import Adopted, Challenge, Commitments, FalseSum, Pro
 from p2pfl.core.wire import Part, Want
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masks import Mask
+from p2pfl.gossip.round.blame.conviction import witnesses_needed
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
 from p2pfl.gossip.round.checks.rulings import Rulings
 from p2pfl.gossip.round.context import Context
-from p2pfl.gossip.round.conviction import witnesses_needed
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.holdings import Holdings

@@ -14,7 +14,7 @@ from p2pfl.core.statements import Advert, Enrollment, Statement
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
-from p2pfl.gossip.round.deals import WrongKeys, verify_keys
+from p2pfl.gossip.round.masking.deals import WrongKeys, verify_keys
 from p2pfl.gossip.round.steps import Step
 
 

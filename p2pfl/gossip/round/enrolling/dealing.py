@@ -12,7 +12,7 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.statements import Advert, Deal, Statement
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.enrolled import Enrolled
-from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.statement_store import content_as
 
 

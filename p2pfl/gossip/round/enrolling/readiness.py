@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Advert, Commitments, Deal, Enrollment, Ready
-from p2pfl.gossip.round.conviction import Lie
+from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.enrolling.attendance import Attendance

@@ -19,7 +19,6 @@ from p2pfl.core.machine import Effect
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Commitments, Deal, Enrollment, Ready, Statement
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
-from p2pfl.gossip.round.deals import about_attempt
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.enrolling.adverts import Adverts
 from p2pfl.gossip.round.enrolling.attendance import Attendance
@@ -29,7 +28,8 @@ from p2pfl.gossip.round.enrolling.judge import Judge
 from p2pfl.gossip.round.enrolling.leading import Leading
 from p2pfl.gossip.round.enrolling.readiness import Readiness
 from p2pfl.gossip.round.gates import Began
-from p2pfl.gossip.round.session_secrets import Secrets
+from p2pfl.gossip.round.masking.deals import about_attempt
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 
 _NO_DEALS = bytes(32)
 """What `Ready` has in place of the digest of all deals, if vectors are not masked."""

@@ -27,8 +27,8 @@ from p2pfl.crypto.masking.masks import Mask
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.second_vote import unmasking_statements, vote_again
-from p2pfl.gossip.round.session_secrets import Secrets
 
 
 class _Counts(NamedTuple):

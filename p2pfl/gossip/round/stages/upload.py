@@ -33,9 +33,9 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Began
 from p2pfl.gossip.round.longest_update import shortened
+from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.secure_sum import masked_chunk
-from p2pfl.gossip.round.session_secrets import Secrets
 from p2pfl.gossip.round.steps import Step
 
 

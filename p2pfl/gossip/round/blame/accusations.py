@@ -38,7 +38,7 @@ from p2pfl.core.statements import (
     Statement,
 )
 from p2pfl.core.wire import fits_proof
-from p2pfl.gossip.round.conviction import (
+from p2pfl.gossip.round.blame.conviction import (
     SIGNED_ONCE,
     SIGNED_ONCE_CHECKED,
     Conviction,
@@ -46,9 +46,9 @@ from p2pfl.gossip.round.conviction import (
     signed_once,
     witnesses_needed,
 )
-from p2pfl.gossip.round.elimination import SIGNERS, suspects
+from p2pfl.gossip.round.blame.elimination import SIGNERS, suspects
+from p2pfl.gossip.round.blame.masked_accusations import MaskedAccusation
 from p2pfl.gossip.round.keyring import Keyring
-from p2pfl.gossip.round.masked_accusations import MaskedAccusation
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.statement_store import content_as

@@ -33,14 +33,20 @@ from p2pfl.core.statements import (
 )
 from p2pfl.crypto.masking.projections import add_up, length
 from p2pfl.crypto.masking.session_keys import pair_mask_key
-from p2pfl.gossip.round.conviction import Conviction, Lie
-from p2pfl.gossip.round.deals import Advertised, Setting, about_attempt
+from p2pfl.gossip.round.blame.conviction import Conviction, Lie
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.longest_update import longest_projection
-from p2pfl.gossip.round.opened_headers import is_possible, opened_keys
+from p2pfl.gossip.round.masking.deals import Advertised, Setting, about_attempt
+from p2pfl.gossip.round.masking.opened_headers import is_possible, opened_keys
+from p2pfl.gossip.round.masking.share_checks import (
+    Secret,
+    advertised_secret,
+    returned_shares,
+    shares_needed,
+    valid_shares,
+)
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.gossip.round.share_checks import Secret, advertised_secret, returned_shares, shares_needed, valid_shares
 from p2pfl.gossip.round.statement_store import content_as
 
 

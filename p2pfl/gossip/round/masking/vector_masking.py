@@ -24,7 +24,7 @@ from p2pfl.crypto.masking.shares import (
     SECRET_BYTES,
 )
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
-from p2pfl.gossip.round.deals import Setting
+from p2pfl.gossip.round.masking.deals import Setting
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 

@@ -21,8 +21,8 @@ from p2pfl.crypto.masking.masker import Masker
 from p2pfl.crypto.masking.masks import Mask, pair_masks
 from p2pfl.crypto.masking.session_keys import self_mask_key
 from p2pfl.crypto.masking.sum_header import HEADER_WORD, read_header
-from p2pfl.gossip.round.deals import Setting
 from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.masking.deals import Setting
 from p2pfl.gossip.round.secure_sum import MaskTerms
 
 

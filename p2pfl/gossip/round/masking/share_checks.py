@@ -23,7 +23,7 @@ from p2pfl.crypto.masking.shares import (
     recover,
     verified_shares,
 )
-from p2pfl.gossip.round.deals import Advertised, Setting
+from p2pfl.gossip.round.masking.deals import Advertised, Setting
 from p2pfl.gossip.round.rules import threshold
 
 

@@ -26,9 +26,9 @@ from p2pfl.crypto.masking.session_keys import pair_mask_key, self_mask_key
 from p2pfl.crypto.masking.shares import (
     SECRET_BYTES,
 )
-from p2pfl.gossip.round.deals import Setting
-from p2pfl.gossip.round.held_shares import HeldShares
-from p2pfl.gossip.round.share_checks import Secret
+from p2pfl.gossip.round.masking.deals import Setting
+from p2pfl.gossip.round.masking.held_shares import HeldShares
+from p2pfl.gossip.round.masking.share_checks import Secret
 
 
 class Recovery:

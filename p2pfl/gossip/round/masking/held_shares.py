@@ -18,8 +18,14 @@ from p2pfl.core.statements import (
 from p2pfl.crypto.masking.shares import (
     Share,
 )
-from p2pfl.gossip.round.deals import Advertised, Setting
-from p2pfl.gossip.round.share_checks import Secret, advertised_secret, returned_shares, shares_needed, valid_shares
+from p2pfl.gossip.round.masking.deals import Advertised, Setting
+from p2pfl.gossip.round.masking.share_checks import (
+    Secret,
+    advertised_secret,
+    returned_shares,
+    shares_needed,
+    valid_shares,
+)
 
 
 class HeldShares:
