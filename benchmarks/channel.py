@@ -42,7 +42,8 @@ from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.crypto.identity import Identity
 from p2pfl.demo.launcher import free_ports
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Route
 from p2pfl.node.network.transport import IncomingLane, LaneKind
 
 PIECE = 256 * 1024

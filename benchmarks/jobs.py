@@ -39,7 +39,8 @@ from p2pfl.core.ledger import TERMS_FILE, Approve, Body, Content, End, File, Pro
 from p2pfl.core.trace import RoundEnded
 from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Route
 from p2pfl.gossip.consortium.entries import charter_values, commitment_for, sign_entry
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_transport import JobTransport

@@ -29,7 +29,8 @@ from p2pfl.core.errors import Unreachable
 from p2pfl.core.ids import Seconds
 from p2pfl.crypto.identity import Identity
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Route
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.site import Certificate, Site

@@ -9,7 +9,8 @@ import trio
 
 from p2pfl.core.errors import P2pflError, TransportError
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Proxy, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Proxy, Route
 
 START_SECONDS = 30.0
 """How many seconds a proxy in its own process may take to start."""

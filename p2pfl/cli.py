@@ -10,6 +10,7 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from p2pfl import __version__
+from p2pfl.commands.answering import answering_app
 from p2pfl.commands.changing import changing_app
 from p2pfl.commands.charter import charter_app
 from p2pfl.commands.clean import clean_app
@@ -65,6 +66,7 @@ ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
     (privacy_app, None, MEMBER),
     (service_app, "service", MEMBER),
     (consortium_app, None, JOBS),
+    (answering_app, None, JOBS),
     (vertical_app, "vertical", JOBS),
     (study_app, "study", JOBS),
     (ledger_app, None, JOBS),

@@ -30,7 +30,7 @@ from p2pfl.models.opening import open_model
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.disk.upload_log import Spent, read_spent
-from p2pfl.report.run_folder import read_history
+from p2pfl.report.peer_run import read_history
 
 
 def with_peers(test):

@@ -11,21 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pfl.commands.agreeing import (
-    DAY,
-    Code,
-    Wait,
-    agree,
-    change_at,
-    close_change,
-    differences,
-    is_in_force,
-    join_draft,
-    meet,
-    propose,
-    under_present_charter,
-    verify_key,
-)
+from p2pfl.commands.agreeing import DAY, Code, Wait, agree, change_at, differences, join_draft, meet
 from p2pfl.commands.common import Changes, MemberFolder, say
 from p2pfl.commands.new_member import (
     Announce,
@@ -33,6 +19,8 @@ from p2pfl.commands.new_member import (
     address_settings,
 )
 from p2pfl.commands.open_changes import change_named, open_changes
+from p2pfl.commands.own_charter import is_in_force, under_present_charter, verify_key
+from p2pfl.commands.proposing_changes import close_change, propose
 from p2pfl.core.errors import InvalidConfig
 
 if TYPE_CHECKING:

@@ -1,50 +1,38 @@
-"""The commands for a consortium's jobs: `p2pfl serve | propose | jobs | approve | refuse | withdraw | start`.
+"""The commands for a consortium's jobs: `p2pfl serve | propose | jobs`.
 
 A *consortium* is a group of members who have signed a *charter*. One member proposes a *job*, such as a training, and
-the others approve or refuse it. The commands write that into the member's *ledger*, and its *peer*, the process of
-`p2pfl serve`, passes it on. A *change* is a draft of the charter's next version; some commands also take its id.
+the others approve or refuse it (`answering.py`). The commands write that into the member's *ledger*, and its *peer*,
+the process of `p2pfl serve`, passes it on. A *change* is a draft of the charter's next version; `jobs` shows these too.
 
 This file only reads options and prints; `p2pfl.node.consortium` does the work. Functions import what they need
 themselves, so that the command line starts quickly.
 """
 
 import json
-import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from p2pfl.commands.common import AsJson, Changes, EpsilonOption, MemberFolder, emit, say
+from p2pfl.commands.job_common import (
+    DatasetName,
+    Folder,
+    Invited,
+    MinMembers,
+    Options,
+    arrived_job,
+    say_all,
+    show_proposed,
+)
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import datasets_text, quoted
+from p2pfl.core.text import quoted
 
 if TYPE_CHECKING:
     from p2pfl.node.charter.change_record import Change
-    from p2pfl.node.consortium.client import Consortium, JobHandle
-    from p2pfl.node.jobs.kind_inputs import OwnJob
-    from p2pfl.node.jobs.kind_outputs import Checked
+    from p2pfl.node.consortium.client import Consortium
 
 consortium_app = typer.Typer()
-
-PATIENCE = 3.0
-"""Seconds for which a command waits for a proposal that has only just been made."""
-
-Folder = Annotated[Path, typer.Argument(metavar="FOLDER", help="This member's folder, or the peer.toml in it.")]
-JobId = Annotated[str, typer.Argument(metavar="JOB", help="The job's id, or its beginning, from p2pfl jobs.")]
-DatasetName = Annotated[
-    str | None, typer.Option("--dataset", help="A data set in peer.toml. Default: the table data, or the only one.")
-]
-Invited = Annotated[list[str] | None, typer.Option("--member", help="Invite this member. Repeatable. Default: all.")]
-MinMembers = Annotated[
-    int | None, typer.Option(help="The fewest members with which the job may start. Default: all who are invited.")
-]
-Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask on a terminal.")]
-Options = Annotated[
-    list[str] | None, typer.Option("--option", metavar="KEY=VALUE", help="What else the kind of job asks. Repeatable.")
-]
 
 
 @consortium_app.command(epilog="Next: p2pfl propose, or p2pfl jobs.")
@@ -158,27 +146,6 @@ def _say_on_stderr(line: str) -> None:
     typer.echo(printable(line), err=True)
 
 
-def show_proposed(job: "JobHandle") -> None:
-    """Print a job that this member has just proposed: its id, a summary of its terms, and what happens next."""
-    from p2pfl.commands.text.jobs import terms_lines
-
-    view = job.view()
-    folder = quoted(job.consortium.file.home.path)
-    say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
-    for line in terms_lines(job):
-        say(line)
-    say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")
-    say(f"p2pfl jobs {folder} {job.id[:8]} shows who has received it")
-    _warn_if_peer_is_down(job)
-
-
-def _warn_if_peer_is_down(job: "JobHandle") -> None:
-    """Say so if this member's peer is not up: only it passes on what the command has written."""
-    if not job.consortium.peer.is_serving:
-        folder = quoted(job.consortium.file.home.path)
-        say(f"this member's peer is not up, so nobody learns of it yet; run: p2pfl serve {folder}")
-
-
 @consortium_app.command(epilog="Next: p2pfl approve or p2pfl refuse, for a job that waits for you.")
 def jobs(
     folder: MemberFolder = Path(),
@@ -206,7 +173,7 @@ def jobs(
     if (change := consortium.change(job)) is not None:
         _show_change(consortium, change, as_json=as_json)
         return
-    handle = _arrived_job(consortium, job)
+    handle = arrived_job(consortium, job)
     if wait:
         handle.wait(tell=_say_on_stderr)
     if as_json:
@@ -226,13 +193,6 @@ def _emit_job_list(consortium: "Consortium") -> None:
     typer.echo(f'{{"member": {json.dumps(consortium.name)}, "changes": {changes}, "jobs": [{rows}\n]}}')
 
 
-def say_all(lines: Sequence[str]) -> None:
-    """Print many lines at once, without the control codes that other members may have put into them."""
-    from p2pfl.core.text import printable
-
-    typer.echo("\n".join(map(printable, lines)))
-
-
 def _show_change(consortium: "Consortium", change: "Change", *, as_json: bool) -> None:
     from p2pfl.commands.text.change import change_line, describe_change
     from p2pfl.commands.text.jobs import change_json
@@ -243,111 +203,3 @@ def _show_change(consortium: "Consortium", change: "Change", *, as_json: bool) -
     say_all([change_line(change), *describe_change(consortium.file.charter, change)])
     if change.state == "open":
         say(f"next: p2pfl sign {quoted(consortium.file.home.path)}, or p2pfl refuse with its id")
-
-
-def _job(folder: Path, prefix: str) -> "JobHandle":
-    """Return the job whose id begins with `prefix`. The id of a change is refused."""
-    from p2pfl.node.consortium.client import Consortium
-
-    consortium = Consortium(folder)
-    if consortium.change(prefix) is not None:
-        raise InvalidConfig(
-            f"{prefix}: is a change of the consortium's charter, not a job; compare its code by telephone, and run "
-            f"`p2pfl sign {quoted(folder)}`"
-        )
-    return _arrived_job(consortium, prefix)
-
-
-def _arrived_job(consortium: "Consortium", prefix: str) -> "JobHandle":
-    """Return a job, and wait briefly if its proposal has not arrived. Without a running peer, none can arrive."""
-    return consortium.job(prefix, PATIENCE if consortium.peer.is_serving else 0.0)
-
-
-def _try_to_close_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
-    """If `prefix` is the id of a change, withdraw or refuse that change and return True. Else return False."""
-    from p2pfl.commands.agreeing import close_change
-    from p2pfl.node.consortium.client import Consortium
-
-    consortium = Consortium(folder)
-    change = consortium.change(prefix)
-    if change is not None:
-        close_change(consortium.file.home, change, verb, reason)
-    return change is not None
-
-
-@consortium_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
-def approve(
-    folder: Folder,
-    job: JobId,
-    *,
-    dataset: Annotated[
-        str | None,
-        typer.Option(help="A data set in peer.toml. Default: that of the proposer's name, or the usual one."),
-    ] = None,
-    id_columns: Annotated[
-        list[str] | None, typer.Option("--id", help="For a vertical job: the column that names people. Repeatable.")
-    ] = None,
-    consent: Annotated[
-        list[str] | None, typer.Option(help="Agree to what the job asks explicit consent for. Repeatable.")
-    ] = None,
-    min_rows: Annotated[int | None, typer.Option(help="For a study: the fewest rows in a cell that is shown.")] = None,
-    option: Options = None,
-    yes: Yes = False,
-) -> None:
-    """Show what a job does, check this member's data against it, and approve it.
-
-    On a terminal it asks first. The check runs the job's own task file, if it has one.
-    """
-    from p2pfl.commands.text.jobs import heading, terms_lines
-    from p2pfl.core.settings import settings_from
-
-    handle = _job(folder, job)
-    is_interactive = sys.stdin.isatty() and not yes
-    say_all([*heading(handle.view()), *terms_lines(handle)])
-    if is_interactive:
-        typer.confirm(f"check this member's data set {dataset or handle.dataset()}, and approve it?", abort=True)
-
-    def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
-        for line in (*checked.notes, *(f"warning: {line}" for line in checked.warnings)):
-            say(line)
-        if is_interactive and checked.warnings:
-            typer.confirm("approve it all the same?", abort=True)
-
-    from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
-    given = {key: value for key, value in from_options.items() if value is not None}
-    options = settings_from(option or (), "--option") | given
-    view = handle.approve(dataset, confirm=confirm, options=options).view()
-    # Once all have answered, the job waits only for its proposer, to start it.
-    waits_only_for_proposer = view.waits_for == (view.proposer,)
-    status = "all have answered" if waits_only_for_proposer else view.status()
-    say(f"approved job {handle.id[:8]}; {status}")
-    say(datasets_text(view.datasets))
-    _warn_if_peer_is_down(handle)
-
-
-@consortium_app.command(epilog="Next: p2pfl jobs.")
-def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
-    """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
-    if _try_to_close_change(folder, job, "refuse", reason):
-        return
-    handle = _job(folder, job).refuse(reason)
-    say(f"refused job {handle.id[:8]}")
-    _warn_if_peer_is_down(handle)
-
-
-@consortium_app.command(epilog="Next: p2pfl jobs.")
-def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
-    """Take this member's proposal or change back, as long as it is not in force."""
-    if _try_to_close_change(folder, job, "withdraw", reason):
-        return
-    handle = _job(folder, job).withdraw(reason)
-    say(f"withdrew job {handle.id[:8]}")
-    _warn_if_peer_is_down(handle)
-
-
-@consortium_app.command(epilog="Next: p2pfl jobs.")
-def start(folder: Folder, job: JobId) -> None:
-    """Start this member's proposal with those who have approved so far, and without those who are silent."""
-    handle = _job(folder, job).start()
-    say(f"job {handle.id[:8]} starts with {', '.join(handle.view().members)}")
-    _warn_if_peer_is_down(handle)

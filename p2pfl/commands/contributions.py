@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pfl.commands.common import AsJson, emit, say
-from p2pfl.commands.consortium import say_all
+from p2pfl.commands.job_common import say_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 

@@ -11,15 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pfl.commands.agreeing import (
-    DAY,
-    Code,
-    Wait,
-    agree,
-    is_signed,
-    join_draft,
-    say_cautions,
-)
+from p2pfl.commands.agreeing import DAY, Code, Wait, agree, join_draft, say_cautions
 from p2pfl.commands.common import say
 from p2pfl.commands.new_member import (
     MemberOptions,
@@ -28,6 +20,7 @@ from p2pfl.commands.new_member import (
     verify_table,
     with_member_options,
 )
+from p2pfl.commands.own_charter import is_signed
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted
 

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from p2pfl.commands.answering import Yes
 from p2pfl.commands.common import AsJson, MemberFolder, emit, say
-from p2pfl.commands.consortium import Yes, say_all
+from p2pfl.commands.job_common import say_all
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import counted, quoted
 

@@ -4,39 +4,30 @@ The command proposes the study to the other members as a job. With `--rehearse` 
 file for each member. So its positional arguments are this member's folder, or those files; and a formula, if the study
 has one.
 
-A kind of study is a pydantic model, and its fields are its *terms*. `_command` makes an option of each term. `_run`
-has the options that all kinds share, and does the work.
+A kind of study is a pydantic model, and its fields are its *terms*. `_command` makes an option of each term
+(`term_options.py`). `_run` has the options that all kinds share, and does the work.
 """
 
-import csv
 import inspect
-import itertools
-import time
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
 from p2pfl.commands.common import AsJson, ReadingConfig, emit, page
-from p2pfl.commands.consortium import DatasetName, Invited, MinMembers, say_all, show_proposed
+from p2pfl.commands.job_common import DatasetName, Invited, MinMembers, show_proposed
 from p2pfl.commands.reading import ReadAnswers, answers_of
+from p2pfl.commands.study_answer import await_answer, rehearse_and_show, say_aside
+from p2pfl.commands.term_options import option_for, value_of
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.text import printable, quoted
 
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
 
-    from p2pfl.core.verdict import Judgment
-    from p2pfl.node.consortium.client import JobHandle
-    from p2pfl.studies.answer import Answer
     from p2pfl.studies.study import Study
-    from p2pfl.tables.read_options import ReadOptions
-
-PROGRESS_SECONDS = 2.0
-"""Seconds between two lines of progress."""
 
 
 class _Studies(TyperGroup):
@@ -80,7 +71,7 @@ def _command(study: "type[Study]") -> Callable[..., None]:
 
     def command(places: list[str], **given: Any) -> None:
         # `places` are the positional arguments. Once the terms are popped, `given` has only the options of `_run`.
-        terms = {name: _value(name, field, given.pop(name)) for name, field in fields.items()}
+        terms = {name: value_of(name, field, given.pop(name)) for name, field in fields.items()}
         if has_formula:
             terms["formula"] = _formula_among(places)
             places = [each for each in places if each != terms["formula"]]
@@ -119,72 +110,9 @@ def _parameters(study: "type[Study]", fields: "dict[str, FieldInfo]") -> list[in
     for name in sorted(fields, key=lambda name: name in Study.model_fields):  # terms that all kinds share come last
         is_refused = name == "epsilon" and study.kind not in NOISY  # It stays an option, so that the refusal says why.
         default = inspect.Parameter.empty if fields[name].is_required() else None
-        parameters.append(parameter(name, _option(name, fields[name], is_hidden=is_refused), default))
+        parameters.append(parameter(name, option_for(name, fields[name], is_hidden=is_refused), default))
     shared_options = [each for each in inspect.signature(_run).parameters.values() if each.kind is each.KEYWORD_ONLY]
     return parameters + shared_options
-
-
-def _type_of(field: "FieldInfo") -> Any:
-    """Return the type of a term's value, without None and without constraints."""
-    annotation: Any = field.annotation
-    if type(None) in get_args(annotation):  # T | None
-        annotation = get_args(annotation)[0]
-    if get_origin(annotation) is Annotated:  # Annotated[T, constraints]
-        annotation = get_args(annotation)[0]
-    return annotation
-
-
-def _option(name: str, field: "FieldInfo", *, is_hidden: bool) -> Any:
-    """Return the annotation from which typer makes the option for a term."""
-    value_type = _type_of(field)
-    origin = get_origin(value_type)
-    text = field.description or ""
-    if origin is Literal:
-        text = f"{', '.join(get_args(value_type))}. {text}"
-    if not field.is_required() and field.default and not field.default_factory:
-        default = ",".join(map(str, field.default)) if origin is tuple else field.default
-        text += f" Default: {default}."
-    parsed_as: Any = str
-    if origin in (tuple, dict):
-        parsed_as = list[str]
-    elif value_type in (int, float, bool):
-        parsed_as = value_type
-    metavar = {tuple: "A,B,...", dict: "COLUMN=A,B"}.get(origin)
-    option = typer.Option(f"--{name.replace('_', '-')}", help=text, metavar=metavar, hidden=is_hidden)
-    return Annotated[parsed_as | None, option]
-
-
-def _value(name: str, field: "FieldInfo", given: Any) -> Any:
-    """Convert an option, as typer has parsed it, to the value of its term; None if it was not given."""
-    if given and get_origin(_type_of(field)) is dict:
-        return _lists_by_column(name, field, given)
-    if isinstance(given, list):  # The option may be repeated, and each time have several items.
-        return [item for text in given for item in _items(name, field, text)] or None
-    return given
-
-
-def _lists_by_column(name: str, field: "FieldInfo", texts: list[str]) -> dict[str, list[Any]]:
-    """Return `{"job": ["a", "b"]}` for `["job=a,b"]`."""
-    values_by_column: dict[str, str] = {}
-    for text in texts:
-        column, equals_sign, values = text.partition("=")
-        if not equals_sign or column in values_by_column:
-            raise InvalidConfig(f"--{name}: needs COLUMN=A,B,..., once for each column")
-        values_by_column[column] = values
-    return {column.strip(): _items(name, field, values) for column, values in values_by_column.items()}
-
-
-def _items(name: str, field: "FieldInfo", text: str) -> list[Any]:
-    """Split a text at its commas, as a line of CSV: an item with a comma is in quotes. Convert numbers if needed."""
-    line = " ".join(text.splitlines())
-    words = [word.strip() for word in next(csv.reader([line], skipinitialspace=True), [])]
-    holds_numbers = "float" in str(field.annotation)  # at any depth of the type, as in dict[str, tuple[float, ...]]
-    if not holds_numbers:
-        return words
-    try:
-        return [float(word) for word in words]
-    except ValueError:
-        raise InvalidConfig(f"--{name}: needs numbers, separated by commas; got {text!r}") from None
 
 
 def _run(
@@ -244,7 +172,7 @@ def _run(
     study = study_type(**terms)
     if rehearse:
         reading = with_derived(answers_of(config, read), derive or ())  # how to read the files
-        _rehearse_and_show(study, paths, reading, person, output, as_json=as_json)
+        rehearse_and_show(study, paths, reading, person, output, as_json=as_json)
         return
 
     from p2pfl.node.consortium.client import Consortium
@@ -255,41 +183,14 @@ def _run(
         study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
     options = {"consent": consent} if consent else {}
     job = consortium.propose(
-        study.as_job(), dataset=dataset, members=member, min_members=min_members, options=options, tell=_aside
+        study.as_job(), dataset=dataset, members=member, min_members=min_members, options=options, tell=say_aside
     )
     if not as_json:
         show_proposed(job)
     if not no_wait:
-        _await_answer(job, output, as_json=as_json)
+        await_answer(job, output, as_json=as_json)
     elif as_json:
         emit(job.view().to_json())
-
-
-def _rehearse_and_show(
-    study: "Study", files: list[Path], reading: "ReadOptions", person: str | None, output: Path | None, *, as_json: bool
-) -> None:
-    """Run a study on local files, save its answer in `output` or a new folder, and show it."""
-    from p2pfl.node.jobs.study import save_answer
-    from p2pfl.studies.verdict import judge_study
-
-    answer = _rehearsed(study, files, reading, person)
-    folder = output or _new_folder(study.kind)
-    judgment = judge_study(study, len(files))
-    save_answer(answer, folder)
-    _show(answer, folder, judgment, as_json=as_json)
-
-
-def _await_answer(job: "JobHandle", output: Path | None, *, as_json: bool) -> None:
-    """Wait for a proposed study, and show its answer. The job's folder has the files; `output` gets a copy."""
-    from p2pfl.node.jobs.study import save_answer
-    from p2pfl.node.jobs.study_columns import ANSWER_FOLDER
-
-    answer = job.wait(tell=_aside).result()
-    folder = output or job.finished().folder / ANSWER_FOLDER
-    judgment = job.judgment()
-    if output is not None:
-        save_answer(answer, output)
-    _show(answer, folder, judgment, as_json=as_json)
 
 
 def _are_tables(paths: list[Path]) -> bool:
@@ -297,44 +198,7 @@ def _are_tables(paths: list[Path]) -> bool:
     return len(paths) > 1 or (paths[0].is_file() and paths[0].suffix != ".toml")
 
 
-def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool) -> None:
-    """Print an answer. As JSON it includes the `judgment`: what the study can reveal about one person."""
-    lines = [f"the answer's files are in {folder}"]
-    if "model.json" in answer.models:
-        lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
-    if as_json:
-        emit(answer.to_json() | {"folder": str(folder), "judgment": judgment.to_json()})
-    else:
-        say_all([*answer.lines(), "", *lines])
-
-
 def verify_new_folder(output: Path | None) -> None:
     """Check that the folder for an answer is empty, or does not exist yet."""
     if output is not None and output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise InvalidConfig(f"{output}: is not empty, and files of two answers would mix; name a new folder")
-
-
-def _rehearsed(study: "Study", files: list[Path], options: "ReadOptions", person: str | None) -> "Answer":
-    from p2pfl.studies import rehearse
-
-    last_line_at = time.monotonic()
-
-    def tell(text: str, done: int, total: int) -> None:
-        nonlocal last_line_at
-        if time.monotonic() - last_line_at >= PROGRESS_SECONDS:
-            last_line_at = time.monotonic()
-            steps = f", {done} of {total}" if total else ""
-            _aside(f"still running: {text}{steps}")
-
-    return rehearse(study, files, reading=options.model_dump(exclude_defaults=True), tell=tell, person=person)
-
-
-def _new_folder(kind: str) -> Path:
-    first = Path("runs") / time.strftime(f"{kind}-%Y%m%d-%H%M%S")
-    numbered = (first.with_name(f"{first.name}-{number}") for number in itertools.count(2))
-    return next(path for path in itertools.chain([first], numbered) if not path.exists())
-
-
-def _aside(line: str) -> None:
-    """Print progress to standard error, so that it does not mix with the answer."""
-    typer.echo(printable(line), err=True)

@@ -25,7 +25,8 @@ from p2pfl.core.trace import Entry, PeerFinished, RoundEnded
 from p2pfl.demo.gates import Gates
 from p2pfl.demo.launcher import Launcher, LocalFederation, free_ports
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Route
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.rules import threshold

@@ -15,7 +15,8 @@ from typing import Self
 import trio
 
 from p2pfl.core.errors import P2pflError, TransportError
-from p2pfl.demo.wire.proxy import Link, Proxy, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Proxy, Route
 
 _SOCKETS = Path("/proc/net/tcp")
 _START_SECONDS = 30.0

@@ -14,7 +14,8 @@ from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.store import privately
 from p2pfl.node.jobs.training.kept_split import for_training
 from p2pfl.report.baselines import initial_model, measure, training_of
-from p2pfl.report.run_folder import PeerRun, open_run, task_of
+from p2pfl.report.peer_run import PeerRun, task_of
+from p2pfl.report.run_folder import open_run
 from p2pfl.report.trained_model import TrainedModel, peers_named
 
 OWN_MODEL_FILE = "alone.safetensors"

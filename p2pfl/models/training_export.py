@@ -12,7 +12,7 @@ from p2pfl.learning.loading.weights import unwrapped
 from p2pfl.learning.starting_point import CARRIED, FILE, carried_by, write_files
 from p2pfl.learning.vector import save_model
 from p2pfl.node.disk.charter_check import CREATED_FOR, purpose_of
-from p2pfl.report.run_folder import PeerRun
+from p2pfl.report.peer_run import PeerRun
 from p2pfl.report.trained_model import TrainedModel, metadata_of
 
 

@@ -25,7 +25,8 @@ from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import Vector, flatten, load_model
 from p2pfl.node.charter.noise_terms import plain_training
 from p2pfl.node.disk.store import write_atomic
-from p2pfl.report.run_folder import PeerRun, Run, task_of
+from p2pfl.report.peer_run import PeerRun, task_of
+from p2pfl.report.run_folder import Run
 from p2pfl.report.simple_models import simple_metrics
 from p2pfl.report.trained_model import measurable_data
 

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from p2pfl.gossip.theory.consensus import consensus_distance
 from p2pfl.report.baselines import spread_out
-from p2pfl.report.run_folder import PeerRun
+from p2pfl.report.peer_run import PeerRun
 
 BLOCK = 1 << 16
 """The number of parameters that is compared at a time: 64 MiB in float64 for 128 peers."""

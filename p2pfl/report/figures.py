@@ -39,8 +39,9 @@ from p2pfl.report.drawing import (
     line_width,
     new_figure,
 )
-from p2pfl.report.run_folder import Outcome, Run
-from p2pfl.report.summary import Summary
+from p2pfl.report.peer_run import Outcome
+from p2pfl.report.run_folder import Run
+from p2pfl.report.summary_types import Summary
 from p2pfl.report.text import degree_text, groups_text, span_text
 
 GROUP_COLORS = (BLUE, ORANGE, SKY, VERMILION, BLACK)

@@ -6,7 +6,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.core.text import counted, printable, size_text
-from p2pfl.report.summary import GroupsSummary, OverlaySummary, PeerSummary, PrivacySummary, Summary
+from p2pfl.report.summary_types import GroupsSummary, OverlaySummary, PeerSummary, PrivacySummary, Summary
 
 NAMED = 3
 """The most peers that a line names; of more it gives the number."""

@@ -13,7 +13,8 @@ from p2pfl.learning.tasks.tabular import Tabular
 from p2pfl.learning.vector import load_model
 from p2pfl.node.disk.run_files import MODEL_FILE
 from p2pfl.node.jobs.training.kept_split import for_measuring
-from p2pfl.report.run_folder import PeerRun, Run, open_run, task_of
+from p2pfl.report.peer_run import PeerRun, task_of
+from p2pfl.report.run_folder import Run, open_run
 
 FINETUNED_FILE = "finetuned.safetensors"
 """In a member's run folder."""

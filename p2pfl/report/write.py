@@ -14,7 +14,8 @@ from p2pfl.report.consensus import consensus_curve
 from p2pfl.report.drawing import png
 from p2pfl.report.figures import accuracy_figure, consensus_figure, exchanges_figure, overlay_figure
 from p2pfl.report.run_folder import open_run
-from p2pfl.report.summary import Summary, summarize
+from p2pfl.report.summary import summarize
+from p2pfl.report.summary_types import Summary
 from p2pfl.report.text import UNMASKED_RUN, final_lines, final_table
 
 SUMMARY_FILE = "summary.json"

@@ -30,7 +30,8 @@ from p2pfl.demo.launcher import Launcher, create_federation, free_ports
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.proxy import Link, Route
+from p2pfl.demo.wire.link import Link
+from p2pfl.demo.wire.proxy import Route
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.report.write import report
 

@@ -16,7 +16,8 @@ from p2pfl.core.errors import AddressInUse, InvalidConfig
 from p2pfl.core.ids import Seconds
 from p2pfl.demo.launcher import free_ports
 from p2pfl.demo.wire.capture import Capture, Ending, Endpoint, Side
-from p2pfl.demo.wire.proxy import READ_BYTES, Link, Proxy, Route
+from p2pfl.demo.wire.link import READ_BYTES, Link
+from p2pfl.demo.wire.proxy import Proxy, Route
 from tests.trio_tools import trio_test
 
 ANY = Endpoint("127.0.0.1", 0)

@@ -25,7 +25,7 @@ from p2pfl.node.monitoring.member_status import CharterStatus, DiskStatus, Model
 from p2pfl.node.monitoring.status_file import LastRound, Progress
 from p2pfl.node.upkeep.notices import Notice
 from p2pfl.node.upkeep.overview import DatasetStatus, Overview, PolicyStatus
-from p2pfl.report.summary import PeerSummary, Summary
+from p2pfl.report.summary_types import PeerSummary, Summary
 from tests.docs.python_reference import python
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "reference"

@@ -12,7 +12,7 @@ from p2pfl.learning.evaluation import Evaluation, measure
 from p2pfl.learning.task import Data, Examples, Task
 from p2pfl.models.predictions import PredictOptions
 from p2pfl.models.task_model import TaskModel
-from p2pfl.report.summary import PeerSummary
+from p2pfl.report.summary_types import PeerSummary
 from p2pfl.report.trained_model import TrainedModel
 
 

@@ -13,7 +13,7 @@ from p2pfl.report.baselines import spread_out
 from p2pfl.report.consensus import consensus_curve, distance
 from p2pfl.report.figures import mean_curve
 from p2pfl.report.run_folder import open_run
-from p2pfl.report.summary import PeerSummary
+from p2pfl.report.summary_types import PeerSummary
 from p2pfl.report.write import as_text, report
 from tests.report.conftest import PARAMETERS, ROUNDS, SECONDS, kill
 

@@ -4,7 +4,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import PeerFinished
 from p2pfl.node.disk.tracefile import TRACE_FILE
-from p2pfl.report.run_folder import Outcome, open_run, outcome_of
+from p2pfl.report.peer_run import Outcome, outcome_of
+from p2pfl.report.run_folder import open_run
 from tests.report.conftest import PARAMETERS, kill, write_trace
 
 

@@ -30,7 +30,8 @@ from p2pfl.demo.wire.evidence import (
     times,
 )
 from p2pfl.node.network.transport import LaneKind
-from p2pfl.report.run_folder import PeerRun, Run
+from p2pfl.report.peer_run import PeerRun
+from p2pfl.report.run_folder import Run
 
 
 @dataclass(frozen=True)

@@ -4,11 +4,10 @@ Nothing here is authenticated or encrypted. No charter, setting or command can m
 `p2pfl.demo.wire.verify` starts `run_plaintext_process`, which replaces the real transport of a peer.
 
 A *lane* is a one-way stream of bytes; several share a connection. At the start of a connection, each end sends a line
-with its peer id. Then frames follow: type, lane and length (4 bytes, big endian), and data of the lane.
+with its peer id. Then the frames of the lanes follow (`plaintext_lanes.py`).
 """
 
 import signal
-import struct
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -20,6 +19,7 @@ import trio
 
 from p2pfl.core.errors import P2pflError, StreamReset, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
+from p2pfl.demo.wire.plaintext_lanes import Incoming, PlainConnection
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
@@ -33,13 +33,8 @@ from p2pfl.node.network.transport import (
 )
 
 MAX_LINE = 200
-READ_BYTES = 64 * 1024
 HELLO_DEADLINE = 10.0
 GOODBYE_DEADLINE = 1.0
-_HEAD = struct.Struct(">BBI")
-_OPEN, _DATA, _END = 0, 1, 2
-"""The types of frames: a lane begins, has data, or ends."""
-_LANES = tuple(LaneKind)
 
 
 class PlaintextTransport:
@@ -47,7 +42,7 @@ class PlaintextTransport:
 
     def __init__(self, identity: PeerId) -> None:
         self._identity = identity
-        self._connections: dict[PeerId, _Connection] = {}
+        self._connections: dict[PeerId, PlainConnection] = {}
         self._nursery: trio.Nursery
         self._on_lane: LaneHandler
         self.bytes_in = 0
@@ -115,7 +110,7 @@ class PlaintextTransport:
             raise failure
 
     async def _accept(self, stream: trio.SocketStream) -> None:
-        connection = _Connection(self, stream)
+        connection = PlainConnection(self, stream)
         with suppress(StreamReset):
             await self._greet(connection)
             await connection.serve()
@@ -130,13 +125,13 @@ class PlaintextTransport:
             if self.is_connected(peer):
                 return
             with suppress(OSError, StreamReset), trio.move_on_after(timeout / len(addresses)):
-                connection = _Connection(self, await trio.open_tcp_stream(*_endpoint(address)))
+                connection = PlainConnection(self, await trio.open_tcp_stream(*_endpoint(address)))
                 await self._greet(connection)
                 self._nursery.start_soon(connection.serve)
         if not self.is_connected(peer):
             raise Unreachable(f"{peer} does not answer")
 
-    async def _greet(self, connection: "_Connection") -> None:
+    async def _greet(self, connection: PlainConnection) -> None:
         """Send this peer's id, and read the other end's id, which nothing proves.
 
         Raises:
@@ -166,12 +161,10 @@ class PlaintextTransport:
         connection = self._connections.get(peer)
         if connection is None:
             raise Unreachable(f"{peer} is not connected")
-        lane = _Outgoing(connection, kind)
         try:
-            await connection.send_frame(_OPEN, kind)
+            return await connection.open_lane(kind)
         except StreamReset as error:
             raise Unreachable(str(error)) from error
-        return lane
 
     async def disconnect(self, peer: PeerId) -> None:
         """Close the connection to `peer`. Never raises."""
@@ -179,179 +172,18 @@ class PlaintextTransport:
         if peer in self._connections:
             self._connections[peer].abort()
 
-    def forget(self, connection: "_Connection") -> None:
+    def forget(self, connection: PlainConnection) -> None:
         """Forget a closed connection."""
         if self._connections.get(connection.peer) is connection:
             del self._connections[connection.peer]
 
-    def start_lane(self, kind: LaneKind, lane: "_Incoming") -> None:
+    def start_lane(self, kind: LaneKind, lane: Incoming) -> None:
         """Start a task that reads an incoming lane."""
         self._nursery.start_soon(self._read_lane, kind, lane)
 
-    async def _read_lane(self, kind: LaneKind, lane: "_Incoming") -> None:
+    async def _read_lane(self, kind: LaneKind, lane: Incoming) -> None:
         with suppress(StreamReset):
             await self._on_lane(kind, lane)
-
-
-class _Connection:
-    """A socket that carries several lanes in frames. If one lane fails, the connection is closed."""
-
-    def __init__(self, transport: PlaintextTransport, stream: trio.SocketStream) -> None:
-        self.peer = PeerId("")
-        self._transport = transport
-        self._stream = stream
-        self._writing = trio.Lock()
-        self._incoming: dict[int, trio.MemorySendChannel[bytes]] = {}
-        self._gone = trio.Event()
-
-    @property
-    def is_broken(self) -> bool:
-        """Whether the socket is closed."""
-        return self._gone.is_set()
-
-    async def send(self, data: bytes) -> None:
-        """Send all of `data`.
-
-        Raises:
-            StreamReset: the connection broke.
-        """
-        async with self._writing:
-            try:
-                await self._stream.send_all(data)
-            except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-                self.abort()
-                raise StreamReset(f"{self.peer}: the connection broke") from error
-            except BaseException:  # cancelled: part of the data may be sent
-                self.abort()
-                raise
-        self._transport.bytes_out += len(data)
-
-    async def send_frame(self, frame: int, kind: LaneKind, data: bytes | bytearray | memoryview = b"") -> None:
-        """Send a frame. It is one call of `send`, so that no other frame comes between the header and its data.
-
-        Raises:
-            StreamReset: the connection broke.
-        """
-        await self.send(b"".join((_HEAD.pack(frame, _LANES.index(kind), len(data)), data)))
-
-    async def receive(self, max_bytes: int) -> bytes:
-        """Return between 1 and `max_bytes` bytes.
-
-        Raises:
-            StreamReset: the connection broke or ended.
-        """
-        try:
-            data = bytes(await self._stream.receive_some(max_bytes))
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise StreamReset(f"{self.peer}: the connection broke") from error
-        if not data:
-            raise StreamReset(f"{self.peer}: the connection ended")
-        self._transport.bytes_in += len(data)
-        return data
-
-    async def serve(self) -> None:
-        """Read frames until the connection ends."""
-        try:
-            while True:
-                head = b""
-                while len(head) < _HEAD.size:
-                    head += await self.receive(_HEAD.size - len(head))
-                await self._take(*_HEAD.unpack(head))
-        except (StreamReset, trio.BrokenResourceError):  # the latter: a lane is no longer read
-            pass
-        finally:
-            self.abort()
-
-    async def _take(self, frame: int, lane: int, length: int) -> None:
-        if frame == _OPEN:
-            # The channel has no buffer, so a slow reader slows down the sender.
-            self._incoming[lane], channel = trio.open_memory_channel[bytes](0)
-            self._transport.start_lane(_LANES[lane], _Incoming(self, channel))
-        elif frame == _END:
-            self._incoming.pop(lane).close()
-        while length:
-            data = await self.receive(min(length, READ_BYTES))
-            length -= len(data)
-            await self._incoming[lane].send(data)
-
-    async def leave(self) -> None:
-        """Send the end of the stream, and wait until the other end closes the connection."""
-        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            await self._stream.send_eof()
-            await self._gone.wait()
-
-    def abort(self) -> None:
-        """Close the socket at once. Pending reads and writes raise an error."""
-        self._gone.set()
-        self._stream.socket.close()
-        for channel in self._incoming.values():
-            channel.close()
-        self._transport.forget(self)
-
-
-class _Outgoing:
-    """See `p2pfl.node.network.transport.OutgoingLane`."""
-
-    def __init__(self, connection: _Connection, kind: LaneKind) -> None:
-        self._connection = connection
-        self._kind = kind
-        self.peer = connection.peer
-
-    async def write(self, data: bytes | bytearray | memoryview) -> None:
-        await self._connection.send_frame(_DATA, self._kind, data)
-
-    def write_now(self, data: bytes) -> bool:
-        del data
-        return False
-
-    async def close(self) -> None:
-        with suppress(StreamReset):
-            await self._connection.send_frame(_END, self._kind)
-
-    async def reset(self) -> None:
-        await trio.lowlevel.checkpoint()
-        self._connection.abort()
-
-
-class _Incoming:
-    """See `p2pfl.node.network.transport.IncomingLane`."""
-
-    def __init__(self, connection: _Connection, channel: trio.MemoryReceiveChannel[bytes]) -> None:
-        self._connection = connection
-        self._channel = channel
-        self._rest = memoryview(b"")
-        self._ended = False
-        self.peer = connection.peer
-
-    def divert(self, taker: object) -> None:
-        del taker
-
-    async def read_into(self, view: memoryview) -> bool:
-        filled = 0
-        while filled < len(view):
-            if not self._rest and not await self._next():
-                if filled or self._connection.is_broken:
-                    raise StreamReset(f"{self.peer}: the lane broke")
-                return False
-            size = min(len(self._rest), len(view) - filled)
-            view[filled : filled + size] = self._rest[:size]
-            self._rest = self._rest[size:]
-            filled += size
-        return True
-
-    async def _next(self) -> bool:
-        """Wait for the lane's next bytes, and put them into `_rest`. Return False if the lane has ended."""
-        try:
-            self._rest = memoryview(await self._channel.receive())
-        except trio.EndOfChannel:
-            self._ended = True
-        return not self._ended
-
-    async def reset(self) -> None:
-        await trio.lowlevel.checkpoint()
-        self._channel.close()
-        if not self._ended:
-            self._connection.abort()
 
 
 def run_plaintext_process(home: str, tell: Connection) -> None:

@@ -1,35 +1,27 @@
-"""A TCP proxy that records the traffic between peers, or simulates a slow link.
+"""A TCP proxy that records the traffic between peers, or simulates a slow `Link`.
 
-It forwards bytes in order and does not interpret them. A `Link` adds a fixed one-way latency and limits the rate. Many
-bytes can be in flight at the same time, unlike with a sleep before each write. This does not simulate TCP: there are no
-losses and no slow start, and the buffers of the sockets add to the link's own. Timers are up to a millisecond late.
-
-`Proxy.serve` accepts connections. For each one, `_admit` limits their number, `_connect` dials the target,
-and `_forward` runs a `_Direction` each way. The *dialer* is the peer that has connected to the proxy.
+It forwards bytes in order and does not interpret them. `Proxy.serve` accepts connections. For each one, `_admit` limits
+their number, `_connect` dials the target, and `_forward` runs a `Direction` each way (`link.py`). The *dialer* is the
+peer that has connected to the proxy.
 """
 
 import errno
 import socket
 import struct
 import time
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 
 import trio
 
-from p2pfl.core.errors import AddressInUse, InvalidConfig, P2pflError
-from p2pfl.core.ids import Seconds
+from p2pfl.core.errors import AddressInUse, InvalidConfig
 from p2pfl.demo.wire.capture import Capture, Connection, Ending, Endpoint, Side
+from p2pfl.demo.wire.first_error import FirstError
+from p2pfl.demo.wire.link import NO_DELAY, Direction, Link
 
-READ_BYTES = 64 * 1024
-NO_LATENCY = Seconds(0.0)
-RATE_STEP = 1e-3
-"""On a link with a limited rate, one read takes at most the bytes of so many seconds, so that the rate is even."""
-MIN_READ = 1500
 DIAL_TIMEOUT = 10.0
 MAX_CONNECTIONS = 1024
 """The largest number of simultaneous connections through one proxy. More are refused."""
@@ -38,57 +30,11 @@ ACCEPT_PAUSE = 0.1
 
 
 @dataclass(frozen=True)
-class Link:
-    """The properties of the simulated link, which are the same in both directions.
-
-    Attributes:
-        latency: the one-way delay in seconds, half of a round trip.
-        rate: bytes per second in each direction of each connection; None for no limit.
-        buffer_bytes: the largest number of bytes in flight in one direction; then the sender must wait. It limits the
-            throughput to `buffer_bytes / latency`: with 64 MiB and 20 ms to 25 Gbit/s.
-    """
-
-    latency: Seconds = NO_LATENCY
-    rate: float | None = None
-    buffer_bytes: int = 64 << 20
-
-    def __post_init__(self) -> None:
-        if self.latency < 0 or (self.rate is not None and self.rate <= 0) or self.buffer_bytes < READ_BYTES:
-            raise InvalidConfig(f"{self}: latency is at least 0, rate above 0, buffer_bytes at least {READ_BYTES}")
-
-    @property
-    def read_bytes(self) -> int:
-        """The largest number of bytes in one read."""
-        return READ_BYTES if self.rate is None else min(READ_BYTES, max(MIN_READ, int(self.rate * RATE_STEP)))
-
-
-@dataclass(frozen=True)
 class Route:
     """The address at which a proxy listens, and the one to which it forwards."""
 
     listen: Endpoint
     target: Endpoint
-
-
-class _FirstError:
-    """Carries the first `P2pflError` of a nursery's tasks out of it. Trio would wrap it in an exception group."""
-
-    def __init__(self) -> None:
-        self._error: P2pflError | None = None
-
-    @contextmanager
-    def catch(self, nursery: trio.Nursery) -> Iterator[None]:
-        """If the block raises such an error, keep it and cancel the nursery."""
-        try:
-            yield
-        except P2pflError as error:
-            self._error = self._error or error
-            nursery.cancel_scope.cancel()
-
-    def reraise(self) -> None:
-        """Raise the error, if there was one. Call this after the nursery has ended."""
-        if self._error is not None:
-            raise self._error
 
 
 class Proxy:
@@ -103,7 +49,7 @@ class Proxy:
         address: the address at which the proxy listens.
     """
 
-    def __init__(self, route: Route, link: Link = Link(), capture: Capture | None = None) -> None:
+    def __init__(self, route: Route, link: Link = NO_DELAY, capture: Capture | None = None) -> None:
         self._route = route
         self._link = link
         self._capture = capture
@@ -124,7 +70,7 @@ class Proxy:
         listener = await _bind(self._route.listen)
         host, port = listener.getsockname()[:2]
         self.address = Endpoint(host, port)
-        error = _FirstError()
+        error = FirstError()
         with listener:
             async with trio.open_nursery() as nursery:
 
@@ -179,13 +125,13 @@ class Proxy:
     async def _forward(self, streams: dict[Side, trio.SocketStream], record: Connection | None) -> bool:
         """Forward both directions until they end, and return whether both ended without an error."""
         directions = [
-            _Direction(self._link, streams[sender], streams[sender.other], partial(self._record, record, sender))
+            Direction(self._link, streams[sender], streams[sender.other], partial(self._record, record, sender))
             for sender in Side
         ]
-        error = _FirstError()
+        error = FirstError()
         async with trio.open_nursery() as nursery:
 
-            async def run(direction: _Direction) -> None:
+            async def run(direction: Direction) -> None:
                 with error.catch(nursery):
                     await direction.run()
                 if direction.sender_broke:
@@ -199,99 +145,6 @@ class Proxy:
     def _record(self, record: Connection | None, sender: Side, data: bytes) -> None:
         if record is not None and self._capture is not None:
             self._capture.add(record, time.time(), sender, data)
-
-
-class _Direction:
-    """One direction of a connection. It reads bytes, delays them, and writes them in the same order.
-
-    `_read` and `_write` run side by side, and wake each other with `_notify`. Times are those of trio's clock.
-    A side *breaks* if its socket fails, for example by a reset.
-    """
-
-    def __init__(
-        self, link: Link, sender: trio.SocketStream, receiver: trio.SocketStream, record: Callable[[bytes], None]
-    ) -> None:
-        self._link = link
-        self._record = record
-        self._sender = sender
-        self._receiver = receiver
-        self._in_flight: deque[tuple[float, bytes]] = deque()
-        """What was read and not yet written, each piece with the time at which it is to arrive."""
-        self._bytes_in_flight = 0
-        self._changed = trio.Event()
-        self._link_free_at = 0.0
-        """When a link with a limited rate has sent all that was read so far."""
-        self._end_arrival: float | None = None
-        """When the end of the stream is to arrive at the receiver; None while the sender goes on."""
-        self._receiver_broke = False
-        self.sender_broke = False
-        self.has_ended_cleanly = False
-
-    async def run(self) -> None:
-        """Forward until the sender ends its stream, then end the receiver's. Also return if either side breaks.
-
-        Raises:
-            InvalidConfig: the capture is full.
-        """
-        error = _FirstError()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._write, nursery.cancel_scope)
-            with error.catch(nursery):
-                await self._read()
-        error.reraise()
-        self.has_ended_cleanly = not (self._receiver_broke or self.sender_broke)
-
-    def _notify(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
-
-    async def _read(self) -> None:
-        """Put the sender's bytes in flight, as far as the link's buffer has room, until the sender ends or breaks."""
-        while True:
-            while self._bytes_in_flight > self._link.buffer_bytes - self._link.read_bytes:
-                await self._changed.wait()
-            try:
-                data = bytes(await self._sender.receive_some(self._link.read_bytes))
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                data = b""
-                self.sender_broke = True
-            if data:
-                self._record(data)
-                await self._wait_until_sent(len(data))
-            arrival = trio.current_time() + self._link.latency
-            if not data:
-                self._end_arrival = arrival
-                self._notify()
-                return
-            self._in_flight.append((arrival, data))
-            self._bytes_in_flight += len(data)
-            self._notify()
-
-    async def _wait_until_sent(self, size: int) -> None:
-        """Wait until the link has sent these bytes at its limited rate. Meanwhile, later bytes wait at the sender."""
-        if self._link.rate is not None:
-            self._link_free_at = max(self._link_free_at, trio.current_time()) + size / self._link.rate
-            await trio.sleep_until(self._link_free_at)
-
-    async def _write(self, scope: trio.CancelScope) -> None:
-        """Pass each piece to the receiver at its time of arrival, and then the end of the stream."""
-        try:
-            while self._in_flight or self._end_arrival is None:
-                if not self._in_flight:
-                    await self._changed.wait()
-                    continue
-                arrival, data = self._in_flight.popleft()
-                if arrival > trio.current_time():
-                    await trio.sleep_until(arrival)
-                await self._receiver.send_all(data)
-                self._bytes_in_flight -= len(data)
-                self._notify()
-            await trio.sleep_until(self._end_arrival)
-            if not self.sender_broke:
-                await self._receiver.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self._receiver_broke = True
-            scope.cancel()  # there is no receiver any more
 
 
 async def _accept(

@@ -5,8 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from p2pfl.commands.agreeing import close_change, join_draft
+from p2pfl.commands.agreeing import join_draft
 from p2pfl.commands.inviting import _invitation
+from p2pfl.commands.proposing_changes import close_change
 from p2pfl.core.charter import ConsortiumCharter
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, Unreachable

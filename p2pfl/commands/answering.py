@@ -1,0 +1,134 @@
+"""The commands that answer a proposed job: `p2pfl approve | refuse | withdraw | start`.
+
+One member proposes a *job*, such as a training (`consortium.py`). These commands write a member's answer into its
+*ledger*, and its *peer*, the process of `p2pfl serve`, passes it on. A *change* is a draft of the next version of the
+members' charter; `refuse` and `withdraw` also take its id.
+
+This file only reads options and prints; `p2pfl.node.consortium` does the work. Functions import what they need
+themselves, so that the command line starts quickly.
+"""
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from p2pfl.commands.common import say
+from p2pfl.commands.job_common import Folder, JobId, Options, arrived_job, say_all, warn_if_peer_is_down
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.text import datasets_text, quoted
+
+if TYPE_CHECKING:
+    from p2pfl.node.consortium.client import JobHandle
+    from p2pfl.node.jobs.kind_inputs import OwnJob
+    from p2pfl.node.jobs.kind_outputs import Checked
+
+
+answering_app = typer.Typer()
+
+Reason = Annotated[str, typer.Option(help="Why. All members see it, and it stays in the ledger.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask on a terminal.")]
+
+
+@answering_app.command(epilog="Next: p2pfl jobs. The job runs when all its members have approved.")
+def approve(
+    folder: Folder,
+    job: JobId,
+    *,
+    dataset: Annotated[
+        str | None,
+        typer.Option(help="A data set in peer.toml. Default: that of the proposer's name, or the usual one."),
+    ] = None,
+    id_columns: Annotated[
+        list[str] | None, typer.Option("--id", help="For a vertical job: the column that names people. Repeatable.")
+    ] = None,
+    consent: Annotated[
+        list[str] | None, typer.Option(help="Agree to what the job asks explicit consent for. Repeatable.")
+    ] = None,
+    min_rows: Annotated[int | None, typer.Option(help="For a study: the fewest rows in a cell that is shown.")] = None,
+    option: Options = None,
+    yes: Yes = False,
+) -> None:
+    """Show what a job does, check this member's data against it, and approve it.
+
+    On a terminal it asks first. The check runs the job's own task file, if it has one.
+    """
+    from p2pfl.commands.text.jobs import heading, terms_lines
+    from p2pfl.core.settings import settings_from
+
+    handle = _job(folder, job)
+    is_interactive = sys.stdin.isatty() and not yes
+    say_all([*heading(handle.view()), *terms_lines(handle)])
+    if is_interactive:
+        typer.confirm(f"check this member's data set {dataset or handle.dataset()}, and approve it?", abort=True)
+
+    def confirm(_: "OwnJob[Any]", checked: "Checked") -> None:
+        for line in (*checked.notes, *(f"warning: {line}" for line in checked.warnings)):
+            say(line)
+        if is_interactive and checked.warnings:
+            typer.confirm("approve it all the same?", abort=True)
+
+    from_options = {"id": id_columns, "consent": consent, "min_rows": min_rows}
+    given = {key: value for key, value in from_options.items() if value is not None}
+    options = settings_from(option or (), "--option") | given
+    view = handle.approve(dataset, confirm=confirm, options=options).view()
+    # Once all have answered, the job waits only for its proposer, to start it.
+    waits_only_for_proposer = view.waits_for == (view.proposer,)
+    status = "all have answered" if waits_only_for_proposer else view.status()
+    say(f"approved job {handle.id[:8]}; {status}")
+    say(datasets_text(view.datasets))
+    warn_if_peer_is_down(handle)
+
+
+@answering_app.command(epilog="Next: p2pfl jobs.")
+def refuse(folder: Folder, job: JobId, reason: Reason = "") -> None:
+    """Refuse a job, for good. If it runs, this member's peer leaves it. Also for a change of the charter."""
+    if _try_to_close_change(folder, job, "refuse", reason):
+        return
+    handle = _job(folder, job).refuse(reason)
+    say(f"refused job {handle.id[:8]}")
+    warn_if_peer_is_down(handle)
+
+
+@answering_app.command(epilog="Next: p2pfl jobs.")
+def withdraw(folder: Folder, job: JobId, reason: Reason = "") -> None:
+    """Take this member's proposal or change back, as long as it is not in force."""
+    if _try_to_close_change(folder, job, "withdraw", reason):
+        return
+    handle = _job(folder, job).withdraw(reason)
+    say(f"withdrew job {handle.id[:8]}")
+    warn_if_peer_is_down(handle)
+
+
+@answering_app.command(epilog="Next: p2pfl jobs.")
+def start(folder: Folder, job: JobId) -> None:
+    """Start this member's proposal with those who have approved so far, and without those who are silent."""
+    handle = _job(folder, job).start()
+    say(f"job {handle.id[:8]} starts with {', '.join(handle.view().members)}")
+    warn_if_peer_is_down(handle)
+
+
+def _job(folder: Path, prefix: str) -> "JobHandle":
+    """Return the job whose id begins with `prefix`. The id of a change is refused."""
+    from p2pfl.node.consortium.client import Consortium
+
+    consortium = Consortium(folder)
+    if consortium.change(prefix) is not None:
+        raise InvalidConfig(
+            f"{prefix}: is a change of the consortium's charter, not a job; compare its code by telephone, and run "
+            f"`p2pfl sign {quoted(folder)}`"
+        )
+    return arrived_job(consortium, prefix)
+
+
+def _try_to_close_change(folder: Path, prefix: str, verb: Literal["withdraw", "refuse"], reason: str) -> bool:
+    """If `prefix` is the id of a change, withdraw or refuse that change and return True. Else return False."""
+    from p2pfl.commands.proposing_changes import close_change
+    from p2pfl.node.consortium.client import Consortium
+
+    consortium = Consortium(folder)
+    change = consortium.change(prefix)
+    if change is not None:
+        close_change(consortium.file.home, change, verb, reason)
+    return change is not None
