@@ -40,7 +40,7 @@ from slow_links import proxies_in_process
 
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.crypto.identity import Identity
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.demo.wire.capture import Endpoint
 from p2pfl.demo.wire.link import Link
 from p2pfl.demo.wire.proxy import Route

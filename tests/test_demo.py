@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig, Malformed
 from p2pfl.core.ids import PeerId
 from p2pfl.core.trace import Note, PeerFinished, PeerStarted, RoundEnded
 from p2pfl.demo import run as demo_module
-from p2pfl.demo.launcher import LocalFederation
+from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.gossip.theory.consensus import consensus_distance

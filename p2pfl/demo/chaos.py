@@ -1,132 +1,26 @@
 """`p2pfl demo --chaos`: peers are killed and restarted, frozen, and disconnected while they train.
 
-`draw_faults` makes a sequence of faults from a seed. `Chaos` follows the peers' *traces*, their logs of events, and
-decides when each fault begins and ends. `LocalActions` carries that out. To disconnect a peer it closes its *gate*, a
-TCP proxy through which the others reach it.
+`faults.py` draws a sequence of faults. `Chaos` follows the peers' *traces*, their logs of events, and decides when each
+fault begins and ends. `fault_actions.py` carries that out.
 
 A peer counts as faulty until it is *back*: it has adopted the average of a round that it began after its fault ended.
 Up to `max_faulty` peers may be faulty at once. The next fault also waits for a few *calm* rounds, in which no fault
 began and no peer came back.
 """
 
-import random
 import statistics
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
-from itertools import cycle
 from typing import Protocol
 
-from p2pfl.core.charter import Charter
-from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.trace import Entry, PeerFinished, RoundEnded
-from p2pfl.demo.gates import Gates
-from p2pfl.demo.launcher import Launcher, LocalFederation, free_ports
-from p2pfl.demo.wire.capture import Endpoint
-from p2pfl.demo.wire.link import Link
-from p2pfl.demo.wire.proxy import Route
-from p2pfl.gossip.group.plan import GroupPlan
+from p2pfl.demo.faults import Fault, Kind
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.rules import threshold
 
-LINK = Link(latency=Seconds(0.04))
-"""Each connection has a latency of 40 ms in each direction, as across the Atlantic. Without it, 60 rounds would be over
-before a killed peer has restarted; with it, a round takes a third of a second on any machine."""
-DOWN_ROUNDS = (3, 6)
-"""The number of rounds after which a killed peer is restarted: from, to."""
-FROZEN_SECONDS, CUT_SECONDS = (2.0, 4.0), (2.0, 3.0)
-"""How long a peer is frozen or disconnected: from, to. That is long enough for the others to go on without it."""
-CALM_ROUNDS = (2, 4)
-"""Rounds without faults between two faults, so that the records show the cost of each."""
 FINAL_ROUNDS = 24
 """Rounds before the end in which no fault begins: over three times as many as a killed peer misses, see
 docs/design/benchmarks.md."""
-MIN_ROUNDS = 50
-"""The fewest training rounds that have room for each kind of fault."""
-
-
-class Kind(StrEnum):
-    """A kind of fault; the value is shown to the user."""
-
-    KILL = "killed"
-    FREEZE = "frozen"
-    CUT = "disconnected"
-
-
-@dataclass(frozen=True)
-class Fault:
-    """A fault of one peer.
-
-    Attributes:
-        kind: what happens.
-        peer: the peer's name.
-        lasts: its duration: in rounds of the other peers for a kill, else in seconds.
-        calm: the number of rounds without faults before it.
-    """
-
-    kind: Kind
-    peer: str
-    lasts: float
-    calm: int
-
-    def __str__(self) -> str:
-        """Return a description without the peer's name."""
-        return "killed" if self.kind is Kind.KILL else f"{self.kind} for {self.lasts:.1f} s"
-
-
-def draw_faults(names: Sequence[str], seed: int) -> Iterator[Fault]:
-    """Yield faults without end: one of each kind in turn, and never two in a row for the same peer.
-
-    A kill comes first, because a killed peer takes longest to return.
-    """
-    chance = random.Random(seed)  # noqa: S311 - draws a schedule, nothing secret
-    peer = ""
-    for kind in cycle(Kind):
-        peer = chance.choice([name for name in names if name != peer])
-        calm = chance.randint(*CALM_ROUNDS)
-        match kind:
-            case Kind.KILL:
-                yield Fault(kind, peer, chance.randint(*DOWN_ROUNDS), calm)
-            case Kind.FREEZE:
-                yield Fault(kind, peer, round(chance.uniform(*FROZEN_SECONDS), 1), calm)
-            case Kind.CUT:
-                yield Fault(kind, peer, round(chance.uniform(*CUT_SECONDS), 1), calm)
-
-
-def max_at_once(charter: Charter) -> int:
-    """Return how many peers may have a fault at the same time, so that every group can still complete its rounds.
-
-    Peers average in groups, which are drawn at random. So all faulty peers may be in the smallest one. The rest of that
-    group must still be a quorum for the vote on the present sum, and be enough to begin the next one.
-    """
-    plan = GroupPlan.for_peer(charter, charter.roster()[0])  # Any peer's plan has the same groups.
-    first_round_in_groups = Round(plan.all_member_rounds)  # Rounds before it have all members in one sum.
-    smallest = min(map(len, plan.groups(first_round_in_groups)))
-    quorum = threshold(smallest)
-    terms = plan.terms(first_round_in_groups)
-    for faulty in range(smallest - quorum, 0, -1):
-        remaining_members = range(smallest - faulty)  # Only their number matters.
-        if terms.allows(remaining_members):
-            return faulty
-    return 0
-
-
-def verify_chaos(charter: Charter) -> None:
-    """Check that a federation tolerates faults, and has enough rounds for one of each kind.
-
-    Raises:
-        InvalidConfig: the topology is a fixed graph, the rounds are too few, or the groups are too small.
-    """
-    if charter.averaging.topology != "groups":
-        raise InvalidConfig(f"--chaos with --topology {charter.averaging.topology}: a peer can only return in groups")
-    if charter.training.rounds < MIN_ROUNDS:
-        raise InvalidConfig(f"--chaos with --rounds {charter.training.rounds}: needs at least {MIN_ROUNDS} rounds")
-    if not max_at_once(charter):
-        raise InvalidConfig(
-            f"--chaos with --peers {len(charter.members)}: groups this small cannot lose a member; use 4 peers or more"
-        )
 
 
 class FaultActions(Protocol):
@@ -272,51 +166,3 @@ class Chaos:
         self._actions.end(fault)
         says = {Kind.KILL: "restarted", Kind.FREEZE: "unfrozen", Kind.CUT: "reconnected"}
         return PeerNote(fault.peer, says[fault.kind])
-
-
-class LocalActions:
-    """Carries out faults on this machine, with signals to processes and gates for connections."""
-
-    def __init__(self, launcher: Launcher, gates: Gates) -> None:
-        self._launcher = launcher
-        self._gates = gates
-
-    def begin(self, fault: Fault) -> None:
-        """See `FaultActions`."""
-        match fault.kind:
-            case Kind.KILL:
-                self._launcher.kill(fault.peer)
-            case Kind.FREEZE:
-                self._launcher.freeze(fault.peer)
-            case Kind.CUT:
-                self._gates.cut(fault.peer, self._launcher.pid(fault.peer))
-
-    def end(self, fault: Fault) -> None:
-        """See `FaultActions`."""
-        match fault.kind:
-            case Kind.KILL:
-                self._launcher.start_again(fault.peer)
-            case Kind.FREEZE:
-                self._launcher.thaw(fault.peer)
-            case Kind.CUT:
-                self._gates.connect(fault.peer)
-
-
-def gated_addresses(peers: int) -> list[tuple[str, str]]:
-    """Return for each peer the address on which it listens, and the address of its gate, which it announces."""
-    ports = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(2 * peers)]
-    return list(zip(ports[:peers], ports[peers:], strict=True))
-
-
-def gates_of(federation: LocalFederation) -> Gates:
-    """Return the gates of a federation whose peers announce their gates' addresses."""
-    routes = {
-        home.config.name: Route(listen=_endpoint(home.config.announce[0]), target=_endpoint(home.config.listen[0]))
-        for home in federation.homes
-    }
-    return Gates(routes, LINK)
-
-
-def _endpoint(address: str) -> Endpoint:
-    _, _, host, _, port = address.split("/")
-    return Endpoint(host, int(port))

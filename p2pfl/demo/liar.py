@@ -24,7 +24,7 @@ from p2pfl.core.trace import (
     RoundEnded,
     main_metric,
 )
-from p2pfl.demo.launcher import LocalFederation
+from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.node.charter.membership import reveal_salt

@@ -27,9 +27,12 @@ from p2pfl import __version__
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.demo.chaos import Chaos, LocalActions, draw_faults, gated_addresses, gates_of, max_at_once, verify_chaos
+from p2pfl.demo.chaos import Chaos
 from p2pfl.demo.credit_tables import write_credits
-from p2pfl.demo.launcher import Failure, Launcher, LocalFederation, create_federation, describe
+from p2pfl.demo.fault_actions import LocalActions, gated_addresses, gates_of
+from p2pfl.demo.faults import draw_faults, max_at_once, verify_chaos
+from p2pfl.demo.launcher import Failure, Launcher, describe
+from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.demo.own_tables import OwnTables, divide_table
 from p2pfl.demo.settings import DemoSettings, verify_settings
 from p2pfl.demo.signals import interrupted_by_signals

@@ -1,32 +1,32 @@
-"""Models as flat float32 vectors, and as safetensors files. Nothing is unpickled.
+"""Models as flat float32 vectors, which are what peers average.
 
-Peers average vectors. `flatten` makes a model's vector, `assign` writes one back, and `Layout` says what is in it.
-A file has more than the vector: all tensors of the model. See `save_model` and `load_model`.
-
-*Tied weights* are one tensor under several names. Here such a tensor goes by its first name.
+`flatten` makes a model's vector, `assign` writes one back, and `Layout` says what is in it. `untrained` is the model
+with which a training starts. `save_model`, `load_model` and `names_of` come from `safetensors_file.py`; programs and
+released tasks import them from here.
 """
 
-import json
-import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise
-from pathlib import Path
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
 from torch import Tensor, nn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.learning.constants import OWN_SHAPES, names_not_in_vector, tensors_of
+from p2pfl.learning.constants import names_not_in_vector, tensors_of
 from p2pfl.learning.copies import download, has_streams, upload
 from p2pfl.learning.loading.weights import load_checkpoint, some
+from p2pfl.learning.safetensors_file import load_model, names_of, overwrite, save_model
 from p2pfl.learning.seeding import seeded
-from p2pfl.learning.starting_point import CARRIED, start_of
+from p2pfl.learning.starting_point import start_of
 from p2pfl.learning.task import Task, make_model
+
+__all__ = [
+    "Layout", "Vector", "assign", "flatten", "initial", "layout", "load_model", "lost_by_rounding", "names_of",
+    "notes", "save_model", "share_the_rest", "untrained",
+]  # fmt: skip
 
 Vector = NDArray[np.float32]
 
@@ -92,17 +92,7 @@ def assign(model: nn.Module, vector: Vector) -> None:
         source = torch.from_numpy(vector if vector.flags.writeable else vector.copy())
     with torch.no_grad():
         for tensor, (start, end) in zip(floats, pairwise(ends.tolist()), strict=True):
-            _overwrite(tensor, source[start:end].view(tensor.shape))
-
-
-def _overwrite(tensor: Tensor, values: Tensor) -> None:
-    """Copy values of the same shape into a tensor of a model."""
-    is_expanded = any(side > 1 and stride == 0 for side, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    if is_expanded:
-        # Made by `expand`: several elements are one place in memory, and torch refuses to write there.
-        tensor.data = values.to(tensor.device, tensor.dtype, copy=True)
-    else:
-        tensor.copy_(values)
+            overwrite(tensor, source[start:end].view(tensor.shape))
 
 
 def share_the_rest(source: nn.Module, target: nn.Module) -> None:
@@ -184,124 +174,6 @@ def notes(model: nn.Module) -> list[str]:
     return lines
 
 
-def save_model(
-    path: Path, model: nn.Module, metadata: Mapping[str, str], every_name: bool = False, only: set[str] | None = None
-) -> None:
-    """Write a model and its metadata as a safetensors file. The file appears complete or not at all.
-
-    Equal models with equal metadata give equal bytes, because charters contain the hash of the initial model.
-
-    Args:
-        path: the file.
-        model: the model.
-        metadata: what the file says about it.
-        every_name: write a tensor with several names (tied weights) under each of them, as `load_state_dict` needs it.
-        only: the first names of the tensors to write; None for all.
-
-    Raises:
-        InvalidConfig: the file cannot be written.
-    """
-    all_names = names_of(model)
-    tensors = {}
-    for first_name, tensor in tensors_of(model).items():
-        if only is None or first_name in only:
-            for name in all_names[first_name] if every_name else [first_name]:
-                tensors[name] = tensor.detach().clone(memory_format=torch.contiguous_format)
-    from_checkpoint = vars(model).get(CARRIED, {})  # such as a tokenizer; see `p2pfl.learning.starting_point`
-    header, values = _in_order(save(tensors, {**from_checkpoint, **metadata}))
-    temporary = path.with_name(f".{path.name}.tmp")
-    try:
-        with temporary.open("wb") as file:
-            file.write(header)
-            file.write(values)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-        _sync_folder(path.parent)
-    except OSError as error:
-        raise InvalidConfig(f"cannot write {path}: {error.strerror}; check the folder and the disk") from error
-    finally:
-        temporary.unlink(missing_ok=True)
-
-
-def _in_order(content: bytes) -> tuple[bytes, memoryview]:
-    """Return the header of a safetensors file with its metadata in order, and the rest of the file.
-
-    The library writes metadata in an order that changes from call to call. The header is JSON after its length in 8
-    bytes; spaces fill it up to a multiple of 8.
-    """
-    end = 8 + int.from_bytes(content[:8], "little")
-    header = json.loads(content[8:end])
-    header["__metadata__"] = dict(sorted(header.get("__metadata__", {}).items()))
-    text = json.dumps(header, ensure_ascii=False, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    return len(text).to_bytes(8, "little") + text, memoryview(content)[end:]
-
-
-def load_model(path: Path, model: nn.Module) -> dict[str, str]:
-    """Read a safetensors file into a model; return the file's metadata.
-
-    A tensor with several names (tied weights) may be in the file under one of them, or under each.
-
-    Raises:
-        InvalidConfig: the file cannot be read or holds another model. The model is then unchanged.
-    """
-    path = Path(path)
-    try:
-        with safe_open(path, framework="pt") as file:
-            metadata = dict(file.metadata() or {})
-            stored = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - the file is not a mapping
-    except FileNotFoundError as error:
-        raise InvalidConfig(f"there is no model file {path}; correct the path") from error
-    except (OSError, SafetensorError) as error:
-        reason = " ".join(str(error).split())
-        raise InvalidConfig(f"{path}: not a readable safetensors file: {reason}; save the model again") from error
-    wanted = tensors_of(model)
-    for first_name, names in names_of(model).items():  # Keep one copy of tied weights, under their first name.
-        copies = [stored.pop(name) for name in names if name in stored]
-        if copies:
-            stored[first_name] = copies[0]
-    # A member's personal tensors may have other shapes than those in the charter's file. Then they keep their values.
-    for name in vars(model).get(OWN_SHAPES, ()):
-        if name in stored and stored[name].shape != wanted[name].shape:
-            stored[name] = wanted[name].detach()
-    _verify_same(path, stored, wanted)
-    constants = names_not_in_vector(model)
-    with torch.no_grad():
-        for name, tensor in wanted.items():
-            if name in constants:  # Other models may share its memory, so it is replaced and not overwritten.
-                tensor.data = stored[name].to(tensor.device)
-            else:
-                _overwrite(tensor, stored[name])
-    return metadata
-
-
-def _verify_same(path: Path, stored: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> None:
-    hint = "is it a model of this task?"
-    for name, tensor in wanted.items():
-        if name not in stored:
-            raise InvalidConfig(f"{path}: no tensor {name!r} of shape {list(tensor.shape)}; {hint}")
-        if stored[name].shape != tensor.shape:
-            shapes = f"has shape {list(stored[name].shape)}, the model needs {list(tensor.shape)}"
-            raise InvalidConfig(f"{path}: tensor {name!r} {shapes}; {hint}")
-        if stored[name].dtype != tensor.dtype:
-            types = f"holds {stored[name].dtype}, the model needs {tensor.dtype}"
-            raise InvalidConfig(f"{path}: tensor {name!r} {types}; {hint}")
-    extra = sorted(set(stored) - set(wanted))
-    if extra:
-        shape = list(stored[extra[0]].shape)
-        raise InvalidConfig(f"{path}: tensor {extra[0]!r} of shape {shape} is not in the model; {hint}")
-
-
-def names_of(model: nn.Module) -> dict[str, list[str]]:
-    """Return all names of each tensor of `tensors_of`, by its first name."""
-    by_identity: dict[int, list[str]] = {}
-    for name, tensor in model.state_dict(keep_vars=True).items():
-        if isinstance(tensor, Tensor):
-            by_identity.setdefault(id(tensor), []).append(name)
-    return {names[0]: names for names in by_identity.values()}
-
-
 def _floats(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors that are in the model's vector, by name."""
     floats = {}
@@ -322,12 +194,3 @@ def _integer_names(model: nn.Module) -> list[str]:
 
 def _count(shape: tuple[int, ...]) -> int:
     return int(np.prod(shape, dtype=np.int64))
-
-
-def _sync_folder(folder: Path) -> None:
-    """Make a rename durable, which fsync(2) only guarantees for the folder's own descriptor."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

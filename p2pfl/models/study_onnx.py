@@ -18,7 +18,8 @@ from onnx import TensorProto
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.onnx_graph import ML_DOMAIN, Graph, add_cells, add_class_outputs, add_number_output
 from p2pfl.studies.additive import Additive, Part, Spline
-from p2pfl.studies.boosting.forest import Forest, Node
+from p2pfl.studies.boosting.forest import Forest
+from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.class_model import ClassModel
 from p2pfl.studies.fitted import Fitted
 from p2pfl.tables.read_options import ReadOptions

@@ -28,8 +28,8 @@ from p2pfl.tables.labels import Labels, category_labels
 from p2pfl.tables.matching import same_texts
 from p2pfl.tables.no_rows import scalar_text
 from p2pfl.tables.notes import Note
-from p2pfl.tables.number_column import FileHints
 from p2pfl.tables.number_reader import NumberColumn, NumberReader
+from p2pfl.tables.parsed_column import FileHints
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.units import Doubt, Span
 from p2pfl.tables.values import STORED, cell_text

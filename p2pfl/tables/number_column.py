@@ -12,84 +12,27 @@ prediction should not depend on the other rows, so these decide only as a last r
 """
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.arrow import matches
 from p2pfl.tables.dates import read_dates
+from p2pfl.tables.decimal_marks import NO_MARK, decimal_marks, doubt_about_mark
 from p2pfl.tables.notes import Note
 from p2pfl.tables.numerals import ANSWERS, NO, YES, Numerals, read_numerals
-from p2pfl.tables.read_options import ColumnOptions, key_of
+from p2pfl.tables.parsed_column import FileHints, Flags, Numbers, ParsedColumn, decided_by_others
+from p2pfl.tables.read_options import ColumnOptions
 from p2pfl.tables.units import Doubt, Span, doubt_about_dates, doubt_about_percent, notation_by_range
 
-COMMAS_NOTE = Note("decimal", "decimal commas: 3,5 is read as 3.5")
 DATES_NOTE = Note("dates", "dates are read as years, 2024-07-02 as 2024.5")
 PERCENT_NOTES = {
     "fraction": Note("percent", "12% is read as 0.12"),
     "percent": Note("percent", "12% is read as 12, as the charter counts in percent"),
 }
 """By notation."""
-NO_MARK = ""
-"""In place of a decimal mark: nothing decides, or the text needs none."""
 YES_NO_NOTE = Note("spelling", "yes is read as 1, and no as 0")
-
-Flags = NDArray[np.bool_]
-"""One truth value for each text."""
-
-
-@dataclass(frozen=True)
-class Numbers:
-    """The distinct texts of a column, read as numbers.
-
-    Attributes:
-        values: float64 [texts]; nan if a text is no number.
-        notes: how they were read, where that is not plain.
-        doubt: the texts that may be two numbers, such as 1.234, if nothing decides.
-        notation: `date`, `fraction` or `percent`, if texts were read so.
-    """
-
-    values: NDArray[np.float64]
-    notes: tuple[Note, ...] = ()
-    doubt: Doubt | None = None
-    notation: str | None = None
-
-
-@dataclass(frozen=True)
-class FileHints:
-    """What is known of a file's numbers, beside the cells of one column.
-
-    Attributes:
-        declared_mark: the decimal mark that the member gives for the whole file.
-        usual_mark: the decimal mark of the file's other columns.
-        is_for_scoring: whether the rows are read for scoring.
-    """
-
-    declared_mark: str | None = None
-    usual_mark: str | None = None
-    is_for_scoring: bool = False
-
-
-@dataclass(frozen=True)
-class _Column:
-    """The arguments of `read_numbers`, with the texts parsed one by one."""
-
-    name: str
-    numerals: Numerals
-    file: FileHints
-    span: Span | None
-    options: ColumnOptions
-
-    @property
-    def span_without_unit(self) -> Span | None:
-        """The span, if a model is to score these rows and nothing says in which unit it was trained; else None.
-
-        Then a percent sign or a date is accepted only if the span leaves no doubt about the unit.
-        """
-        return self.span if self.file.is_for_scoring and self.options.notation is None else None
 
 
 def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, options: ColumnOptions) -> Numbers:
@@ -103,8 +46,8 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
         options: the member's reading options for the column, and the charter's notation.
     """
     numerals = read_numerals(texts)
-    column = _Column(name, numerals, file, span, options)
-    marks, decimal_notes = _decimal_marks(column)
+    column = ParsedColumn(name, numerals, file, span, options)
+    marks, decimal_notes = decimal_marks(column)
     values = np.where(marks == ",", numerals.values[","], numerals.values["."])
     numbers = Numbers(values, (*currency_notes(numerals), *decimal_notes))
 
@@ -123,7 +66,7 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
         # No notes: the whole column is at fault, and they would say that its first currency is simply left out.
         return Numbers(numbers.values, doubt=_doubt_about_currencies(numerals, lacks_mark))
     if lacks_mark.any():
-        doubt = _doubt_about_mark(name, lacks_mark, is_for_scoring=file.is_for_scoring)
+        doubt = doubt_about_mark(name, lacks_mark, is_for_scoring=file.is_for_scoring)
         # In scoring, the other rows still get predictions, so the notes on them stay. For training, the member is
         # asked to name the mark, and the column is then read anew.
         notes = numbers.notes if file.is_for_scoring else ()
@@ -139,111 +82,10 @@ def read_numbers(name: str, texts: Any, file: FileHints, span: Span | None, opti
     return numbers
 
 
-# The decimal mark
-
-
-def _decimal_marks(column: _Column) -> tuple[NDArray[np.str_], list[Note]]:
-    """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`.
-
-    A mark that the member gives for this column always decides. Without one, the first of these sources does:
-
-    For training, with one mark for all texts:
-        1. the column's other cells, if they prove exactly one mark;
-        2. the mark that the member declares for the file;
-        3. the usual mark of the file's other columns;
-        4. the span, if exactly one mark puts all ambiguous texts within it.
-
-    For scoring, text by text:
-        1. the mark that the member declares for the file;
-        2. the span, if exactly one mark puts this text within it;
-        3. the column's other cells, or else the file's other columns.
-
-    In scoring, a text gets `NO_MARK` if source 3 contradicts the source that has decided. The file's other columns
-    cannot contradict a declared mark. A text that no source decides gets `NO_MARK` too.
-    """
-    numerals = column.numerals
-    file = column.file
-    is_ambiguous = numerals.is_ambiguous
-    marks = np.full(len(is_ambiguous), NO_MARK, "U1")
-    proven = [mark for mark, texts in numerals.proves.items() if texts.any()]  # "2,5" proves the comma.
-    notes = [COMMAS_NOTE] if "," in proven else []
-    if not is_ambiguous.any():
-        return marks, notes
-
-    # What the other cells of the column prove; or else what holds for the file.
-    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark
-    low, high = column.span or (-math.inf, math.inf)
-    fits = {}  # by mark, whether each ambiguous text is within the span if it is read with that mark
-    for mark, values in numerals.values.items():
-        fits[mark] = (low <= values[is_ambiguous]) & (values[is_ambiguous] <= high)
-    if column.options.decimal:
-        marks[is_ambiguous] = column.options.decimal
-    elif file.is_for_scoring:
-        marks_alone = np.full(is_ambiguous.sum(), file.declared_mark) if file.declared_mark else mark_that_fits(fits)
-        marks[is_ambiguous], scoring_notes = _marks_to_score(marks_alone, mark_of_others)
-        notes += scoring_notes
-    else:
-        all_fit = {mark: each.all() for mark, each in fits.items()}
-        marks[is_ambiguous] = mark_of_others or mark_that_fits(all_fit)
-    return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
-
-
-def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
-    """Return the decimal mark with which a number is in the charter's range; `NO_MARK` if with both, or neither.
-
-    `fits` says for each mark whether the number is in the range then: one truth value, or one for each number.
-    """
-    return np.where(fits["."] == fits[","], NO_MARK, np.where(fits["."], ".", ","))
-
-
-def _marks_to_score(marks_alone: NDArray[np.str_], mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
-    """Return the decimal mark of each text like 1.234 in rows to score, and notes.
-
-    `marks_alone` are what the member or the span says of each text alone. Other cells never overrule that: if they
-    disagree, the text gets `NO_MARK`.
-    """
-    is_undecided = marks_alone == NO_MARK
-    notes = []
-    if mark_of_others is None:
-        if not is_undecided.all():
-            notes.append(Note("decimal", "the charter's range decides what a number like 1.234 is"))
-        return marks_alone, notes
-    if is_undecided.any():
-        decision = f'"{mark_of_others}" is the decimal mark in 1.234 and 1,234'
-        notes.append(Note("decimal", _decided_by_others(decision, f"decimal={mark_of_others}")))
-    return np.where(is_undecided | (marks_alone == mark_of_others), mark_of_others, NO_MARK), notes
-
-
-def _decided_by_others(decision: str, answer: str) -> str:
-    return f"other cells decide that {decision}, so a row alone may get no prediction; --read {answer} settles it"
-
-
-def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
-    """Return how texts like 1.234 were read with these decimal marks, [texts], where that is not plain."""
-    has_point = numerals.is_ambiguous & matches(numerals.bare, r"\.")
-    has_comma = numerals.is_ambiguous & ~has_point
-    notes = []
-    if (has_point & (marks == ",")).any():
-        notes.append(Note("decimal", "1.234 is read as 1234"))
-    if (has_comma & (marks == ",")).any():
-        notes.append(COMMAS_NOTE)
-    if (has_comma & (marks == ".")).any():
-        notes.append(Note("decimal", "1,234 is read as 1234"))
-    return notes
-
-
-def _doubt_about_mark(name: str, cells: Flags, *, is_for_scoring: bool) -> Doubt:
-    problem = "a number like 1.234, which may be 1234 or 1.234"
-    if is_for_scoring:
-        option = f"predict --read columns.{key_of(name)}.decimal=MARK"
-        return Doubt(cells, problem, f'name its decimal mark, "." or ",", with {option} or in peer.toml')
-    return Doubt(cells, problem, 'set reading.decimal = "." or "," under [data] in peer.toml', "decimal")
-
-
 # Percent signs
 
 
-def _with_percentages(column: _Column, numbers: Numbers, has_percent: Flags, lacks_mark: Flags) -> Numbers:
+def _with_percentages(column: ParsedColumn, numbers: Numbers, has_percent: Flags, lacks_mark: Flags) -> Numbers:
     """Return the numbers with "12%" as 12 or as 0.12, or with a doubt about that. So far it is read as 12.
 
     The array of values is changed in place. `lacks_mark` says which texts have no decided decimal mark.
@@ -320,7 +162,7 @@ def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
 # Dates
 
 
-def _with_dates(column: _Column, numbers: Numbers) -> Numbers:
+def _with_dates(column: ParsedColumn, numbers: Numbers) -> Numbers:
     """Return the numbers with dates read as years, if this is a column of dates; else return them unchanged."""
     options = column.options
     dates = _dates(column.numerals.written.to_pylist(), options.dates, is_for_scoring=column.file.is_for_scoring)
@@ -344,7 +186,7 @@ def _dates(texts: list[str], order: str | None, *, is_for_scoring: bool) -> Numb
         proven = "day-first" if dates.proves_day_first.any() else "month-first"
         is_ambiguous = dates.needs_order & ~dates.proves_day_first & ~dates.proves_month_first
         if is_for_scoring and proven != order and is_ambiguous.any():
-            notes.append(Note("dates", _decided_by_others(f"01/02/2024 is {proven}", f"dates={proven}")))
+            notes.append(Note("dates", decided_by_others(f"01/02/2024 is {proven}", f"dates={proven}")))
         order = proven
     doubt = None
     if order is None and dates.needs_order.any():

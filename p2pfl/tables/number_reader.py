@@ -16,13 +16,15 @@ from numpy.typing import NDArray
 
 from p2pfl.tables.arrow import as_text, distinct, flags, floats, is_numeric, matches, replaced
 from p2pfl.tables.dates import are_dates, as_years
+from p2pfl.tables.decimal_marks import COMMAS_NOTE
 from p2pfl.tables.faults import rows_text
 from p2pfl.tables.labels import Labels, is_category, number_labels
 from p2pfl.tables.limits import doubt_about_limits, limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING, MARKS
 from p2pfl.tables.notes import Note
-from p2pfl.tables.number_column import COMMAS_NOTE, DATES_NOTE, FileHints, read_numbers
+from p2pfl.tables.number_column import DATES_NOTE, read_numbers
 from p2pfl.tables.numerals import AMBIGUOUS, PROOFS, has_proof, is_coded, read_decimal_commas
+from p2pfl.tables.parsed_column import FileHints
 from p2pfl.tables.read_options import ColumnOptions
 from p2pfl.tables.units import MAX_FRACTION, Doubt, Span, doubt_about_fractions, percent_doubt
 

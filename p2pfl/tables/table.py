@@ -11,28 +11,28 @@ file's raw cells (`Columns`), and `read_table` converts them by the terms. It ha
 Messages quote values of categories and targets, never numbers. They are shown only to the owner of the file.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TargetTerms
+from p2pfl.tables.absent_rows import AbsentRows
 from p2pfl.tables.categories import read_codes
 from p2pfl.tables.columns import Columns
-from p2pfl.tables.compact_list import CompactList, compact_texts
-from p2pfl.tables.faults import Fault, quoted, rows_text
+from p2pfl.tables.compact_list import CompactList
+from p2pfl.tables.faults import Fault
 from p2pfl.tables.given_rows import Records, arrow_table_of
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.ranges import number_faults
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reader import given_columns, read_columns, with_derived_columns
+from p2pfl.tables.shape_faults import shape_faults
 
 THREADS = 2
 """Columns that are read at once. Each takes memory for a few copies of itself."""
@@ -144,16 +144,14 @@ def read_table(
     if texts is None:
         texts = [name for name in file.names if name not in terms and name not in file.twice]
 
-    absent = _absent(file) if every_row else {}
-    # Where to put each absent row back. If rows 2, 3 and 5 of the file were read, row 4 has its gap at position 2.
-    gaps = np.searchsorted(file.numbers_of_rows, list(absent))
-    cells = {name: _texts(path, file, name, gaps) for name in texts}
+    absent = AbsentRows(file, are_put_back=every_row)
+    cells = {name: absent.with_texts(_texts(path, file, name)) for name in texts}
     return Table(
-        rows=len(file) + len(gaps),
-        columns={each.name: _with_gaps(each.column, gaps) for each in read},
+        rows=len(file) + len(absent),
+        columns={each.name: _with_absent(each.column, absent) for each in read},
         texts=cells if compact else {name: list(each) for name, each in cells.items()},
         notes=notes_of(columns, read),
-        problems=_problems(file, faults, absent),
+        problems=absent.problems(faults),
     )
 
 
@@ -183,6 +181,23 @@ def _refuse_faults(path: Path, faults: Sequence[Fault], *, every_row: bool) -> N
     if refused:
         more = f" (and {len(refused) - 1} more)" if len(refused) > 1 else ""
         raise InvalidConfig(f"{path}: {refused[0].line}{more}")
+
+
+def _texts(path: Path, file: Columns, name: str) -> CompactList[str]:
+    """Return a column's cells as text."""
+    columns = file.named_as([name])  # finds the column also in another letter case
+    if name not in columns.names:
+        raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
+    if name in columns.twice:
+        raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
+    return columns.cell_texts(name)
+
+
+def _with_absent(column: Column, absent: AbsentRows) -> Column:
+    """Return a column with a missing value for each absent row."""
+    missing_value = np.nan if column.terms.kind == "number" else -1
+    values = absent.with_values(column.values, missing_value)
+    return Column(column.terms, values, absent.with_values(column.missing, True))
 
 
 def target_column(target: TargetTerms) -> ColumnTerms:
@@ -252,76 +267,3 @@ def read_each(
 def notes_of(columns: Columns, read: Iterable[ReadColumn]) -> tuple[Note, ...]:
     """Return how a file was read; columns that were read alike share a line."""
     return (*columns.notes, *merged(note.about(column.name) for column in read for note in column.notes))
-
-
-def shape_faults(columns: Columns, wanted: Iterable[str]) -> Iterator[Fault]:
-    """Yield what is wrong with the rows' lengths and with the header."""
-    if columns.ragged:
-        advice = "correct that first; quotes may be missing around a cell"
-        yield Fault(f"more or fewer cells than the header in {rows_text(columns.ragged)}", advice)
-    if not len(columns):
-        yield Fault("has no rows below the header")
-    yield from name_faults(columns.names, wanted)
-
-
-def name_faults(names: Sequence[str], wanted: Iterable[str]) -> Iterator[Fault]:
-    """Yield a fault for each wanted column that is not once among the names of a file's columns."""
-    counts = Counter(names)
-    for name in wanted:
-        if counts[name] > 1:
-            yield Fault(f"column {name!r} occurs twice", "rename one")
-        elif not counts[name]:
-            similar = _similar_name(name, names)
-            yield Fault(f"there is no column {name!r}", "add it" if similar is None else f"is it {quoted(similar)}?")
-
-
-def _similar_name(name: str, names: Sequence[str]) -> str | None:
-    """Return the one of `names` that is most like `name`, whatever the letter case; None if none is close."""
-    lowered = [each.lower() for each in names]
-    matches = get_close_matches(name.lower(), lowered, n=1)
-    return names[lowered.index(matches[0])] if matches else None
-
-
-def _with_gaps(column: Column, gaps: NDArray[np.intp]) -> Column:
-    """Return a column with a missing value before each of the positions `gaps`."""
-    if not len(gaps):
-        return column
-    values: NDArray[Any] = np.insert(column.values, gaps, np.nan if column.terms.kind == "number" else -1)
-    return Column(column.terms, values, np.insert(column.missing, gaps, True))
-
-
-def _texts(path: Path, file: Columns, name: str, gaps: NDArray[np.intp]) -> CompactList[str]:
-    """Return a column's cells as text, with an empty one before each of the positions `gaps`."""
-    columns = file.named_as([name])  # finds the column also in another letter case
-    if name not in columns.names:
-        raise InvalidConfig(f"{path}: there is no column {name!r}; the columns are {', '.join(columns.names[:20])}")
-    if name in columns.twice:
-        raise InvalidConfig(f"{path}: column {name!r} occurs twice; rename one")
-    cells = columns.cell_texts(name)
-    if not len(gaps):
-        return cells
-    if not len(cells):
-        return compact_texts([""] * len(gaps))
-    rows = np.insert(np.arange(len(cells)), gaps, -1)  # A gap gets the first row's text, and is then emptied.
-    return cells.take(np.maximum(rows, 0)).emptied(rows < 0)
-
-
-def _absent(file: Columns) -> dict[int, str]:
-    """Return the reason for each absent row, by its row number in the file, in ascending order."""
-    reasons = dict.fromkeys(file.ragged, "more or fewer cells than the header; quotes may be missing")
-    reasons |= file.left_out
-    return {row: f"the row has {reasons[row]}" for row in sorted(reasons)}
-
-
-def _problems(file: Columns, faults: Iterable[Fault], absent: Mapping[int, str]) -> dict[int, str]:
-    """Return what is wrong with each row, by its position once the absent rows are put back between the others."""
-    # This merges two sorted lists: a row moves down by the number of rows of the other list that are above it.
-    absent_above = np.searchsorted(list(absent), file.numbers_of_rows)  # for each row that was read
-    read_above = np.searchsorted(file.numbers_of_rows, list(absent))  # for each absent row
-    places = np.arange(len(file)) + absent_above
-    places_of_absent = np.arange(len(absent)) + read_above
-    problems = dict(zip(places_of_absent.tolist(), absent.values(), strict=True))
-    for fault in faults:
-        for row in places[fault.rows].tolist():
-            problems[row] = f"{problems[row]}; {fault.reason}" if row in problems else fault.reason
-    return problems

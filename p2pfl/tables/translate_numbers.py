@@ -23,21 +23,13 @@ from p2pfl.tables.answers import ColumnAnswers
 from p2pfl.tables.arrow import flags, floats, is_numeric, matches, replaced, text_array
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.dates import as_years, is_of_years, may_hold_years, read_dates
+from p2pfl.tables.decimal_marks import COMMAS_NOTE, NO_MARK, mark_notes, mark_that_fits
 from p2pfl.tables.kept_reading import GUESS_AGAIN, cell_texts
 from p2pfl.tables.labels import number_labels
 from p2pfl.tables.limits import limit_factors, without_signs
 from p2pfl.tables.missing import ALL_MISSING
 from p2pfl.tables.notes import Note, NoteKind
-from p2pfl.tables.number_column import (
-    COMMAS_NOTE,
-    DATES_NOTE,
-    NO_MARK,
-    PERCENT_NOTES,
-    YES_NO_NOTE,
-    currency_notes,
-    mark_notes,
-    mark_that_fits,
-)
+from p2pfl.tables.number_column import DATES_NOTE, PERCENT_NOTES, YES_NO_NOTE, currency_notes
 from p2pfl.tables.numerals import AMBIGUOUS, NO, YES, Numerals, is_coded, read_numerals
 from p2pfl.tables.read_options import setting
 from p2pfl.tables.units import MAX_PERCENT, PERCENT_POINTS, Span, other_unit

@@ -5,7 +5,8 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work, computed
 from p2pfl.studies.boosting.bins import Binned, cuts_of
-from p2pfl.studies.boosting.forest import Forest, Node
+from p2pfl.studies.boosting.forest import Forest
+from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.splits import UNIT, Rules, best_split, weight
 from p2pfl.vertical.newton import predictions_of
 from p2pfl.vertical.sample import Sample

@@ -18,7 +18,7 @@ from p2pfl.node.consortium.client import JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import JobView
 from p2pfl.node.jobs.kind_inputs import Job
-from p2pfl.web import content
+from p2pfl.web import content, outcomes
 from p2pfl.web.approval import earlier_options, option_fields
 from p2pfl.web.fields import Field
 from p2pfl.web.rendering import download
@@ -48,7 +48,7 @@ class Details:
     proposed: dict[str, Path] = field(default_factory=dict)
     code: dict[str, list[str] | None] = field(default_factory=dict)
     is_scored: bool = False
-    outcome: content.Outcome | None = None
+    outcome: outcomes.Outcome | None = None
     fields: tuple[Field, ...] = ()
     columns: tuple[str, ...] = ()
     fault: str = ""
@@ -111,9 +111,9 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     details.code = content.code_of(terms)
     if view.state is State.DONE and view.result is not None:
         details.is_scored = _is_scored(terms, view, visit.consortium.name)
-        details.outcome = content.outcome_of(job, with_ids=visit.person().may_decide)
+        details.outcome = outcomes.outcome_of(job, with_ids=visit.person().may_decide)
     elif view.state is State.RUNNING:
-        details.outcome = content.progress_of(visit.consortium, job.id)
+        details.outcome = outcomes.progress_of(visit.consortium, job.id)
     elif view.waits_for_you and dataset:
         # If this member has to approve the job a second time, a fresh form starts with its earlier choices.
         if visit.request.method != "POST":
@@ -141,7 +141,7 @@ def job_file(visit: Visit) -> Response:
     job = visit.job()
     name = visit.request.path_params["name"]
     offered = content.proposed_files(content.terms_of(job))
-    source = offered.get(name) or content.outcome_of(job, with_ids=visit.person().may_decide).files.get(name)
+    source = offered.get(name) or outcomes.outcome_of(job, with_ids=visit.person().may_decide).files.get(name)
     if source is None:
         raise InvalidConfig(NO_SUCH_PAGE)
     return download(name, source)

@@ -8,7 +8,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.comparison_code import comparison_code
 from p2pfl.node.consortium.audit_file import ledger_text
 from p2pfl.node.consortium.views import JobView, first_job_views
-from p2pfl.web import content, forms
+from p2pfl.web import content, forms, outcomes
 from p2pfl.web.language import translate
 from p2pfl.web.rendering import download
 from p2pfl.web.visit import NO_SUCH_PAGE, Visit
@@ -23,7 +23,7 @@ def overview(visit: Visit) -> Response:
     """Show the members, the running jobs and the data sets."""
     consortium = visit.consortium
     views = first_job_views(consortium.file, ended=LATEST_JOBS)
-    running = [(view, content.progress_of(consortium, view.id)) for view in views if view.step]
+    running = [(view, outcomes.progress_of(consortium, view.id)) for view in views if view.step]
     budgets = [*content.datasets(consortium)]
     latest = views[:LATEST_JOBS]
     return visit.show("overview", is_live=True, latest=latest, running=running, peer=consortium.peer, budgets=budgets)

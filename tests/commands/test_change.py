@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl import cli
 from p2pfl.commands.agreeing import join_draft
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.change import pending
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home

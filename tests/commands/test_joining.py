@@ -12,7 +12,7 @@ from p2pfl.commands.agreeing import join_draft
 from p2pfl.core.charter import Charter
 from p2pfl.core.config import PeerConfig
 from p2pfl.demo.credit_tables import write_credits
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_check import terms_faults

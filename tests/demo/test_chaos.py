@@ -16,17 +16,11 @@ from p2pfl.commands.text.live import LiveView
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Entry, PeerFinished, RoundEnded, State, StateChanged
-from p2pfl.demo.chaos import (
-    FINAL_ROUNDS,
-    Chaos,
-    Fault,
-    Kind,
-    draw_faults,
-    max_at_once,
-    verify_chaos,
-)
+from p2pfl.demo.chaos import FINAL_ROUNDS, Chaos
+from p2pfl.demo.faults import Fault, Kind, draw_faults, max_at_once, verify_chaos
 from p2pfl.demo.gates import Gates, ports_of
-from p2pfl.demo.launcher import Launcher, create_federation, free_ports
+from p2pfl.demo.launcher import Launcher
+from p2pfl.demo.local_federation import create_federation, free_ports
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
 from p2pfl.demo.wire.capture import Endpoint

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl.crypto.charter.signing import charter_faults
-from p2pfl.demo.launcher import Failure, Launcher, create_federation, describe
+from p2pfl.demo.launcher import Failure, Launcher, describe
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 
 TASK = """

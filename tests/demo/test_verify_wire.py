@@ -6,7 +6,8 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.trace import RoundEnded
-from p2pfl.demo.launcher import Launcher, LocalFederation
+from p2pfl.demo.launcher import Launcher
+from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.wire import verify as module
 from p2pfl.demo.wire.report import Report
 from p2pfl.demo.wire.verify import ControlLauncher, WireSettings, verify_wire

@@ -11,7 +11,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.crypto.suite import suite
-from p2pfl.demo.launcher import Launcher, create_federation
+from p2pfl.demo.launcher import Launcher
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms

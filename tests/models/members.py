@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.jobs.training.setup import Peer
 
 UNUSUAL = Path(__file__).with_name("unusual.py")

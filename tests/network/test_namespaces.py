@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.trace import PeerFinished, PeerStarted, RoundEnded
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.network.lab import PEERS, address
 

@@ -42,7 +42,7 @@ from p2pfl.core.wire import (
     payload_length,
 )
 from p2pfl.crypto.keyring import Keyring, Signer
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.group import state as group_state
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.members import MESSAGE_RATE

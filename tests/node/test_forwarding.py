@@ -12,7 +12,7 @@ from p2pfl.core.trace import Event, PeerFinished, Refused, RoundEnded
 from p2pfl.core.wire import Chunk, Part
 from p2pfl.crypto.keyring import Keyring, Signer
 from p2pfl.crypto.suite import suite
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms

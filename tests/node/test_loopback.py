@@ -10,7 +10,7 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import Vector
 from p2pfl.core.trace import Event, PeerFinished, Refused, RoundEnded
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.topology import overlay_of

@@ -17,7 +17,7 @@ from p2pfl.core.trace import (
     StateChanged,
     encode_entry,
 )
-from p2pfl.demo.launcher import LocalFederation, create_federation
+from p2pfl.demo.local_federation import LocalFederation, create_federation
 from p2pfl.learning.task import load_task, make_model
 from p2pfl.learning.vector import assign, flatten, load_model, save_model
 from p2pfl.node.disk.charter_file import load_charter

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.trace import Entry, Evaluated, PeerFinished, PeerStarted, RoundEnded, encode_entry
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE
 from p2pfl.report.figures import ROUNDS_DRAWN, exchanges, exchanges_figure

@@ -17,9 +17,9 @@ from p2pfl.studies.boosting import comparisons, growth
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.candidates import Candidates
 from p2pfl.studies.boosting.floor import counted_rows, passes_floor
-from p2pfl.studies.boosting.forest import Node, outputs
 from p2pfl.studies.boosting.hidden_bins import hidden_bins
 from p2pfl.studies.boosting.hidden_splits import OwnSums, best_splits
+from p2pfl.studies.boosting.nodes import Node, outputs
 from p2pfl.studies.boosting.splits import UNIT
 from p2pfl.studies.rehearsal import rehearsal_members
 from tests.crypto.shares.network import run_on_shares

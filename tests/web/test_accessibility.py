@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from p2pfl.studies import Describe, Regression, Survival, rehearse
-from p2pfl.web import content
+from p2pfl.web import outcomes
 from tests.living import BANKS, PATIENCE, make_consortium
 from tests.web.browser import DESCRIBE, HOST, Browser, finish
 
@@ -42,7 +42,7 @@ def result_with_all_plots(folders):
         Survival(time="age", event="default", by="region"),
         Describe(columns=["age", "region"], by="default"),
     ]
-    outcome = content.Outcome(figures=[(0.8123, "AUC")])
+    outcome = outcomes.Outcome(figures=[(0.8123, "AUC")])
     for study in studies:
         answer = rehearse(study, tables)
         outcome.tables += [table for table in answer.tables if table.is_shown]
@@ -71,7 +71,7 @@ def test_every_screen_is_accessible_and_fits(browser, axe, tmp_path, monkeypatch
     Browser(folders["bank-c"]).receives(done.id).approve()
     finish([folders[name] for name in ("bank-b", "bank-a", "bank-c")], done.id)
     outcome = result_with_all_plots(folders)
-    monkeypatch.setattr(content, "outcome_of", lambda *_, **__: outcome)
+    monkeypatch.setattr(outcomes, "outcome_of", lambda *_, **__: outcome)
     study = page.gets({"kind": "trees", "target": "default"}, note="For the next meeting.")
     vertical = page.gets(
         {"kind": "vertical", "action": "train", "target": "default", "model": "trees"},

@@ -159,7 +159,7 @@ def test_every_text_of_the_page_has_a_translation():
 
 def test_the_page_says_benefit_as_the_terminal_does():
     assert reword("zh", "your benefit") != "your benefit"
-    assert "your benefit" in files("p2pfl.web").joinpath("content.py").read_text("utf-8")
+    assert "your benefit" in files("p2pfl.web").joinpath("outcomes.py").read_text("utf-8")
 
 
 def test_an_unknown_clause_stays_beside_translated_ones():

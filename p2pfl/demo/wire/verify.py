@@ -18,13 +18,8 @@ from typing import Any
 import trio
 
 from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
-from p2pfl.demo.launcher import (
-    Launcher,
-    LocalFederation,
-    create_federation,
-    describe,
-    free_ports,
-)
+from p2pfl.demo.launcher import Launcher, describe
+from p2pfl.demo.local_federation import LocalFederation, create_federation, free_ports
 from p2pfl.demo.wire.capture import MAX_BYTES, Capture, Endpoint
 from p2pfl.demo.wire.observation import Observation, observe
 from p2pfl.demo.wire.pcap import pcap_bytes

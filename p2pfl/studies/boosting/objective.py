@@ -25,7 +25,7 @@ import numpy as np
 from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.crypto.small_cells import small_cells
 from p2pfl.studies.algebra import ROUNDING
-from p2pfl.studies.boosting.forest import Node
+from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.splits import UNIT
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.sums import total_of

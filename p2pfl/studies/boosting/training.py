@@ -19,9 +19,9 @@ from p2pfl.crypto.shares.gates import Circuit, Roles
 from p2pfl.studies.boosting.candidates import Candidates
 from p2pfl.studies.boosting.comparisons import is_below, rough_total
 from p2pfl.studies.boosting.floor import has_room
-from p2pfl.studies.boosting.forest import Node, outputs
 from p2pfl.studies.boosting.growth import Growth, GrowthRules, Round
 from p2pfl.studies.boosting.hidden_bins import hidden_bins
+from p2pfl.studies.boosting.nodes import Node, outputs
 from p2pfl.studies.boosting.objective import Objective
 
 

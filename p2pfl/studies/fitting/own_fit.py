@@ -13,7 +13,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.alone import only, run_alone
 from p2pfl.studies.disclosure import any_member_has
-from p2pfl.studies.fitting.design import Products
+from p2pfl.studies.fitting.factor_parts import Products
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.rows import Rows, count, take
 

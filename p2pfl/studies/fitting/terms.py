@@ -11,9 +11,6 @@ A function that returns `Sums[X]` is a generator. It yields this member's parts 
 members, and returns an X. `study.py` explains the methods that these classes override.
 """
 
-import itertools
-import math
-from collections.abc import Mapping
 from typing import Annotated, ClassVar, Self
 
 import numpy as np
@@ -23,22 +20,21 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.column_names import Name, Needs, Positive, Usable
 from p2pfl.studies.fitting import rules
-from p2pfl.studies.fitting.coefficients import INTERCEPT
-from p2pfl.studies.fitting.design import Design, design_of, how_to_leave_out, level_indicators, values_of
+from p2pfl.studies.fitting.design import Design, design_of
+from p2pfl.studies.fitting.factor_parts import level_indicators, values_of
+from p2pfl.studies.fitting.formula_checks import cuts_and_knots, verify_one_reading, verify_products, verify_width
 from p2pfl.studies.fitting.newton import Separation
+from p2pfl.studies.fitting.separation import separating_levels
+from p2pfl.studies.fitting.small_levels import how_to_leave_out
 from p2pfl.studies.fitting.whitening import Weights
-from p2pfl.studies.formula import Factor, Formula, SplineTerms, parse_formula, term_name
-from p2pfl.studies.rows import Column, Rows, count, verify_rows, verify_size
+from p2pfl.studies.formula import Formula, parse_formula, term_name
+from p2pfl.studies.rows import Column, Rows, count, verify_rows
 from p2pfl.studies.study import Study
 from p2pfl.studies.sums import add_up
 from p2pfl.studies.tokens import column_text, with_token_replaced
 
-MAX_WIDTH = 500
-"""The most columns of a model. Each step of a fit sums a square matrix of them: 16 MB at 64 bytes for a real."""
 MAX_OFFSET = 50
 """The largest offset in an exponent. exp(50) is 5e21, and so within the sizes that a sum takes; see `verify_size`."""
-NEGLIGIBLE_CHANGE = 0.1
-"""A smaller change of a coefficient in a step of Newton's method counts as 0; see `_separating_levels`."""
 Contrasts = Annotated[
     tuple[Annotated[str, Field(min_length=1, max_length=1000)], ...], Field(max_length=100, strict=False)
 ]
@@ -123,7 +119,7 @@ class FormulaStudy(Study):
         formula = self.parsed()
         expressions = list(super().expressions())
         for factor in formula.inputs():
-            expressions += _cuts_and_knots(factor)
+            expressions += cuts_and_knots(factor)
         # Three or more functions of one column, as in a cubic, act like a spline.
         expressions += [" + ".join(map(str, curve)) for curve in formula.curves()]
         # A fit sums products of two terms, and so of up to six columns. Such a combination of values may be rare.
@@ -144,7 +140,7 @@ class FormulaStudy(Study):
         If levels of categories are the cause, the error names them, with a filter that leaves their rows out.
         Otherwise it is `separation` itself.
         """
-        levels = _separating_levels(separation.changes, design)
+        levels = separating_levels(separation.changes, design)
         if not levels:
             return separation
         listed = ", ".join(name for names in levels.values() for name in names)
@@ -161,14 +157,14 @@ class FormulaStudy(Study):
         formula = self.parsed()
         if formula.has_dot():
             raise InvalidConfig("the formula has a '.' in the place of its columns; propose the study anew")
-        _verify_one_reading(formula, rows)
+        verify_one_reading(formula, rows)
         for name in self.key_columns():
             if rows[name].levels:  # In a category, all values that the study does not list would be one group.
                 rows[name].verify_listed()
         levels = {factor: len(level_indicators(factor, rows)) for factor in formula.inputs()}
-        _verify_products(formula, levels, rows)
+        verify_products(formula, levels, rows)
         self.offset_of(rows)  # It raises where the offset is not defined.
-        _verify_width(formula, levels)
+        verify_width(formula, levels)
 
     def check_exponent(self, rows: Rows) -> None:
         """Check that exp(offset) does not overflow a sum, for models with a log link."""
@@ -238,110 +234,3 @@ def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
         raise NoAnswer("no member has any rows; choose other rows")
     mean = float(total) / round(float(rows))
     return Weights((weights / mean).clip(1e-200), mean)  # The fit divides by their roots.
-
-
-def _cuts_and_knots(factor: Factor) -> list[str]:
-    """Return the points at which a factor divides its column, as expressions for a policy."""
-    expressions = []
-    if factor.cuts:
-        cuts = ", ".join(f"{cut:.15g}" for cut in factor.cuts)
-        expressions.append(f"cut({factor.column}, {cuts})")
-    spline = factor.spline
-    if not spline:
-        return expressions
-    if given := sorted([*spline.knots, *spline.boundary]):
-        knots = ", ".join(f"{knot:.15g}" for knot in given)
-        expressions.append(f"knots({factor.column}, {knots})")
-    if not spline.knots:
-        # Knots at quantiles can single out rows, too. Multiplied by a rare 0/1 column, the spline shows the value of
-        # each row with a 1 that is alone between some knots.
-        expressions.append(_spline_expression(factor, spline))
-    return expressions
-
-
-def _spline_expression(factor: Factor, spline: SplineTerms) -> str:
-    """Return a spline whose knots are quantiles as a policy lists it: "ns(age, df = 3)"."""
-    degree = "" if spline.degree == 3 else f", degree = {spline.degree}"
-    return f"{factor.function}({factor.column}, df = {_spline_width(factor, spline)}{degree})"
-
-
-def _spline_width(factor: Factor, spline: SplineTerms) -> int:
-    return spline.inner_knots + (spline.degree if factor.function == "bs" else 1)
-
-
-def _separating_levels(changes: Mapping[str, float], design: Design) -> dict[Factor, list[str]]:
-    """Return the levels that separate the outcome, by factor; none if levels alone do not explain the separation.
-
-    `changes` is the last step of Newton's method, by coefficient. The linear predictor has converged in the rows of an
-    *ordinary* level, but changes by about 1 in each step in those of a separating one. With the reference a:
-
-        separating level   intercept   b    c    change of an ordinary level's coefficient
-        b                   0          -1   0    0
-        a                  -1           1   1    1, which cancels the intercept's
-
-    So a level separates if its coefficient changes otherwise than an ordinary level's. The reference's change is 0.
-    """
-    all_levels = {name for names in design.levels.values() for name in names}
-    if not set(changes) <= {INTERCEPT, *all_levels}:
-        return {}
-    intercept_change = changes.get(INTERCEPT)
-    ordinary_total = 0.0
-    separating = {}
-    for factor, names in design.levels.items():
-        level_changes = np.array([changes.get(name, 0.0) for name in names])
-        ordinary_change = _ordinary_change(level_changes, intercept_change)
-        ordinary_total += ordinary_change
-        is_separating = np.abs(level_changes - ordinary_change) > NEGLIGIBLE_CHANGE
-        if is_separating.any():
-            separating[factor] = list(itertools.compress(names, is_separating))
-    # A row whose levels are all ordinary must have converged.
-    is_explained = intercept_change is None or abs(ordinary_total + intercept_change) < NEGLIGIBLE_CHANGE
-    return separating if is_explained else {}
-
-
-def _ordinary_change(level_changes: Array, intercept_change: float | None) -> float:
-    """Return by how much the coefficient of a factor's ordinary levels changes, given the changes of all its levels."""
-    if intercept_change is None:
-        # Most levels are taken to be ordinary. Of two it is the upper one: without events, a coefficient falls.
-        upper_median = np.sort(level_changes)[len(level_changes) // 2]
-        return float(upper_median)
-    predictor_changes = level_changes + intercept_change
-    steadiest_level = np.abs(predictor_changes).argmin()
-    return float(level_changes[steadiest_level])
-
-
-def _verify_one_reading(formula: Formula, rows: Rows) -> None:
-    """Check that no category is also used as a number, which the saved model could not express."""
-    for factor in formula.inputs():
-        is_used_as_number = factor.function not in ("", "C") or factor == formula.offset
-        if is_used_as_number and rows[factor.column].levels:
-            rows[factor.column].numbers()  # This raises a more helpful error if the levels are not numerals.
-            raise InvalidConfig(f"{factor.column!r} is a category here, and so no number; use it in only one way")
-
-
-def _verify_products(formula: Formula, levels: dict[Factor, int], rows: Rows) -> None:
-    """Check that no term's values can overflow a sum, given how many levels each factor has; 0 for a number."""
-    numbers = [factor for factor in levels if not levels[factor] and not factor.spline]
-    largest = {factor: np.abs(values_of(factor, rows)).max(initial=0) for factor in numbers}
-    for term in formula.terms:
-        largest_product = math.prod(largest.get(factor, 1.0) for factor in term)  # Levels and splines count as 1.
-        verify_size(term_name(term), np.array([largest_product]))
-
-
-def _verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
-    """Check the number of the model's columns, given how many levels each factor has; 0 for a number."""
-
-    def width_of(factor: Factor) -> int:
-        if factor.spline:
-            return _spline_width(factor, factor.spline)
-        if not levels[factor]:
-            return 1
-        if factor.function == "cut":
-            return levels[factor]
-        return levels[factor] - 1  # A category has an extra level, "(other)", which is not counted.
-
-    widths = {term: math.prod(width_of(factor) for factor in term) for term in formula.terms}
-    if sum(widths.values()) > MAX_WIDTH:
-        widest_term = max(widths, key=lambda term: widths[term])
-        widest = term_name(widest_term)
-        raise InvalidConfig(f"the model has more than {MAX_WIDTH} columns, most from {widest}; leave terms out")

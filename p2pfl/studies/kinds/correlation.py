@@ -16,7 +16,7 @@ from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.studies.answer import Answer, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Usable, only_numbers
-from p2pfl.studies.fitting.terms import MAX_WIDTH
+from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
 from p2pfl.studies.fitting.whitening import is_constant, rows_and_means
 from p2pfl.studies.rows import Rows
 from p2pfl.studies.study import Study

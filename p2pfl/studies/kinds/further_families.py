@@ -29,10 +29,12 @@ from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.classes import ClassFit, fit_multinomial, fit_ordinal, name_in_class
 from p2pfl.studies.fitting.coefficients import Coefficients
-from p2pfl.studies.fitting.design import Design, part_of, values_of
+from p2pfl.studies.fitting.design import Design
+from p2pfl.studies.fitting.factor_parts import part_of, values_of
+from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
 from p2pfl.studies.fitting.negative_binomial import fit_negative_binomial
 from p2pfl.studies.fitting.newton import Separation
-from p2pfl.studies.fitting.terms import MAX_WIDTH, FormulaStudy
+from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.fitting.whitening import Outcome, whitened
 from p2pfl.studies.rows import Column, Rows, category, first_few, numeral
 from p2pfl.studies.sums import total_of

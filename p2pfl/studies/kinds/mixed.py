@@ -24,7 +24,8 @@ from p2pfl.studies.column_names import Needs
 from p2pfl.studies.disclosure import any_member_has, is_small_count
 from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
-from p2pfl.studies.fitting.design import Design, design_of, part_of, values_of
+from p2pfl.studies.fitting.design import Design, design_of
+from p2pfl.studies.fitting.factor_parts import part_of, values_of
 from p2pfl.studies.fitting.random_intercept import Clusters, Profile, fit_random_intercept
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.fitting.whitening import Outcome, Whitened, rows_and_means, to_coefficients_of, whitened

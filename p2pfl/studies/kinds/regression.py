@@ -25,7 +25,8 @@ from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.column_names import Needs
 from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting import rules
-from p2pfl.studies.fitting.design import Design, part_of, values_of
+from p2pfl.studies.fitting.design import Design
+from p2pfl.studies.fitting.factor_parts import part_of, values_of
 from p2pfl.studies.fitting.families import FAMILIES
 from p2pfl.studies.fitting.glm import GlmFit, fit_glm
 from p2pfl.studies.fitting.glm_options import GlmOptions

@@ -24,8 +24,8 @@ from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.evidence import DIGITS
 from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.families import LOGISTIC
+from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
 from p2pfl.studies.fitting.glm import fit_glm
-from p2pfl.studies.fitting.terms import MAX_WIDTH
 from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.kinds.iv import InformationValue
 from p2pfl.studies.rows import Rows, count

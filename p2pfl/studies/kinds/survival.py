@@ -5,18 +5,18 @@ computes masked sums over all members, so all get the same answer without seeing
 *levels*, or values, of the column `by`. A count of only a few rows could point to single people. It is replaced by
 `HIDDEN_COUNT`, and appears as `HIDDEN` in the answer's tables.
 
-This file puts the answer together. The statistical methods are in `time_to_event/`.
+This file puts the answer together. The statistical methods and the tables are in `time_to_event/`.
 """
 
 from collections.abc import Mapping
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import numpy as np
 from pydantic import BeforeValidator, Field
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown
+from p2pfl.studies.answer import HIDDEN, Answer, Table
 from p2pfl.studies.column_names import Levels, Name, Needs, Positive
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, is_small_count
 from p2pfl.studies.fitting.terms import pooled_weights, verify_own_weights
@@ -24,9 +24,16 @@ from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import Column, Rows, first_few
 from p2pfl.studies.study import Study
 from p2pfl.studies.time_to_event.curves import Curve
-from p2pfl.studies.time_to_event.estimates import CELLS_AT_A_TIME, Estimate, exact_estimates, interval_estimates
+from p2pfl.studies.time_to_event.estimates import Estimate, exact_estimates, interval_estimates
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp, starts_of, verify_times
 from p2pfl.studies.time_to_event.log_rank import log_rank_test
+from p2pfl.studies.time_to_event.survival_tables import (
+    Counts,
+    curves_table,
+    groups_table,
+    incidence_table,
+    tables_at_times,
+)
 
 MAX_EVENTS = 1_000_000
 """The most events of a group with `every_event`. Finding their times takes 64 sums with a count for each event."""
@@ -34,32 +41,15 @@ MAX_TIMES = 20
 """The most `times`. Each takes two tests for small cells."""
 FEW_POINTS = 10
 """A curve with fewer points gets a note that says why."""
-MAX_POINTS_SHOWN = 30
-"""A longer table of curves is only in its file."""
-ESTIMATE_HEAD = ("error", "2.5 %", "97.5 %")
-MEDIAN_HEAD = ("median time", "median 2.5 %", "median 97.5 %")
 
 
-class _Counts(NamedTuple):
-    """A group's pooled rows, events and competing events. Each may be `HIDDEN_COUNT`."""
-
-    rows: int
-    events: int
-    competing: int
-
-    @property
-    def all_events(self) -> int:
-        """The events of both kinds, if neither is hidden."""
-        return self.events + self.competing
-
-
-def _pooled_counts(member: StudyMember, groups: Mapping[str, FollowUp]) -> Sums[dict[str, _Counts]]:
+def _pooled_counts(member: StudyMember, groups: Mapping[str, FollowUp]) -> Sums[dict[str, Counts]]:
     """Return the counts of each group over all members, by its level."""
     own_counts = [
         [len(group.time), (group.status == EVENT).sum(), (group.status == COMPETING).sum()] for group in groups.values()
     ]
     pooled = yield from counts_shown(member, np.array(own_counts, np.int64))
-    return {level: _Counts(*counts) for level, counts in zip(groups, pooled.tolist(), strict=True)}
+    return {level: Counts(*counts) for level, counts in zip(groups, pooled.tolist(), strict=True)}
 
 
 def _items(given: object) -> object:
@@ -134,14 +124,15 @@ class Survival(Study):
         estimates = yield from self._estimates(member, groups, counts)
 
         survival = {level: estimate.survival for level, estimate in estimates.items()}
-        tables = [self.curves_table(survival), self._groups_table(counts, estimates)]
+        causes = self.causes(rows[self.event]) if self.competing else None
+        tables = [curves_table(self.by, survival), groups_table(self.by, causes, counts, estimates)]
         plots = [self.plot("survival", "Survival", survival, beginning=1)]
-        if self.competing:
-            tables.append(self._incidence_table(rows[self.event], estimates))
+        if causes:
+            tables.append(incidence_table(self.by, causes, estimates))
             incidence = {level: estimate.incidences[0] for level, estimate in estimates.items()}  # that of the event
             plots.append(self.plot("incidence", "Cumulative incidence", incidence, beginning=0))
         if self.times:
-            tables += self._tables_at_times(rows[self.event], list(groups), estimates)
+            tables += tables_at_times(self.by, causes, self._given_times(), list(groups), estimates)
         notes += self._notes_on_curves(member, list(groups), estimates)
 
         test_tables, test_notes = yield from self._test(member, groups, counts)
@@ -189,7 +180,7 @@ class Survival(Study):
         return follow_ups, notes
 
     def _estimates(
-        self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, _Counts]
+        self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Counts]
     ) -> Sums[dict[str, Estimate]]:
         """Return the estimates of each group that has enough events."""
         levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and counts[level].all_events]
@@ -212,7 +203,7 @@ class Survival(Study):
         return NoAnswer(f"too few rows have an event in {self.event!r} for a curve; {advice}")
 
     def _test(
-        self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, _Counts]
+        self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Counts]
     ) -> Sums[tuple[list[Table], list[str]]]:
         """Return the table of the log-rank test, if groups can be compared, and notes on it."""
         # The test sums each group's observed less expected events, which would give a hidden count away.
@@ -259,64 +250,9 @@ class Survival(Study):
             notes.append("Survival and medians are until the event or a competing one, whichever comes first.")
         return notes
 
-    def curves_table(self, curves: Mapping[str, Curve]) -> Table:
-        """Return the table of each group's curve."""
-        head = [self.by or "group", "time", "events", "at risk", "survival", *ESTIMATE_HEAD]
-        points = [[level, *point] for level, curve in curves.items() for point in zip(*curve, strict=True)]
-        return Table("curves", "Curves", head, points, is_shown=len(points) <= MAX_POINTS_SHOWN)
-
     def causes(self, column: Column) -> tuple[str, str]:
         """Return names for the event and the competing ones."""
         return column.event(self.positive), " or ".join(self.competing or ())
-
-    def _incidence_table(self, column: Column, estimates: Mapping[str, Estimate]) -> Table:
-        head = [self.by or "group", "cause", "time", "events", "at risk", "incidence", *ESTIMATE_HEAD]
-        points = [
-            [level, cause, *point]
-            for level, estimate in estimates.items()
-            for cause, curve in zip(self.causes(column), estimate.incidences, strict=True)
-            for point in zip(*curve, strict=True)
-        ]
-        return Table("incidence", "Cumulative incidence", head, points, is_shown=len(points) <= MAX_POINTS_SHOWN)
-
-    def _tables_at_times(self, column: Column, levels: list[str], estimates: Mapping[str, Estimate]) -> list[Table]:
-        """Return the survival at the given times, and with competing events the incidence."""
-        hidden: list[Cell] = [HIDDEN] * CELLS_AT_A_TIME
-        survival = []
-        incidence = []
-        for level in levels:
-            for index, time in enumerate(self._given_times()):
-                if level in estimates:
-                    of_survival, *of_causes = estimates[level].cells_at(index, time)
-                else:  # The group has no curve.
-                    of_survival, of_causes = hidden, [hidden, hidden]
-                survival.append([level, time, *of_survival])
-                if self.competing:
-                    for cause, cells in zip(self.causes(column), of_causes, strict=True):
-                        incidence.append([level, cause, time, *cells])
-        group = self.by or "group"
-        tables = [Table("times", "Survival at", [group, "time", "at risk", "survival", *ESTIMATE_HEAD], survival)]
-        if self.competing:
-            head = [group, "cause", "time", "at risk", "incidence", *ESTIMATE_HEAD]
-            tables.append(Table("incidence_times", "Cumulative incidence at", head, incidence))
-        return tables
-
-    def _groups_table(self, counts: Mapping[str, _Counts], estimates: Mapping[str, Estimate]) -> Table:
-        head = [self.by or "group", "rows", "events", *MEDIAN_HEAD]
-        if self.competing:
-            head.append("competing events")
-        lines = []
-        for level, (size, events, competing) in counts.items():
-            medians: list[Cell] = [None] * len(MEDIAN_HEAD)
-            if level in estimates:
-                medians = estimates[level].medians
-            elif events or competing:  # It has events, but too few for a curve.
-                medians = [HIDDEN] * len(MEDIAN_HEAD)
-            line = [level, shown(size), shown(events), *medians]
-            if self.competing:
-                line.append(shown(competing))
-            lines.append(line)
-        return Table("groups", "Events", head, lines)
 
     def plot(self, name: str, title: str, curves: Mapping[str, Curve], beginning: float) -> Plot:
         """Return the plot of each group's curve. Each starts at `beginning`: 1 for survival, 0 for incidence."""

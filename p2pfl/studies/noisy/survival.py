@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.study import Array, Sums
 from p2pfl.studies.answer import Answer, Cell, Table
-from p2pfl.studies.kinds.survival import ESTIMATE_HEAD, MAX_POINTS_SHOWN, Survival
+from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.cells import groups_of, labels_of, no_rows, numbers_of
 from p2pfl.studies.noisy.errors import STANDS_OUT, Estimate, count_note, quantile_of
@@ -34,6 +34,7 @@ from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, noisy_counts, r
 from p2pfl.studies.rows import Column, Rows
 from p2pfl.studies.time_to_event.curves import Curve
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT
+from p2pfl.studies.time_to_event.survival_tables import ESTIMATE_HEAD, MAX_POINTS_SHOWN, curves_table
 
 SURVEY_SHARE = 0.1
 LEAST_EVENTS = 4
@@ -135,7 +136,7 @@ class NoisySurvival(NoisyStudy[Survival]):
             level: groups[level].curve(ANY_EVENT, Estimate(1 - shares.value, shares.error))
             for level, shares in with_any_event.items()
         }
-        tables = [terms.curves_table(survival), self._groups_table(groups, with_any_event)]
+        tables = [curves_table(terms.by, survival), self._groups_table(groups, with_any_event)]
         plots = [terms.plot("survival", "Survival", survival, beginning=1)]
         notes = ["The curves are life tables. Each ends where few rows are at risk, and may so lack its median."]
         if terms.times:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter.draft_exchange import DIAL_SECONDS, ignore_lane, ignore_refusal, transport_under
 from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_start
 from p2pfl.node.disk.start_file import Start

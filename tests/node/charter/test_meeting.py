@@ -15,7 +15,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, TransportError
 from p2pfl.core.invitation import Invitation
 from p2pfl.crypto.charter.signing import charter_faults
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.charter import draft_exchange as module
 from p2pfl.node.charter.change_watcher import NextCharterWatcher
 from p2pfl.node.charter.draft_exchange import (

@@ -23,7 +23,7 @@ from p2pfl.core.errors import NotAMember, Unreachable
 from p2pfl.core.ids import PeerId
 from p2pfl.core.wire import Versions
 from p2pfl.crypto.charter.signing import sign_charter
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.learning.trainers import task_steps, trainer
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import draft_charter

@@ -8,7 +8,7 @@ import pytest
 import tomlkit
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.doctor.examine import examine

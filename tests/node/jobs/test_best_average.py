@@ -9,7 +9,7 @@ from safetensors import safe_open
 from typer.testing import CliRunner
 
 from p2pfl.cli import app
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.learning.own_judgment import losses_of_mean
 from p2pfl.node.disk.run_files import AVERAGE_FILE, FINISHED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over

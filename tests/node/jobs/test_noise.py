@@ -13,7 +13,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.bounds import Bounds
 from p2pfl.learning.credit import TABLE, draw_credits
 from p2pfl.node.charter.noise_terms import with_noise

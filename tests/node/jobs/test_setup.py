@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
-from p2pfl.demo.launcher import create_federation
+from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.network.discovery import address_signer, verify_whereabouts

@@ -14,7 +14,7 @@ from wsproto.events import BytesMessage, CloseConnection, Request
 
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.websocket import WebSocketStream, host_header

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from p2pfl.core.ids import PeerId
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.lan import _reachable, meet_on_lan

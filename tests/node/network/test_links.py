@@ -12,7 +12,7 @@ from p2pfl.core.errors import RemoteError
 from p2pfl.core.ids import PeerId, Round
 from p2pfl.core.trace import Note
 from p2pfl.core.wire import SPOKEN, Chunk, Hello, Message, Part, Ping, Versions, Whereabouts, encode_header
-from p2pfl.demo.launcher import free_ports
+from p2pfl.demo.local_federation import free_ports
 from p2pfl.gossip.overlay.machine import PeerMachine
 from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.theory.consensus import consensus_distance

@@ -18,7 +18,7 @@ from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.node.jobs.study import KIND
 from p2pfl.studies import Evaluate, noisy
 from p2pfl.studies.additive import Additive, Part
-from p2pfl.studies.boosting import forest
+from p2pfl.studies.boosting import forest, nodes
 from p2pfl.studies.fitted import About, Fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
 from p2pfl.studies.noisy.study import NoisyStudy
@@ -160,11 +160,11 @@ def test_a_proposer_cannot_make_a_model_fail_on_one_row(tmp_path, retyped):
 
 
 def test_a_proposers_trees_take_as_many_steps_with_and_without_a_person(tmp_path, monkeypatch):
-    leaf = forest.Node(0.0, 1.0)
+    leaf = nodes.Node(0.0, 1.0)
     # Only an age of 99 or more enters the chain of splits on the right.
     tree = []
     for left in range(1, 41, 2):
-        tree += [forest.Node(0.0, 1.0, left, cut=99.0), leaf]
+        tree += [nodes.Node(0.0, 1.0, left, cut=99.0), leaf]
     tree.append(leaf)
     default = category(["no", "yes"])
     target = {"target": Part(column="default"), "target_terms": default, "classes": ("no", "yes")}
@@ -174,12 +174,12 @@ def test_a_proposers_trees_take_as_many_steps_with_and_without_a_person(tmp_path
     study = noisy_of(Evaluate(model=str(tmp_path), target="default", columns=["age"], epsilon=1))
     steps = []
 
-    def counted_paths(*arguments, paths=forest.paths, **more):
+    def counted_paths(*arguments, paths=nodes.paths, **more):
         visited = list(paths(*arguments, **more))
         steps.append(len(visited))
         return visited
 
-    monkeypatch.setattr(forest, "paths", counted_paths)
+    monkeypatch.setattr(nodes, "paths", counted_paths)
     for age in (40.0, 99.0):
         study.is_usable({"age": Column("age", np.array([age])), "default": Column("default", np.zeros(1), default)})
     assert steps == [len(tree), len(tree)]

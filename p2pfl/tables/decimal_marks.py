@@ -1,0 +1,121 @@
+"""Decides whether a text like "1.234" is 1234 or 1.234, for `number_column.py`. Such a text is called *ambiguous*.
+
+Other cells may decide: a "2,5" in the same column *proves* that the comma is the decimal mark. So may the member's
+reading options, and the column's *span*, which is its range in the members' charter.
+
+Rows that are read *for scoring*, that is, for the predictions of a finished model, are treated more strictly than those
+for training. One row's prediction should not depend on the other rows, so these decide only as a last resort.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.arrow import matches
+from p2pfl.tables.notes import Note
+from p2pfl.tables.numerals import Numerals
+from p2pfl.tables.parsed_column import Flags, ParsedColumn, decided_by_others
+from p2pfl.tables.read_options import key_of
+from p2pfl.tables.units import Doubt
+
+NO_MARK = ""
+"""In place of a decimal mark: nothing decides, or the text needs none."""
+COMMAS_NOTE = Note("decimal", "decimal commas: 3,5 is read as 3.5")
+
+
+def decimal_marks(column: ParsedColumn) -> tuple[NDArray[np.str_], list[Note]]:
+    """Return the decimal mark of each ambiguous text, like 1.234, and notes. Other texts get `NO_MARK`.
+
+    A mark that the member gives for this column always decides. Without one, the first of these sources does:
+
+    For training, with one mark for all texts:
+        1. the column's other cells, if they prove exactly one mark;
+        2. the mark that the member declares for the file;
+        3. the usual mark of the file's other columns;
+        4. the span, if exactly one mark puts all ambiguous texts within it.
+
+    For scoring, text by text:
+        1. the mark that the member declares for the file;
+        2. the span, if exactly one mark puts this text within it;
+        3. the column's other cells, or else the file's other columns.
+
+    In scoring, a text gets `NO_MARK` if source 3 contradicts the source that has decided. The file's other columns
+    cannot contradict a declared mark. A text that no source decides gets `NO_MARK` too.
+    """
+    numerals = column.numerals
+    file = column.file
+    is_ambiguous = numerals.is_ambiguous
+    marks = np.full(len(is_ambiguous), NO_MARK, "U1")
+    proven = [mark for mark, texts in numerals.proves.items() if texts.any()]  # "2,5" proves the comma.
+    notes = [COMMAS_NOTE] if "," in proven else []
+    if not is_ambiguous.any():
+        return marks, notes
+
+    # What the other cells of the column prove; or else what holds for the file.
+    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark
+    low, high = column.span or (-math.inf, math.inf)
+    fits = {}  # by mark, whether each ambiguous text is within the span if it is read with that mark
+    for mark, values in numerals.values.items():
+        fits[mark] = (low <= values[is_ambiguous]) & (values[is_ambiguous] <= high)
+    if column.options.decimal:
+        marks[is_ambiguous] = column.options.decimal
+    elif file.is_for_scoring:
+        marks_alone = np.full(is_ambiguous.sum(), file.declared_mark) if file.declared_mark else mark_that_fits(fits)
+        marks[is_ambiguous], scoring_notes = _marks_to_score(marks_alone, mark_of_others)
+        notes += scoring_notes
+    else:
+        all_fit = {mark: each.all() for mark, each in fits.items()}
+        marks[is_ambiguous] = mark_of_others or mark_that_fits(all_fit)
+    return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
+
+
+def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
+    """Return the decimal mark with which a number is in the charter's range; `NO_MARK` if with both, or neither.
+
+    `fits` says for each mark whether the number is in the range then: one truth value, or one for each number.
+    """
+    return np.where(fits["."] == fits[","], NO_MARK, np.where(fits["."], ".", ","))
+
+
+def _marks_to_score(marks_alone: NDArray[np.str_], mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
+    """Return the decimal mark of each text like 1.234 in rows to score, and notes.
+
+    `marks_alone` are what the member or the span says of each text alone. Other cells never overrule that: if they
+    disagree, the text gets `NO_MARK`.
+    """
+    is_undecided = marks_alone == NO_MARK
+    notes = []
+    if mark_of_others is None:
+        if not is_undecided.all():
+            notes.append(Note("decimal", "the charter's range decides what a number like 1.234 is"))
+        return marks_alone, notes
+    if is_undecided.any():
+        decision = f'"{mark_of_others}" is the decimal mark in 1.234 and 1,234'
+        notes.append(Note("decimal", decided_by_others(decision, f"decimal={mark_of_others}")))
+    return np.where(is_undecided | (marks_alone == mark_of_others), mark_of_others, NO_MARK), notes
+
+
+def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
+    """Return how texts like 1.234 were read with these decimal marks, [texts], where that is not plain."""
+    has_point = numerals.is_ambiguous & matches(numerals.bare, r"\.")
+    has_comma = numerals.is_ambiguous & ~has_point
+    notes = []
+    if (has_point & (marks == ",")).any():
+        notes.append(Note("decimal", "1.234 is read as 1234"))
+    if (has_comma & (marks == ",")).any():
+        notes.append(COMMAS_NOTE)
+    if (has_comma & (marks == ".")).any():
+        notes.append(Note("decimal", "1,234 is read as 1234"))
+    return notes
+
+
+def doubt_about_mark(name: str, cells: Flags, *, is_for_scoring: bool) -> Doubt:
+    """Return the doubt about the ambiguous `cells` of a column for which nothing has decided."""
+    problem = "a number like 1.234, which may be 1234 or 1.234"
+    if is_for_scoring:
+        option = f"predict --read columns.{key_of(name)}.decimal=MARK"
+        return Doubt(cells, problem, f'name its decimal mark, "." or ",", with {option} or in peer.toml')
+    return Doubt(cells, problem, 'set reading.decimal = "." or "," under [data] in peer.toml', "decimal")

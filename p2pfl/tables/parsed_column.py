@@ -1,0 +1,74 @@
+"""What is known of a column of texts while `number_column.py` reads it as numbers, and the result.
+
+The members' charter may give a column a range, its *span*, and a *notation*: "plain", "percent", "fraction" or "date".
+Rows that are read *for scoring*, that is, for the predictions of a finished model, should not depend on each other.
+"""
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.notes import Note
+from p2pfl.tables.numerals import Numerals
+from p2pfl.tables.read_options import ColumnOptions
+from p2pfl.tables.units import Doubt, Span
+
+Flags = NDArray[np.bool_]
+"""One truth value for each text."""
+
+
+@dataclass(frozen=True)
+class FileHints:
+    """What is known of a file's numbers, beside the cells of one column.
+
+    Attributes:
+        declared_mark: the decimal mark that the member gives for the whole file.
+        usual_mark: the decimal mark of the file's other columns.
+        is_for_scoring: whether the rows are read for scoring.
+    """
+
+    declared_mark: str | None = None
+    usual_mark: str | None = None
+    is_for_scoring: bool = False
+
+
+@dataclass(frozen=True)
+class ParsedColumn:
+    """A column's distinct texts, each parsed by itself, and all that may decide what a text leaves open."""
+
+    name: str
+    numerals: Numerals
+    file: FileHints
+    span: Span | None
+    options: ColumnOptions
+
+    @property
+    def span_without_unit(self) -> Span | None:
+        """The span, if a model is to score these rows and nothing says in which unit it was trained; else None.
+
+        Then a percent sign or a date is accepted only if the span leaves no doubt about the unit.
+        """
+        return self.span if self.file.is_for_scoring and self.options.notation is None else None
+
+
+@dataclass(frozen=True)
+class Numbers:
+    """The distinct texts of a column, read as numbers.
+
+    Attributes:
+        values: float64 [texts]; nan if a text is no number.
+        notes: how they were read, where that is not plain.
+        doubt: the texts that may be two numbers, such as 1.234, if nothing decides.
+        notation: `date`, `fraction` or `percent`, if texts were read so.
+    """
+
+    values: NDArray[np.float64]
+    notes: tuple[Note, ...] = ()
+    doubt: Doubt | None = None
+    notation: str | None = None
+
+
+def decided_by_others(decision: str, answer: str) -> str:
+    """Return a note that other rows have decided how a cell is read, and that the option `answer` would settle it."""
+    return f"other cells decide that {decision}, so a row alone may get no prediction; --read {answer} settles it"
