@@ -7,7 +7,7 @@ real: each is a process and uses real sockets. This module has no influence on w
 shows their traces until they end (`watch.py`). The *charter* is the settings of the training, which all members sign.
 
 With `--chaos`, peers are killed, frozen and disconnected. For that, each peer is reached through a *gate*: a local
-proxy that the demo can close (`chaos.py`).
+proxy that the demo can close (`fault_actions.py`).
 """
 
 import hashlib

@@ -12,7 +12,7 @@ tests, which take each member's own numbers and show nobody the numbers of the o
     few_rows_differ               for each column: do only few rows differ from the usual value?
     has_rows, any_member_has      does any member have such a row?
 
-Rare values of categories, and of their interactions, are refused in `design.py`.
+Rare values of categories, and of their interactions, are refused in `small_levels.py`.
 """
 
 import itertools
