@@ -1,13 +1,12 @@
 """Three real peers stay up through many jobs, with kills, changed tables and cleaning. Only the ledger grows.
 
-P2PFL_ENDURANCE_JOBS sets the number of jobs. The figures are printed as a line of JSON; `pytest -s` shows it.
+P2PFL_ENDURANCE_JOBS sets the number of jobs, from 8. The figures are printed as a line of JSON; `pytest -s` shows it.
 """
 
 import json
 import os
 import re
 import signal
-import statistics
 import subprocess
 import sys
 from contextlib import suppress
@@ -31,12 +30,40 @@ WITNESS = "bank-a"
 """Its peer is never killed, so whatever a job leaves in memory adds up there."""
 PERIOD = max(4, JOBS // 10)
 """So many jobs lie between two cleanings, and as many between two kills of each sort."""
-MEMORY_PER_JOB = 7000
-"""Resident bytes. From job 100 to 200 a peer grew by 6,200 a job, of which the ledger's index takes 2,500."""
-MEMORY_NOISE = 1_000_000
-"""Bytes by which a whole run may grow beyond that, while Python's and the allocator's caches fill."""
-DISK_PER_JOB = 9500
-"""Bytes that must stay: the job's entries in the ledger, its terms, and what the guards remember of its rows."""
+
+ENTRIES_PER_JOB = 2 + 3 * len(MEMBERS)
+"""The proposal and the start, and each member's approval, signature and end."""
+PER_JOB = {
+    # The ledger's index: an id and a place for each entry; a key, an id, and a list with its items for the job.
+    "blocks": 2 * ENTRIES_PER_JOB + 4,
+    # The index; what the guards need for a moment at each signature, which the allocator then keeps; and the
+    # allocator's rounding, with the spare room of tables that have just doubled.
+    "memory": 2600 + 1100 + 800,
+    # An entry has 720 bytes on average. The job's folder keeps its terms, and what the guards remember of its rows.
+    "disk": 720 * ENTRIES_PER_JOB + 1100,
+}
+"""What must stay of a job: blocks that Python has allocated, resident bytes, and bytes of files."""
+NOISE = {
+    # The ledger's 256 buckets fill, as do the caches of `isinstance`. A member may have up to three connections, of
+    # 350 blocks each, and trio keeps a cancel scope until its deadline has passed.
+    "blocks": 3000,
+    # Python rebuilds its table of interned strings, of 3.8 MB, beside the old one. Its bounded caches take up to 1 MB.
+    "memory": 3_800_000 + 1_000_000,
+    # The terms of a training are longer, and new tables differ in size.
+    "disk": 50_000,
+}
+"""By how much a whole run may grow beyond that, however long it is."""
+COUNTER = """
+import gc, os, signal, sys
+
+def count_blocks(*_):
+    gc.collect()
+    sys._clear_type_cache()  # It keeps up to 4,096 strings that nothing else refers to.
+    os.write(2, b"live blocks: %d\\n" % sys.getallocatedblocks())
+
+signal.signal(signal.SIGUSR1, count_blocks)
+"""
+"""The witness's `sitecustomize.py`. Resident memory moves in steps that would hide a small leak; this count does not."""
 LASTING = {"files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "cleaned"}
 
 
@@ -89,11 +116,27 @@ def measure(banks):
     }
 
 
+def counting_environment(folder):
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(COUNTER)
+    paths = [str(folder), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+def live_blocks(banks):
+    def counts():
+        return re.findall(r"live blocks: (\d+)\n", banks.log(WITNESS))
+
+    earlier = len(counts())
+    banks.processes[WITNESS].send_signal(signal.SIGUSR1)
+    return int(banks.until(lambda: counts()[earlier:], "the witness has counted its blocks")[0])
+
+
 def test_three_peers_stay_up_and_flat(tmp_path):
     notices = {"command": ["tee", "-a", "notices.jsonl"], "events": ["job_failed"]}
     folders = make_consortium(tmp_path, MEMBERS, settings={name: {"notices": notices} for name in MEMBERS})
     jobs, samples = [], {}
-    with Living(folders) as banks:
+    with Living(folders, {WITNESS: counting_environment(tmp_path / "counter")}) as banks:
         banks.start()
         for number in range(1, JOBS + 1):
             if number % 3 == 0:  # a new export
@@ -105,6 +148,9 @@ def test_three_peers_stay_up_and_flat(tmp_path):
                 for folder in folders.values():
                     clean(folder)
                 samples[number] = measure(banks)
+                # Only in the first sample and the last: to collect in between would hide garbage that piles up.
+                if number == PERIOD or number + PERIOD > JOBS:
+                    samples[number]["blocks"] = live_blocks(banks)
                 print(json.dumps({"jobs": number, **samples[number]}), flush=True)  # noqa: T201
         for name in MEMBERS:
             assert [banks[name].job(job.id).view().result for job in jobs] == [job.view().result for job in jobs]
@@ -113,15 +159,14 @@ def test_three_peers_stay_up_and_flat(tmp_path):
         with pytest.raises(InvalidConfig, match="cleaned"):
             jobs[0].result()
 
-    growth = {
-        figure: statistics.linear_regression([*samples], [sample[figure] for sample in samples.values()]).slope
-        for figure in ("memory", "disk")
-    }
-    first, last = samples[min(samples)], samples[max(samples)]
-    print(json.dumps({"jobs": JOBS, "bytes_per_job": growth, "first": first, "last": last}))  # noqa: T201
+    first = samples[min(samples)]
+    last = samples[max(samples)]
+    jobs_between = max(samples) - min(samples)
+    growth = {figure: (last[figure] - first[figure]) / jobs_between for figure in PER_JOB}
+    print(json.dumps({"jobs": JOBS, "per_job": growth, "first": first, "last": last}))  # noqa: T201
     for job in jobs[: max(samples)]:
         assert {path.name for path in (folders[WITNESS] / "jobs" / job.id).iterdir()} <= LASTING
-    assert growth["memory"] < MEMORY_PER_JOB + MEMORY_NOISE / JOBS
-    assert growth["disk"] < DISK_PER_JOB
+    for figure, per_job in PER_JOB.items():
+        assert growth[figure] < per_job + NOISE[figure] / jobs_between, figure
     assert last["descriptors"] <= first["descriptors"] + 4
     assert last["threads"] <= first["threads"] + 4
