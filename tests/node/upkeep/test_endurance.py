@@ -63,7 +63,7 @@ def count_blocks(*_):
 
 signal.signal(signal.SIGUSR1, count_blocks)
 """
-"""The witness's `sitecustomize.py`. Resident memory moves in steps that would hide a small leak; this count does not."""
+"""The witness's `sitecustomize.py`. Unlike resident memory, this count has no steps that would hide a small leak."""
 LASTING = {"files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "cleaned"}
 
 
