@@ -1,6 +1,6 @@
 """Limits how far an average may move a peer's model, in case a member has contributed a false update.
 
-`own_model.py` and `syncing.py` pass each average through `Bounds.step` before the peer adopts it. The *base* is the
+`adopter.py` and `syncing.py` pass each average through `Bounds.step` before the peer adopts it. The *base* is the
 last average that the peer has adopted. A round may average only a *part* of the model's values (`part.py`).
 
 An honest average is within all of the following limits, and is adopted unchanged. Any other is moved back:

@@ -1,21 +1,16 @@
-"""Ends a training so that all members leave with the same model. `phases.py` and `running_round.py` call this.
+"""Decides when the rounds after training are over, so that all members leave with the same model.
 
-During training, members average in small groups, so their models differ. After it they end in three steps:
+During training, members average in small groups, so their models differ. After it they run further rounds until one
+gives the *common* average, that of all members. Usually all form one group for it. If they are too many
+(`GroupPlan.combines`), a *committee* is drawn for each round, and the others adopt its average. A peer that has the
+common average says goodbye (`goodbyes.py`). `phases.py` and the running round ask here whether to go on.
 
-1. They run further rounds until one gives the *common* average, that of all members. Usually all form one group for it.
-   If they are too many (`GroupPlan.combines`), a *committee* is drawn for each round, and the others adopt its average.
-2. A peer that has the common average says goodbye. A goodbye could be a lie, so evidence goes with it: the peer's own
-   signature that it adopted the average, or the average's *proof*, the signed statements of those who computed it.
-3. The peer stays a while for members that have not said goodbye, because they may still ask for the average.
-
-Up to `GroupPlan.colluders` members may lie together, so a peer believes only what more than that many say. Members are
-named by their *place* in the roster. `Member.left_after` is the round that a member's goodbye names, or None before it.
+Up to `GroupPlan.colluders` members may lie together, so a peer believes only what more than that many say.
+`Member.left_after` is the round that a member's goodbye names, or None before it.
 """
 
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import Effect, Send
 from p2pfl.core.statements import MAX_GROUP, Statement
-from p2pfl.core.wire import Bye, Message, Proof, StatementMessage
 from p2pfl.gossip.group.holders import Holders
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.group.plan import GroupPlan
@@ -25,10 +20,11 @@ from p2pfl.gossip.round.session import Session
 
 
 class Ending:
-    """Decides when the rounds after training are over, and says goodbye.
+    """Decides when the rounds after training are over.
 
     Attributes:
         common: the common average, once this peer has adopted it. Other files also call it the last average.
+        signed_adoption: this peer's signed statement that it adopted `common`; None if it has none, as with committees.
         holders: the evidence that the others have sent with their goodbyes.
     """
 
@@ -38,17 +34,7 @@ class Ending:
         self._rounds_after_training = 0
         self.common: Released | None = None
         self.holders = Holders(plan, members)
-        self._signed_adoption: Statement | None = None
-        """This peer's signed statement that it adopted `common`. None if it has none, and always with committees."""
-        self._reminded: set[int] = set()
-        """The members to which `remind` has sent the proof since this peer last said goodbye to them."""
-
-    @property
-    def linger(self) -> float:
-        """Seconds that a peer with the common average stays for members that do not have it yet."""
-        return 2 * self._plan.deadlines.round
-
-    # Step 1: the rounds after training
+        self.signed_adoption: Statement | None = None
 
     def is_common(self, round: Round) -> bool:
         """Return whether a round gives all members one average, after training."""
@@ -66,9 +52,9 @@ class Ending:
         self.common = session.output.release() if is_adopted and self.is_common(round) else None
         # With committees a signature is not enough, because those outside need the whole proof.
         if self.common is None or self._plan.combines:
-            self._signed_adoption = None
+            self.signed_adoption = None
         else:
-            self._signed_adoption = session.output.adopted_by_me(self.common)
+            self.signed_adoption = session.output.adopted_by_me(self.common)
 
     def is_over(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether no further round can bring the members together.
@@ -114,71 +100,6 @@ class Ending:
         if len(working) >= self._plan.min_survivors:
             return ()
         return tuple(who for who in committee if who not in working)
-
-    # Step 2: goodbyes
-
-    def goodbye(self, place: int, round: Round, held_round: Round) -> list[Effect]:
-        """Say goodbye to a member, and whether this peer holds the average of all.
-
-        The goodbye names a round after training only if this peer holds such an average. Evidence of that goes before
-        the goodbye: this peer's own signature of the adoption if it has one, else the average's whole proof.
-
-        Args:
-            place: the member's place in the roster.
-            round: the round that this peer would enter next.
-            held_round: the round whose average it holds.
-        """
-        has_common_average = held_round >= self._plan.rounds
-        # The goodbye names the round before `round`. Without the common average, it names at most the last round with
-        # training, because a later one would say that this peer holds that average.
-        last_round = round - 1 if has_common_average else min(round, self._plan.rounds) - 1
-        self._reminded.discard(place)
-        messages: list[Message] = [*self._evidence(), Bye(self._plan.charter, Round(max(0, last_round)))]
-        return [Send(self._plan.roster[place], message) for message in messages]
-
-    def _evidence(self) -> list[Message]:
-        """Return the message that shows that this peer holds the common average; none if it has or needs none."""
-        plan = self._plan
-        common = self.common
-        if self._signed_adoption is not None:
-            return [StatementMessage(plan.charter, self._signed_adoption.content.round, self._signed_adoption)]
-        if common is None or not common.proof:
-            return []
-        # Under charters of p2pfl's first release nobody signs an adoption. There, a member whose update is in the sum
-        # (a survivor) needs no evidence.
-        if not plan.guards.signs_adoption and plan.me in common.survivors:
-            return []
-        return [Proof(plan.charter, common.round, common.proof)]
-
-    # Step 3: staying for the others
-
-    def remind(self) -> list[Effect]:
-        """Send the proof of the common average to linked members that have not said goodbye, once on each link.
-
-        They cannot trust a single goodbye, but they can check the proof.
-        """
-        plan = self._plan
-        common = self.common
-        if common is None or not common.proof or not plan.guards.signs_adoption:
-            return []
-        staying = {who for who in self._members.linked() if self._members[who].left_after is None}
-        to_remind = staying - self._reminded
-        self._reminded |= to_remind
-        return [Send(plan.roster[who], Proof(plan.charter, common.round, common.proof)) for who in sorted(to_remind)]
-
-    def is_awaited(self, now: Seconds) -> bool:
-        """Return whether this peer should stay: a member that has not said goodbye is linked, or was heard lately."""
-        if self._members.present_count > 0:
-            return True
-        staying = (member for _, member in self._members.items() if member.left_after is None)
-        return any(member.linked or now < member.heard_at + self.linger for member in staying)
-
-    def changes_at(self, now: Seconds) -> float | None:
-        """Return when to ask `is_awaited` again: the next time that `linger` runs out for a member without a link."""
-        if self._plan.combines and self._members.present_count > 0:
-            return None  # This peer stays anyway. Committees mean many members, so spare the pass over all of them.
-        times = [member.heard_at + self.linger for _, member in self._members.items() if not member.linked]
-        return min((at for at in times if at > now), default=None)
 
     def do_all_agree(self) -> bool:
         """Return whether each other member is known to have left with the average that this peer holds."""

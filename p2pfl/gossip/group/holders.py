@@ -1,6 +1,6 @@
 """Tracks which members provably hold the *last average*, the common model with which all end after training.
 
-`ending.py` and `inbox.py` use it. A member that has finished sends a *goodbye*. That could be a lie, so it also sends
+`ending.py` and the inbox use it. A member that has finished sends a *goodbye*. That could be a lie, so it also sends
 evidence that it holds the average. The strongest evidence is a `Proof`, the signed statements of those who computed the
 average; a checked one is a `Released`. Which evidence is needed depends on how the last average comes about:
 

@@ -47,6 +47,7 @@ from p2pfl.core.upload_log import Resume
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.group.batching import Batching
 from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.goodbyes import Goodbyes
 from p2pfl.gossip.group.group_median import COMBINED
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.links import HEARTBEAT
@@ -100,7 +101,8 @@ class GroupMachine:
         self._sessions = Sessions(state, weight)  # opens the session of each round
         self._syncing = Syncing(state, self._bounds, self._inbox.past)  # fetches an average that this peer missed
         self._rounds = Rounds(state, self._inbox, self._sessions, self._syncing, self._bounds, resume)
-        self._phases = Phases(state, self._inbox, self._rounds, self._syncing)
+        self._goodbyes = Goodbyes(state)
+        self._phases = Phases(state, self._inbox, self._rounds, self._syncing, self._goodbyes)
         self._batching = Batching(state)  # says after which inputs nothing can have become possible
         self._wakes_at: float | None = None
         """For when the timer `WAKE` is set; None if it is not."""
@@ -177,7 +179,7 @@ class GroupMachine:
             return effects
         effects += self._inbox.remind(place)
         if self._state.phase is State.LEAVING:
-            effects += self._phases.goodbye(place)
+            effects += self._goodbyes.say(place)
         return effects
 
     def _on_link_down(self, peer: PeerId, reason: str, now: Seconds) -> list[Effect]:
@@ -192,7 +194,7 @@ class GroupMachine:
 
     def _on_timer(self, key: str, now: Seconds) -> list[Effect]:
         if key == HEARTBEAT:
-            return self._state.links.on_heartbeat(self.round, now) + self._state.ending.remind()
+            return self._state.links.on_heartbeat(self.round, now) + self._goodbyes.remind()
         if key == WAKE:
             self._wakes_at = None
             return []

@@ -6,7 +6,7 @@
     TRAINING, AVERAGING    a round with training: local steps, and then the sum in its group (`rounds.py`)
     SETTLING               a round after training, until all members have one *last average* (`ending.py`)
     SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
-    LEAVING                has said goodbye, and still answers members that lack the last average
+    LEAVING                has said goodbye, and still answers members that lack the last average (`goodbyes.py`)
 
 On a fixed graph (`plan.graph`), no round follows the training here. `star_machine.py` takes over from there.
 """
@@ -23,6 +23,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import State
 from p2pfl.gossip.group import events
+from p2pfl.gossip.group.goodbyes import Goodbyes
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.links import HEARTBEAT
 from p2pfl.gossip.group.rounds import Rounds
@@ -38,13 +39,14 @@ LEAVE = "leave"
 class Phases:
     """Leads one peer from phase to phase."""
 
-    def __init__(self, state: GroupState, inbox: Inbox, rounds: Rounds, syncing: Syncing) -> None:
+    def __init__(self, state: GroupState, inbox: Inbox, rounds: Rounds, syncing: Syncing, goodbyes: Goodbyes) -> None:
         self._state = state
         self._plan = state.plan
         self._inbox = inbox
         self._start = Start(state)
         self._rounds = rounds
         self._syncing = syncing
+        self._goodbyes = goodbyes
         self._is_budget_noted = False
 
     def on_started(self, now: Seconds) -> list[Effect]:
@@ -65,7 +67,7 @@ class Phases:
                 effects = self._go_on_syncing(now)
                 return effects if state.phase is State.SYNCING else effects + self.advance(now)
             case State.LEAVING:
-                may_leave = state.stop_asked or not state.ending.is_awaited(now)
+                may_leave = state.stop_asked or not self._goodbyes.is_awaited(now)
                 return state.finish(None) if may_leave else []
         if self._rounds.may_close(now):
             return self._after_round(now) + self.advance(now)
@@ -76,7 +78,7 @@ class Phases:
         if self._state.phase is State.SYNCING:
             return self._syncing.wakes_at
         if self._state.phase is State.LEAVING:
-            return self._state.ending.changes_at(now)
+            return self._goodbyes.changes_at(now)
         return min(self._rounds.deadlines(now), default=None)
 
     def on_timer(self, key: str, now: Seconds) -> list[Effect]:
@@ -193,9 +195,5 @@ class Phases:
     def _leave(self, now: Seconds) -> list[Effect]:
         """Say goodbye, and stay to answer the others until they have said goodbye too, or a timer fires."""
         state = self._state
-        byes = [effect for place in state.members.linked() for effect in self.goodbye(place)]
-        return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + state.ending.linger))]
-
-    def goodbye(self, place: int) -> list[Effect]:
-        """Say goodbye to the member at this place of the roster."""
-        return self._state.ending.goodbye(place, self._state.round, self._state.carried.released)
+        byes = [effect for place in state.members.linked() for effect in self._goodbyes.say(place)]
+        return [*state.enter(State.LEAVING), *byes, SetTimer(LEAVE, Seconds(now + self._goodbyes.linger))]

@@ -16,8 +16,9 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.group import events
+from p2pfl.gossip.group.adopter import Adopter
 from p2pfl.gossip.group.answers import PastRounds, SettledAverage
-from p2pfl.gossip.group.own_model import OwnModel
+from p2pfl.gossip.group.contributor import Contributed
 from p2pfl.gossip.group.sessions import Sessions
 from p2pfl.gossip.group.state import GroupState
 from p2pfl.gossip.group.training import LocalTraining
@@ -31,30 +32,31 @@ class RoundEnd:
     """Ends the rounds of one peer.
 
     Args:
-        own_model: adopts the average.
+        adopter: adopts the average.
         sessions: learns from the session who has missed or spoiled it.
         training: knows the loss and the steps for the record.
         past: keeps a committee's average for members that ask for it.
     """
 
     def __init__(
-        self, state: GroupState, own_model: OwnModel, sessions: Sessions, training: LocalTraining, past: PastRounds
+        self, state: GroupState, adopter: Adopter, sessions: Sessions, training: LocalTraining, past: PastRounds
     ) -> None:
         self._state = state
-        self._own_model = own_model
+        self._adopter = adopter
         self._sessions = sessions
         self._training = training
         self._past = past
         self._is_cut_noted = False
 
     def apply(
-        self, session: Session, outcome: Outcome, seconds: float, *, has_sat_out: bool
+        self, session: Session, outcome: Outcome, contributed: Contributed, seconds: float, *, has_sat_out: bool
     ) -> tuple[list[Effect], RoundEnded]:
         """Adopt the round's average; return the effects of that, and the round's record.
 
         Args:
             session: the round's session.
             outcome: how it has ended.
+            contributed: what this peer has put into it.
             seconds: how long the round took.
             has_sat_out: passed on to `Sessions.note`.
         """
@@ -69,15 +71,15 @@ class RoundEnd:
             outcome = Outcome.LATE if session.enrolled else Outcome.FULL
             self._past.last = SettledAverage(decision, average)
 
-        notes, far_average = self._own_model.adopt(session, outcome, average)
+        notes, far_average = self._adopter.adopt(session, outcome, average, contributed)
         effects += notes + self._sessions.note(session, far_average, has_sat_out=has_sat_out)
 
         standing = state.members.standing(session.terms.group, state.round)
         record = events.round_ended(state.plan, session, self._training, standing, seconds)
         if in_mean is not None:
             record = events.with_mean(state.plan, record, *in_mean)
-        record = replace(record, clipped=self._own_model.cut_values or record.clipped, outcome=str(outcome))
-        return effects + self._note_cut_values(), record
+        record = replace(record, clipped=contributed.cut_values or record.clipped, outcome=str(outcome))
+        return effects + self._note_cut_values(contributed.cut_values), record
 
     def _confirmation_of_base(self, session: Session) -> Released | None:
         """Return a committee's decision if it is that this peer's base is the last average; else None.
@@ -93,9 +95,8 @@ class RoundEnd:
             return None
         return settled if settled.format.base == digest(self._state.carried.base) else None
 
-    def _note_cut_values(self) -> list[Effect]:
+    def _note_cut_values(self, cut_values: int) -> list[Effect]:
         """Say once that values of this peer's model were cut off to fit into a masked sum."""
-        cut_values = self._own_model.cut_values
         if not cut_values or self._is_cut_noted:
             return []
         self._is_cut_noted = True

@@ -25,12 +25,14 @@ from p2pfl.core.machine import (
 from p2pfl.core.trace import RoundEnded, State
 from p2pfl.core.upload_log import Resume
 from p2pfl.gossip.group import events
+from p2pfl.gossip.group.adopter import Adopter
 from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.contributor import Contributor
+from p2pfl.gossip.group.first_statistics import FirstStatistics
 from p2pfl.gossip.group.giving_up import GivingUp
 from p2pfl.gossip.group.inbox import Inbox
 from p2pfl.gossip.group.member_wait import MemberWait
 from p2pfl.gossip.group.model_state import read_only
-from p2pfl.gossip.group.own_model import OwnModel
 from p2pfl.gossip.group.round_end import RoundEnd
 from p2pfl.gossip.group.running_round import RunningRound
 from p2pfl.gossip.group.sessions import Sessions
@@ -78,10 +80,12 @@ class Rounds:
         self._inbox = inbox
         self._sessions = sessions
         self._training = LocalTraining(state.plan)
-        self._own_model = OwnModel(state, bounds, self._training, resume)
+        statistics = FirstStatistics(state, resume)
+        self._contributor = Contributor(state, bounds, self._training, statistics)
+        adopter = Adopter(state, bounds, self._training, statistics)
         self._pace = StarPace(state.plan, state.members, state.presence)  # On a fixed graph, waits for the neighbors.
         self._giving_up = GivingUp(state, self._pace, syncing)
-        self._round_end = RoundEnd(state, self._own_model, sessions, self._training, inbox.past)
+        self._round_end = RoundEnd(state, adopter, sessions, self._training, inbox.past)
         self._current: RunningRound | _Pause | None = None
         """None before `begin`, and after `close`."""
 
@@ -93,7 +97,7 @@ class Rounds:
     def begin(self, now: Seconds) -> list[Effect]:
         """Begin the round `state.round`."""
         state = self._state
-        effects = self._own_model.enter_round(now)
+        effects = self._contributor.enter_round(now)
         session = self._sessions.open(now)
         state.session = session
         self._current = RunningRound(state, session, self._training, self._giving_up, self._inbox.announced, now)
@@ -107,12 +111,12 @@ class Rounds:
             effects += self._training.begin(state.round, state.carried, now, state.stage)
         else:
             effects += state.enter(State.SETTLING)
-            self._own_model.offer_untrained(session, now)
+            self._contributor.offer_untrained(session, now)
         return effects + self._inbox.replay(now)  # the statements that came before the round began
 
     def on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
         """Take the result of the local steps."""
-        return self._own_model.on_trained(trained, now)
+        return self._contributor.on_trained(trained, now)
 
     def advance(self, now: Seconds) -> list[Effect]:
         """Do whatever the round allows now. In a pause that lasts too long, report who is missing."""
@@ -129,7 +133,9 @@ class Rounds:
         state = self._state
         session = running.session
         has_sat_out = self._pace.has_sat_out(session)
-        effects, record = self._round_end.apply(session, outcome, now - running.began, has_sat_out=has_sat_out)
+        effects, record = self._round_end.apply(
+            session, outcome, self._contributor.contributed, now - running.began, has_sat_out=has_sat_out
+        )
         self._current = _Pause(session, record, MemberWait(state))
         self._pace.enter_at = now + state.plan.deadlines.round
         checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())

@@ -51,7 +51,7 @@ class GroupState:
         patience: how long to wait for an answer. Each session adapts it to how fast the others answer.
         members, links, presence: what is known of the others, the links with them, and who of them is waited for.
         catch_up, median: fetch the average of one group, or those of all groups.
-        ending: the last average and the goodbyes.
+        ending: the last average, and who has left with it.
         excluded: the members that have provably lied.
     """
 

@@ -1,4 +1,4 @@
-"""Keeps track of a peer's local training steps, for `rounds.py` and `own_model.py`.
+"""Keeps track of a peer's local training steps, for `rounds.py` and `contributor.py`.
 
 The steps run outside the machine. It requests them with the effect `Train`, and gets the input `Trained` when they are
 done. They begin from the *base*, the last average that the peer has adopted. If they outlast their round, the peer may

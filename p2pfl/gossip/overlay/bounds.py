@@ -1,6 +1,6 @@
 """Limits how far dishonest neighbors can move a peer's model, when peers average on a fixed graph.
 
-In each round, `machine.py` hands the neighbors' vectors to `Bounds.adopted`, which averages and clips them. The *norm
+In each round, `own_model.py` hands the neighbors' vectors to `Bounds.adopted`, which averages and clips them. The *norm
 bound* is the L2 distance by which one round may move a model: a few honest training steps (`gossip/norm_bound.py`).
 
 * In a training round, the average is clipped to a ball around this peer's present model.

@@ -1,0 +1,127 @@
+"""Hands this peer's model to the *session* of each round: its group's run of the protocol that sums the models.
+
+`rounds.py` calls `enter_round`, and then `on_trained` when the local steps are done. In the last rounds nobody trains,
+and it calls `offer_untrained` instead. `adopter.py` takes the average out of the session.
+
+Between rounds the model is in `state.carried`, as two vectors: the *base* is the last adopted average, and the *update*
+is what local steps have added and no sum has taken in yet. A round may average only a slice of the model, its *part*.
+In the first rounds, a model of a table computes the *statistics* of its columns instead (`first_statistics.py`).
+"""
+
+import math
+from dataclasses import dataclass, replace
+
+from p2pfl.core.ids import Seconds
+from p2pfl.core.machine import Effect, Trained, Vector
+from p2pfl.core.trace import State
+from p2pfl.crypto.masking.scales import write_ranges
+from p2pfl.crypto.masking.sum_header import Metrics
+from p2pfl.gossip.group.bounds import Bounds
+from p2pfl.gossip.group.first_statistics import FirstStatistics
+from p2pfl.gossip.group.state import GroupState
+from p2pfl.gossip.group.training import LocalTraining
+from p2pfl.gossip.round.session import Session
+
+
+@dataclass
+class Contributed:
+    """What is kept of the model that went into a round's session, until the round's average is adopted.
+
+    Attributes:
+        cut_values: how many of its values were cut off, because they were beyond the range of a sum.
+        whole_model: the model, float32 [parameters]; None unless the round averages only a part of it.
+        update_length: its L2 distance from the base; infinity if that is not known.
+    """
+
+    cut_values: int = 0
+    whole_model: Vector | None = None
+    update_length: float = math.inf
+
+
+class Contributor:
+    """Takes this peer's model into the session of each round."""
+
+    def __init__(self, state: GroupState, bounds: Bounds, training: LocalTraining, statistics: FirstStatistics) -> None:
+        self._state = state
+        self._plan = state.plan
+        self._bounds = bounds
+        self._training = training
+        self._statistics = statistics
+        self.contributed = Contributed()
+
+    def enter_round(self, now: Seconds) -> list[Effect]:
+        """Forget the last round's model, and make sure that the new round cannot reveal this peer's statistics."""
+        self._training.enter_round(now)
+        self.contributed = Contributed()
+        return self._statistics.guard(self._state.round)
+
+    def on_trained(self, trained: Trained, now: Seconds) -> list[Effect]:
+        """Give the session the result of the local steps, or keep it for a later round if no sum can take it now.
+
+        Args:
+            trained: the result. Its steps may have begun in an earlier round, and from an earlier base.
+            now: the time.
+        """
+        state = self._state
+        base_of_steps = self._training.end(trained, now)
+        update_length = self._bounds.note_update(trained, base_of_steps, state.carried)
+        has_statistics = self._statistics.are_due(base_of_steps)
+        if has_statistics and not trained.steps:
+            self._statistics.are_computed = True
+        # An update that misses its round usually goes into a later one. Statistics do not: there, nobody else's might
+        # hide them. Nor does any update where members may stop early, since training may have ended by then.
+        is_only_for_its_round = self._plan.stops_together or has_statistics
+
+        session = state.session
+        if session is None or session.is_trained or session.outcome is not None:
+            # There is no session, or it has its vector already, or it has ended.
+            update = None if is_only_for_its_round else trained.vector - base_of_steps
+            state.carried = replace(state.carried, update=update)
+            return []
+        if is_only_for_its_round and trained.round != state.round:  # The steps have missed their round, so train anew.
+            return self._training.begin(state.round, state.carried, now, state.stage)
+
+        state.carried = replace(state.carried, update=None)
+        on_present_base = self._training.move(trained.vector, base_of_steps, state.carried.base)
+        self._contribute(session, trained, on_present_base, update_length, now)
+        return state.enter(State.AVERAGING) if state.phase is State.TRAINING else []
+
+    def _contribute(self, session: Session, trained: Trained, vector: Vector, length: float, now: Seconds) -> None:
+        """Give the session this round's part of `vector`: the trained model, moved to the present base.
+
+        `length` is the L2 norm of the update as it was trained.
+        """
+        state = self._state
+        plan = self._plan
+        base = state.carried.base
+        # A liar's average can push a model out of a sum's range. In round 0 there was none, so the charter is wrong.
+        if state.round > 0:
+            vector, self.contributed.cut_values = self._bounds.sendable(vector)
+        part = plan.part(state.round)
+        sent = part.of(vector)
+        self.contributed.whole_model = None if part.is_whole else vector
+        is_as_trained = vector is trained.vector  # Neither moved to another base nor cut off.
+        self.contributed.update_length = length if is_as_trained else math.inf
+        # If changes are compressed to 8 bits, the vector ends with the ranges to which they are scaled (`scales.py`).
+        if state.masks is not None and state.masks.ranges:
+            sent = sent if sent.flags.writeable else sent.copy()
+            write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == plan.all_member_rounds)
+        session.trained(sent, now, Metrics(trained.loss, trained.steps))
+
+    def offer_untrained(self, session: Session, now: Seconds) -> None:
+        """Give the session its vector in one of the last rounds, in which members only agree on a common model.
+
+        Ordinarily that vector is the base. It is an earlier average, and so shows nothing new of this peer's data.
+        """
+        state = self._state
+        # It is false in two cases: on an overlay graph, and with the protections of the first release.
+        averages_bases = session.terms.after_training
+        is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
+        if averages_bases and state.round > 0 and is_masked_round:  # A masked sum has a limited range.
+            within_range, _ = self._bounds.sendable(state.carried.base)
+            session.trained(within_range, now)
+        elif averages_bases or state.masks is not None:
+            session.trained(state.carried.base, now)
+        elif not self._training.is_under_way:
+            # Without masks, both cases average the base plus the update. If steps still run, `on_trained` gives it.
+            session.trained(state.carried.model, now)
