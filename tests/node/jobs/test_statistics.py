@@ -67,8 +67,10 @@ class Watched(Peers):
 
     def feed(self, place, input):
         effects, session = super().feed(place, input), self.nodes[place].machine.session
-        if place == LIAR and session is not None and session.average() is not None:
-            self.sums.setdefault(session.terms.round, len(session.survivors) * self.moments.of(session.average()))
+        if place == LIAR and session is not None and session.output.average() is not None:
+            self.sums.setdefault(
+                session.terms.round, len(session.survivors) * self.moments.of(session.output.average())
+            )
         return effects
 
     def revealed(self):
