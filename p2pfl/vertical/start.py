@@ -1,8 +1,11 @@
-"""How a joint regression or scorecard builds on `alone`, the model that the label holder has fitted by itself.
+"""Corrects a linear model that one member has fitted by itself, so that it can be added to other members' models.
 
-`alone` has learned from all the label holder's people. A joint model can only be fitted on the *common* people, whom
-the partners know too, and these may be few. New weights from them alone would be worse than those of `alone`. So two
-models are fitted on the common people, one without the partners' scores and one with them, and the joint model gets
+In a vertical job, members have different columns about partly the same people. The *label holder* has the target, and
+has fitted the model `alone` on all its people. Each *partner* sends it *scores*: for each row, a weighted sum of the
+partner's columns. The joint model of `regression.py` is the label holder's *part* plus multiples of these scores.
+
+That can only be fitted on the *common* people, whom the partners know too. They may be few, so that new weights would
+be worse than those of `alone`. So two models are fitted on them, without the scores and with them, and the part gets
 
     weights of `alone` + (weights with partners - weights without partners)
 
@@ -27,16 +30,17 @@ ENOUGH_SHARE = 0.5
 
 @dataclass(frozen=True)
 class Start:
-    """The label holder's side of the fits on the common rows in training.
+    """The first fit, without partners, and the data to repeat it with them. The rows are the common ones in training.
 
     Attributes:
         alone: the model to correct.
         x: the label holder's columns, [columns, rows].
         targets: the labels and sample weights of these rows.
         matrix: the label holder's regressors in both fits, [regressors, rows]. The first is all ones, for the
-            intercept. The others are the inputs of `alone`; or, with few people, only its standardized prediction.
-        effects: converts slopes of these regressors into weights of `alone`, [inputs of `alone`, regressors - 1].
-        weights: of the fit without partners, [regressors].
+            intercept. The others are the inputs (features) of `alone`; or, with few people, only its standardized
+            prediction.
+        effects: converts weights of the regressors after the first into weights of `alone`, [inputs, regressors - 1].
+        weights: the result of the first fit, [regressors].
         residuals: of that fit, [rows].
     """
 
@@ -48,38 +52,32 @@ class Start:
     weights: Array
     residuals: Array
 
-    def fit_with(self, scores: Array, weights: Array) -> tuple[Array, Array]:
-        """Fit on the regressors and the partners' `scores` [scores, rows], beginning the search at `weights`.
+    def fit_with(self, scores: Array, first_guess: Array) -> tuple[Array, Array]:
+        """Fit on the regressors and the partners' `scores` [scores, rows], beginning the search at `first_guess`.
 
         Returns:
             The weights [regressors + scores], and the residuals [rows].
         """
-        return fit(with_ones(self.matrix[1:], scores), self.targets, weights)
+        without_ones = self.matrix[1:]
+        return fit(with_ones(without_ones, scores), self.targets, first_guess)
 
-    def own_part(self, weights: Array, from_partners: Array) -> Linear:
+    def own_part(self, joint_weights: Array, from_partners: Array) -> Linear:
         """Return the label holder's part of a joint model.
 
         Args:
-            weights: from `fit_with`.
-            from_partners: what the partners' scores add to the margins of that fit, [rows].
+            joint_weights: from `fit_with`.
+            from_partners: what the scores add to that fit's margins (its log odds or predicted numbers), [rows].
         """
         slopes = slice(1, len(self.weights))  # without the intercept, and without the weights of the partners' scores
-        difference = weights[slopes] - self.weights[slopes]
+        difference = joint_weights[slopes] - self.weights[slopes]
         corrected = np.array(self.alone.weights) + self.effects @ difference
         part = linear_of(self.alone.inputs, np.append(self.alone.intercept, corrected))
-        # The joint model scores only common people, whose mean target may differ from that of the others.
+        # The joint model applies only to common people, whose mean target may differ from that of the others.
         return with_fitted_constant(part, self.x, self.targets, from_partners)
 
 
-def with_fitted_constant(part: Linear, x: Array, targets: Targets, from_partners: Array | float = 0.0) -> Linear:
-    """Return a part with the intercept that fits the rows `x` best, given what partners add to their margins."""
-    ones = np.ones((1, x.shape[1]), np.float32)
-    (constant,), _ = fit(ones, targets, offset=part.of(x) + from_partners)
-    return part.model_copy(update={"intercept": part.intercept + float(constant)})
-
-
 def start_from(alone: Linear, alone_people: int, sample: Sample) -> Start:
-    """Return the start for a `sample` of common people. `alone` was trained on `alone_people`."""
+    """Make the first fit on a `sample` of common people. `alone_people` is how many `alone` was trained on."""
     x = sample.x[:, sample.training]
     people = sample.people_in(sample.training)
     if people >= min(PEOPLE_FOR_A_WEIGHT * len(alone.inputs), ENOUGH_SHARE * alone_people):
@@ -93,6 +91,13 @@ def start_from(alone: Linear, alone_people: int, sample: Sample) -> Start:
     targets = targets_of(sample)
     weights, residuals = fit(matrix, targets)
     return Start(alone, x, targets, matrix, effects, weights, residuals)
+
+
+def with_fitted_constant(part: Linear, x: Array, targets: Targets, from_partners: Array | float = 0.0) -> Linear:
+    """Return a part with the intercept that fits the rows `x` best, given what partners add to their margins."""
+    ones = np.ones((1, x.shape[1]), np.float32)
+    (constant,), _ = fit(ones, targets, offset=part.of(x) + from_partners)
+    return part.model_copy(update={"intercept": part.intercept + float(constant)})
 
 
 def targets_of(sample: Sample) -> Targets:

@@ -1,4 +1,12 @@
-"""Boosted trees on one member's own columns, in the clear. The label holder grows them before the joint trees."""
+"""Gradient-boosted trees on one member's own columns, as XGBoost grows them from histograms, without encryption.
+
+In a vertical job, members have different columns about the same people. The one with the labels grows these trees
+before the joint ones (`joint_trees/`). The training functions are `Script`s: generators that yield slow computations as
+`Work`, and get back the list of their results.
+
+A row's *margin* is the trees' output so far: log odds for two classes, else the predicted number. `Sample.levels` has
+each column's number of levels if it is a category, and 0 if it is a number.
+"""
 
 import numpy as np
 
@@ -15,19 +23,20 @@ from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import Trees
 
 PATIENCE = 20
-"""Trees without a lower held-out loss, after which training ends. The best number of trees stays."""
+"""Training ends after this many trees without a lower loss on the held-out rows."""
 BINS = 63
-"""Of a number, beside that for missing values. With half as many, trees lost 0.004 more AUC on a table of hormones."""
+"""The bins of a numeric column; missing values get one more. Half as many cost 0.004 of AUC on a table of hormones."""
 RULES = Rules(leaf_rows=0, unit=1, least_gain=1e-3)
 """A leaf needs a least sum of hessians, and no least number of rows. The least gain keeps out rounding errors."""
 MAX_DERIVATIVE = 2**36 - 1
-"""The most that `Binned.histogram` takes. Only a row with 65,000 times the mean sample weight reaches it."""
+"""`Binned.histogram` sums integers up to this, so derivatives are multiplied by `UNIT` and rounded. Only a row with
+65,000 times the mean sample weight reaches the limit."""
 GRADIENT, HESSIAN = 0, 1
 """Places on the last axis of derivatives and histograms. A histogram has a third place, for the number of rows."""
 
 
 def train_alone(side: Side, sample: Sample, names: list[str]) -> Script[Trees]:
-    """Return trees on the columns of `sample`, which have these `names`: at least one, up to the lowest loss."""
+    """Return at least one tree on the columns of `sample`, which have these `names`."""
     own_trees = yield from computed(OwnTrees, side.terms, sample, names)
     return (yield from own_trees.grow(side.terms.trees))
 
@@ -40,12 +49,13 @@ class OwnTrees:
         self.names = names
         self._booster = _Booster(terms, sample)
         self._trees: list[list[Node]] = []
-        self._losses = [np.inf]  # On the held-out rows, after each number of trees.
+        self._losses = [np.inf]  # At index k, the held-out loss of the first k trees. Infinity rules out k = 0.
 
     def grow(self, count: int) -> Script[Trees]:
         """Grow so many more trees, unless the held-out loss has stopped falling, and return the `best_model`."""
         for done in range(count):
-            if len(self._trees) - np.argmin(self._losses) >= PATIENCE:
+            trees_since_best = len(self._trees) - np.argmin(self._losses)
+            if trees_since_best >= PATIENCE:
                 break
             (tree,) = yield Work([self._booster.next_tree], "training alone", done, count)
             self._trees.append(tree)
@@ -90,7 +100,8 @@ def _binned(sample: Sample) -> Binned:
 class _Booster:
     """Grows one tree after the other. Held-out rows go down the trees with the others, and have derivatives of 0.
 
-    While a tree grows, its nodes are known by their place in it. A histogram is [bins, 3].
+    A tree is a list of nodes, and a node's *place* is its index there. `node_rows` has each node's rows at the same
+    place. A node's histogram is [bins, 3]: for the bins of all columns, the sums over its rows in that bin.
     """
 
     def __init__(self, terms: VerticalTerms, sample: Sample) -> None:
@@ -115,20 +126,20 @@ class _Booster:
         return float(by_row @ self._sample.weights[self._sample.held_out])
 
     def next_tree(self) -> list[Node]:
-        """Grow one tree level by level, and add its leaves to the margins."""
+        """Grow one tree, a layer of nodes at a time, and add its leaves to the margins."""
         self._set_derivatives()
         node_rows = [np.arange(len(self._y), dtype=np.int32)]
         tree = [self._leaf(node_rows[0])]
-        level = {0: self._histogram(node_rows[0])}  # The histograms of the nodes that may be split next.
+        layer = {0: self._histogram(node_rows[0])}  # The histograms of the nodes that may be split next.
         for depth in range(1, self._terms.depth + 1):
-            parents = self._split(level, tree, node_rows)
+            parents = self._split(layer, tree, node_rows)
             if depth < self._terms.depth:
-                level = self._children_histograms(parents, tree, node_rows)
+                layer = self._children_histograms(parents, tree, node_rows)
 
         for node, rows in zip(tree, node_rows, strict=True):
-            if node.left < 0:  # A leaf.
+            if node.is_leaf:
                 self._margins[rows] += node.value
-            node.value *= self._target_unit
+            node.value *= self._target_unit  # undoes the standardizing
         return tree
 
     def _set_derivatives(self) -> None:
@@ -141,26 +152,29 @@ class _Booster:
         np.clip(self._derivatives, -MAX_DERIVATIVE, MAX_DERIVATIVE, out=self._derivatives)
 
     def _leaf(self, rows: Array) -> Node:
+        # The sums of the rows' gradients and hessians, divided by `UNIT`, as one matrix product.
         sums = self._derivatives.take(rows, 0).T @ np.full(len(rows), 1 / UNIT)
-        return Node(self._terms.rate * float(weight(sums, RULES)), float(sums[HESSIAN]))
+        best_output = float(weight(sums, RULES))
+        return Node(value=self._terms.rate * best_output, hessian=float(sums[HESSIAN]))
 
     def _histogram(self, rows: Array) -> Array:
         return np.asarray(self._bins.histogram(rows, self._derivatives) / UNIT)
 
-    def _split(self, level: dict[int, Array], tree: list[Node], node_rows: list[Array]) -> dict[int, Array]:
-        """Split each node of a level that gains by it, and return the histograms of these nodes.
+    def _split(self, layer: dict[int, Array], tree: list[Node], node_rows: list[Array]) -> dict[int, Array]:
+        """Split each node of a layer that gains by it, and return the histograms of these nodes.
 
         Their children are appended to `tree`, and the children's rows to `node_rows`.
         """
         parents = {}
-        for place, histogram in level.items():
+        for place, histogram in layer.items():
             split = best_split(self._bins.layout, histogram, RULES)
             if split is None:
                 continue
             parents[place] = histogram
             rows = node_rows[place]
-            is_left = split.goes_left[self._bins.by_column[split.column].take(rows)]
-            tree[place].divide(split, self._bins.cuts[split.column], len(tree))
+            bin_of_row = self._bins.by_column[split.column].take(rows)
+            is_left = split.goes_left[bin_of_row]
+            tree[place].divide(split, self._bins.cuts[split.column], left=len(tree))
             for child_rows in (rows[is_left], rows[~is_left]):
                 node_rows.append(child_rows)
                 tree.append(self._leaf(child_rows))
@@ -169,11 +183,12 @@ class _Booster:
     def _children_histograms(
         self, parents: dict[int, Array], tree: list[Node], node_rows: list[Array]
     ) -> dict[int, Array]:
-        """Return the histograms of the next level. Only a smaller child is summed; the other is the parent less it."""
-        level = {}
+        """Return the histograms of the next layer. The larger child's is its parent's less the smaller child's."""
+        layer = {}
         for place, parent in parents.items():
             left = tree[place].left
-            smaller, larger = sorted((left, left + 1), key=lambda child: len(node_rows[child]))
-            level[smaller] = self._histogram(node_rows[smaller])
-            level[larger] = parent - level[smaller]
-        return level
+            right = left + 1
+            smaller, larger = sorted((left, right), key=lambda child: len(node_rows[child]))
+            layer[smaller] = self._histogram(node_rows[smaller])
+            layer[larger] = parent - layer[smaller]
+        return layer

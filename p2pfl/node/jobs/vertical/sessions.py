@@ -1,14 +1,16 @@
-"""Runs the circuits of scoring under shared leaves on a stream, and keeps their transfers from request to request.
+"""Runs a secure two-party computation over a stream, and keeps its costly setup for the next request.
 
-A *session* is an engine for shares (`crypto/shares/engine.py`) between the label holder and one partner, with its keys
-and its stock of oblivious transfers. A new one costs half a second and 3.5 MB, so each member keeps its idle ones.
+Some models are split between two members in secret shares. To score a person, the *label holder* (`connection.py`) and
+its *partner* (`answerer.py`) then run the same *circuit*, a program on shares. Each has an `Engine` for that, with keys
+and a stock of precomputed oblivious transfers. Two such engines that belong together are a *session*. A new one costs
+half a second and 3.5 MB of traffic, so each member keeps its idle ones.
 
-No transfer or mask may serve twice. Three rules see to that:
+A transfer or mask that is used twice would leak secrets. Three rules prevent that:
 
 * A session is taken out before it is used, and put back only when its circuit has ended. So it serves one request at
   a time, and any failure, timeout or cancellation ends it.
 * It is kept under its engine's *chain*, a hash that changes with each round. The two members go on only if both have
-  it under the same chain, and so stand at the same point of their stock. Otherwise both begin a new one.
+  it under the same chain, and so have used the same transfers. Otherwise both begin a new one.
 * It is never written to a disk, so neither a restart nor a restored backup brings an earlier state back.
 """
 
@@ -29,11 +31,11 @@ from p2pfl.vertical.shares.party import HOLDER, PARTNER, roles_at
 MAX_IDLE = 4
 """The most idle sessions, of 40 MB each. A partner has one for each program of the label holder that has scored."""
 CHAIN_BYTES = 16
-"""Each message begins with so much of its sender's chain."""
+"""Each message begins with this many bytes of its sender's chain, so that the receiver notices a mismatch."""
 
 
 class Sessions:
-    """One member's idle sessions with one other, for the model of one `run`."""
+    """One member's idle sessions with one other, for one model. `run` is the id of its training, in hexadecimal."""
 
     def __init__(self, suite: Suite, run: str) -> None:
         self._suite = suite
@@ -42,10 +44,7 @@ class Sessions:
         self._idle: dict[bytes, Engine] = {}  # By chain, the oldest first.
 
     async def lead(self, stream: DuplexStream, circuit: Circuit[Result]) -> Result:
-        """Run a circuit as the label holder, in its last session if the partner still has that.
-
-        It computes in the calling thread, which serves nothing else.
-        """
+        """Run a circuit as the label holder, which offers to resume its newest session. It blocks while it computes."""
         with self._lock:
             chain, engine = self._idle.popitem() if self._idle else (NO_SESSION, None)
         await send(stream, Resume(chain))
@@ -55,7 +54,7 @@ class Sessions:
         return await self._run_and_keep(stream, engine, HOLDER, circuit, in_threads=False)
 
     async def follow(self, stream: DuplexStream, circuit: Circuit[Result], *, in_threads: bool = False) -> Result:
-        """Run a circuit as the partner, in the session that the label holder names, or else in a new one.
+        """Run a circuit as the partner, in the session that the label holder offers, or else in a new one.
 
         `in_threads` keeps other streams served during a large circuit. It would double the cost of a small one.
         """
@@ -66,16 +65,16 @@ class Sessions:
         engine = engine or self._new_engine(PARTNER)
         return await self._run_and_keep(stream, engine, PARTNER, circuit, in_threads=in_threads)
 
-    def _new_engine(self, place: int) -> Engine:
-        return Engine(roles_at(place), self._suite, self._run, os.urandom)
+    def _new_engine(self, role: int) -> Engine:
+        return Engine(roles_at(role), self._suite, self._run, os.urandom)
 
     async def _run_and_keep(
-        self, stream: DuplexStream, engine: Engine, place: int, circuit: Circuit[Result], *, in_threads: bool
+        self, stream: DuplexStream, engine: Engine, role: int, circuit: Circuit[Result], *, in_threads: bool
     ) -> Result:
         """Return the circuit's result. Only if there is one does the engine become idle again."""
         exchanges = engine.run(circuit)
         # If both wrote first, two large messages would block each other. In turns, an exchange takes half a round trip.
-        writes_first = place == HOLDER
+        writes_first = role == HOLDER
         while isinstance(step := await _next_step(exchanges, in_thread=in_threads), Post):
             if writes_first:
                 await _write(stream, step, engine.chain)
@@ -87,12 +86,13 @@ class Sessions:
         with self._lock:
             self._idle[engine.chain] = engine
             if len(self._idle) > MAX_IDLE:
-                del self._idle[next(iter(self._idle))]
+                oldest = next(iter(self._idle))
+                del self._idle[oldest]
         return step
 
 
 async def _next_step(exchanges: Exchanges[Result], *, in_thread: bool) -> Post | Result:
-    """Compute up to the next exchange and return its post; after the last one, return the result."""
+    """Compute up to the next exchange, and return its `Post`: the messages to send and to expect; or the result."""
 
     def step() -> Post | Result:
         try:
