@@ -71,7 +71,7 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
     offered = ("model", "score", "target", "positive", "higher_is_safer", "all_rows", "columns")
 
     def verify(self, columns: Schema) -> None:
-        """Check that a model has two classes, and is measured on all rows."""
+        """Check that a model has two classes, is measured on all rows, and reads only the study's columns."""
         if not self.terms.model:
             return
         about = load_fitted(self.terms.model).about
@@ -95,7 +95,8 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
         """Return the metrics with their intervals, the ROC curve, and for probabilities the calibration."""
         scored = self._scored(rows)
         name = self.terms.score or "the model's scores"
-        surveyed = yield from survey(gate, SURVEY_SHARE, {name: scored.scores}, [Cells(scored.labels, 2)])
+        by_class = Cells(of_row=scored.labels, size=2)  # The survey counts the rows of the two classes, too.
+        surveyed = yield from survey(gate, SURVEY_SHARE, {name: scored.scores}, [by_class])
         noise = gate.multiplier(_USUAL_BANDS_SHARE)  # the expected deviation of the noise in a band's count
         band_count = number_of_bands(surveyed.rows, noise)
         self._verify_enough_rows(surveyed, noise, band_count)
@@ -119,10 +120,8 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
         rarer_class = class_sizes.min()
         least = LEAST_CLASS * noise * math.sqrt(band_count)
         need = at_least(least, "rows of the rarer class", rarer_class, surveyed.deviation)
-        # With g times the rows there are up to sqrt(g) times the bands, so `least` grows by g^(1/4). To make up for a
-        # shortfall s, g must therefore be s^(4/3), and the advice is s^(1/3) times the present `least`.
-        shortfall = max(least / max(rarer_class, surveyed.deviation), 1)
-        surveyed.verify(self.epsilon, need._replace(enough=least * shortfall ** (1 / 3)))
+        advised = _rows_to_advise(least, present=max(rarer_class, surveyed.deviation))
+        surveyed.verify(self.epsilon, need._replace(enough=advised))  # `enough` only affects the refusal's advice.
 
     def _answer(self, event: str, bands: Bands, calibration: Calibration | None) -> Answer:
         """Return the tables, notes and plots. They follow from the noisy sums, and cost no further budget."""
@@ -164,14 +163,19 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
             direction = -1 if terms.higher_is_safer else 1
             return _Scored(labels_of(target, terms.positive), direction * scores, target.event(terms.positive))
         model = load_fitted(terms.model)
-        numbers = [name for name, column in model.about.columns.items() if not column.values]
-        inputs = model.inputs({**rows, **{name: rows[name].without_unlisted() for name in numbers}})
+        # The model's numbers, for which it lists no values, may be categories here. Unlisted levels count as missing.
+        numeric_names = [name for name, column in model.about.columns.items() if not column.values]
+        numeric_columns = {name: rows[name].without_unlisted() for name in numeric_names}
+        inputs = model.inputs({**rows, **numeric_columns})
         if isinstance(model.body, Forest):
-            # The proposer writes the trees. A long branch that only one person enters would show in the running time.
-            margins = model.body.margins(np.array([inputs[name] for name in model.body.names]).T, visits_all=True)
+            # Whoever proposed the study could have built a long branch that only one person enters. All branches are
+            # visited, so that the running time does not show whether that person is here.
+            x = np.array([inputs[name] for name in model.body.names]).T
+            margins = model.body.margins(x, visits_all=True)
         else:
             margins = model.margins(inputs, count(rows))
-        return _Scored(model.truth(target), margins[:, 0], model.about.classes[1])
+        log_odds = margins[:, 0]  # A model of two classes has one output.
+        return _Scored(model.truth(target), log_odds, event=model.about.classes[1])
 
     def _probabilities(self, scores: Array) -> Array:
         """Return the probabilities for scores: a model's are log odds, and a column's are probabilities already."""
@@ -184,6 +188,16 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
             return []
         change = "remove" if self.terms.higher_is_safer else "add"
         return [f"An AUC below 0.5 means that {self.terms.score} runs the other way; {change} --higher-is-safer."]
+
+
+def _rows_to_advise(least: float, present: float) -> float:
+    """Return how many rows of the rarer class to ask for. It exceeds `least`, because that grows with the rows.
+
+    More rows get more bands, up to their square root, and `least` grows with the root of the bands. So the result n
+    solves n = least * (n / present)^(1/4).
+    """
+    shortfall = max(least / present, 1)
+    return float(least * shortfall ** (1 / 3))
 
 
 def _are_probabilities(histogram: Histogram, deviation: float) -> bool:

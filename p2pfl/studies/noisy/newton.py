@@ -9,8 +9,12 @@ grows with the `Bounds` on what one row may add. The noise is equally large in e
 2. More precise *fine* steps keep the basis. Their results are averaged.
 3. One more sum gives the covariance of the estimates, which includes the noise.
 
+`Slope.power(p)` is the matrix power of the information, after eigenvalues that noise may have made tiny are raised to
+a floor. `gate.multiplier(share)` is the deviation of the noise that a sum gets for each unit of its bound.
+
 The factors in the bounds are tuning constants, which trade noise against bias; privacy does not depend on them.
-Members may differ in the last bits of a basis. That does no harm: no share, shape or refusal follows from one.
+Rounding may give members slightly different bases. That does no harm, as it affects neither the budget nor which sums
+they make.
 """
 
 import math
@@ -35,8 +39,8 @@ from p2pfl.studies.noisy.slope import (
 
 ROUGH_STEPS = 4
 FINE_STEPS = 3
-ROUGH = Shares(0.045, 0.022)
-FINE = Shares(0.07, 0.155)
+ROUGH = Shares(information=0.045, score=0.022)
+FINE = Shares(information=0.07, score=0.155)
 ERRORS_SHARE = 0.057
 """The shares of the fit's budget for each rough step, each fine step, and the covariance. They must add up to 1:
 4 * (0.045 + 0.022) + 3 * (0.07 + 0.155) + 0.057. If you change a number of steps, change the shares too."""
@@ -106,7 +110,8 @@ def fit_logistic(gate: Gate, budget: float, sample: Sample, rarest_share: float,
     Args:
         gate: adds the noise to this member's sums.
         budget: the share of the job's privacy budget that the fit spends.
-        sample: the rows.
+        sample: this member's rows, as `x` [columns, rows] with a first column of ones; and the noisy number of all
+            members' `rows`, with the `rate` of events among them.
         rarest_share: the fraction of the rows that have the rarest level with an indicator column. Standardizing makes
             such rows long, and they must not be clipped.
         kurtosis: the highest among the numeric columns. The bounds grow with it: if far rows counted much less, a model
@@ -129,7 +134,8 @@ def _row_lengths(sample: Sample, rarest_share: float, kurtosis: float) -> _RowLe
     rarity = max(1, 0.25 / sample.outcome_variance)  # 1 if half of the rows have the event
     # Far rows of a very long tail have chances near 0 or 1. They add little information, so whitening stretches them.
     tail_score = max(1.7 * math.sqrt(kurtosis), kurtosis / 2) / math.sqrt(sample.outcome_variance)
-    return _RowLengths(width, max(1 / rarest_share, kurtosis), width * rarity, tail_score)
+    extreme = max(1 / rarest_share, kurtosis)
+    return _RowLengths(width, extreme, squared_score=width * rarity, tail_score=tail_score)
 
 
 def _rough_steps(gate: Gate, shares: Shares, sample: Sample, lengths: _RowLengths) -> Sums[_RoughFit]:
@@ -145,12 +151,14 @@ def _rough_steps(gate: Gate, shares: Shares, sample: Sample, lengths: _RowLength
     for _ in range(ROUGH_STEPS):
         slope = yield from slope_at(gate, sample, estimates, times(basis.T, sample.x), shares, bounds)
         slopes.append(slope)
+        # Whitened information should be near the identity, so pulling it that way removes noise.
         shrunk = slope._replace(information=shrunk_toward(slope.information, identity, slope.information_noise))
-        step = _ROUGH_DAMPING * shrunk.power(-1, caution=2) @ shrunk.score
+        inverse = shrunk.power(-1, caution=2)  # with twice the usual floor, which shortens steps that noise drives
+        step = _ROUGH_DAMPING * inverse @ shrunk.score
         # The step is shortened if it would change a typical row's log odds by more than 1.
         log_odds_change = math.sqrt(step @ step / sample.outcome_variance)
         estimates = estimates + basis @ step / max(1, log_odds_change)
-        basis = basis @ shrunk.power(-0.5)
+        basis = basis @ shrunk.power(-0.5)  # In the new basis, this information is the identity.
     return _RoughFit(estimates, basis, first_slope=slopes[0])
 
 
@@ -194,11 +202,13 @@ def _score_covariance(
     gate: Gate, share: float, sample: Sample, lengths: _RowLengths, fine: _FineFit, scores: Array
 ) -> Sums[Array]:
     """Return the covariance of a row's score over all members, given this member's `scores` [rows, columns]."""
+    # As in `_widened`, many rows allow a wider bound.
     affordable = 0.05 * sample.rows / gate.multiplier(share)
     squared_bound = max(8 * lengths.squared_score, lengths.tail_score**2 / 2, affordable)
     products = yield from gate.squares("errors", share, scores, min(math.sqrt(squared_bound), fine.score_bound))
     # If the model is right, this covariance equals the information, which is therefore the guess to shrink toward.
-    shrunk = shrunk_toward(products.value / sample.rows, fine.slope.power(1), products.deviation / sample.rows)
+    information = fine.slope.power(1)
+    shrunk = shrunk_toward(products.value / sample.rows, information, products.deviation / sample.rows)
     return floored_power(shrunk, fine.slope.information_noise, exponent=1)
 
 

@@ -95,23 +95,26 @@ class RiskSets:
         self._weights = rows.row_weights
         self._has_event = rows.status == EVENT
         self._first, self._end, self._moment_count = _moment_ranges(rows, strata)
-        self._has_late_entries = bool(self._first.any())
-        """Whether any row's range begins after moment 0."""
+        self._has_late_entries = bool(self._first.any())  # If all ranges begin at 0, `_sums_at_risk` saves a pass.
 
-        # The following arrays are [events]: each one's moment, and the number of events at that moment.
         event_rows = np.flatnonzero(self._has_event)
         self.event_rows = event_rows[np.argsort(self._end[event_rows], kind="stable")]
         self._moment_of_event = self._end[self.event_rows] - 1  # An event is at the last moment of its row.
-        self._tie_sizes = np.bincount(self._moment_of_event)[self._moment_of_event]
-        # Tied events share their weights equally, as in R.
-        self._event_weights = self._sums_in_tie(self._weights[None, self.event_rows])[0] / self._tie_sizes
-        # Efron treats d tied events as if they came one after another. For the k-th of them, counted from 0, the share
-        # k / d of the tied rows' risk has left the risk set. With Breslow's rule, nothing has.
-        self._share_gone = np.zeros(len(self._moment_of_event))
-        if ties == "efron":
-            first_of_tie = self._moment_of_event.searchsorted(self._moment_of_event)
-            rank_in_tie = np.arange(len(self._moment_of_event)) - first_of_tie
-            self._share_gone = rank_in_tie / self._tie_sizes
+        events_at_moment = np.bincount(self._moment_of_event)
+        self._tie_sizes = events_at_moment[self._moment_of_event]  # [events]
+        (tie_weights,) = self._sums_in_tie(self._weights[None, self.event_rows])
+        self._event_weights = tie_weights / self._tie_sizes  # Tied events share their weights equally, as in R.
+        self._share_gone = self._efron_shares() if ties == "efron" else np.zeros(len(self.event_rows))
+
+    def _efron_shares(self) -> Array:
+        """Return for each event the share of its tie's risk that has already left the risk set, [events].
+
+        Efron treats d tied events as if they came one after another, so for the k-th of them, counted from 0, the share
+        is k / d. With Breslow's rule, it is 0.
+        """
+        first_of_tie = self._moment_of_event.searchsorted(self._moment_of_event)
+        rank_in_tie = np.arange(len(self._moment_of_event)) - first_of_tie
+        return np.asarray(rank_in_tie / self._tie_sizes)
 
     def compared_events(self) -> int:
         """Return how many events carry information: their risk set has a row without an event at that time."""
@@ -121,7 +124,8 @@ class RiskSets:
     def blocks(self) -> tuple[Array, Array]:
         """Divide the rows that are ever at risk into *blocks*, such that no risk set has rows of two blocks.
 
-        A block ends with its stratum, and wherever all rows at risk have ended before the next ones start.
+        A block ends with its stratum, and wherever all rows at risk have ended before the next ones start. The model
+        compares rows only within a block, so `cox_fit.py` checks for each block that no column singles out a few rows.
 
         Returns:
             The indices of these rows, sorted by block; and the positions in that array at which a block begins.
@@ -129,11 +133,12 @@ class RiskSets:
         rows = np.flatnonzero(self._first < self._end)
         entering = np.bincount(self._first[rows], minlength=self._moment_count)
         leaving = np.bincount(self._end[rows] - 1, minlength=self._moment_count)
-        ends_block = (entering - leaving).cumsum() == 0  # No row stays at risk after such a moment.
+        staying = (entering - leaving).cumsum()  # for each moment, the rows that are at risk at it and at the next one
+        ends_block = staying == 0
         block_of_moment = ends_block.cumsum() - ends_block  # the number of blocks that end before it
         block_of_row = block_of_moment[self._first[rows]]
         order = np.argsort(block_of_row, kind="stable")
-        begins = np.flatnonzero(np.diff(block_of_row[order], prepend=-1))
+        _, begins = np.unique(block_of_row[order], return_index=True)
         return rows[order], begins
 
     def risks(self, z: Array, parameters: Array) -> Risks:
@@ -193,12 +198,12 @@ class RiskSets:
 
     def _sums_at_risk(self, values: Array) -> Array:
         """Return the sums of `values` [k, rows] over the rows at risk at each event, as [k, events]."""
+        # A row is at risk at the moment m if first <= m < end. So add the rows with end > m, and subtract those with
+        # first > m. Both are sums over all positions from m + 1 on.
         changes = _sums_by(self._end, values, self._moment_count + 1)
         if self._has_late_entries:
             changes -= _sums_by(self._first, values, self._moment_count + 1)
-        # Going back in time, a row joins the sum at its end, and leaves it before its first moment.
         from_here_on = changes[:, ::-1].cumsum(1)[:, ::-1]
-        # Position m + 1 has the rows with first <= m < end, which are those at risk at the moment m.
         return np.asarray(from_here_on[:, self._moment_of_event + 1])
 
     def _expected_events(self, risks: Risks, factors: Array | float) -> Array:
