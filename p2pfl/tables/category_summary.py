@@ -8,6 +8,7 @@ model needs all of its classes. A *mark* is a text that stands for a missing val
 
 import re
 from collections.abc import Collection
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,6 +47,24 @@ _MAYBE_VALUES = MARKS | {"None", "NA"}
 """Marks that are read as missing, but get a hint, because they may be meant as values: "NA" for North America."""
 
 
+class _Tally(NamedTuple):
+    """The distinct cells of a column, counted.
+
+    Attributes:
+        marks: the texts that are read as missing in this column.
+        common: the cells that at least `MIN_COUNT` rows have, marks included.
+        cells: the distinct cells that are no marks, as they are written.
+        values: each of `cells` in normalized form, as a summary would list it.
+        counts: how many rows have each of `cells`.
+    """
+
+    marks: Collection[str]
+    common: set[str]
+    cells: list[str]
+    values: list[str]
+    counts: NDArray[np.int64]
+
+
 def summarize_category(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> Summarized:
     """Summarize a column as a category, or as unused if it is none.
 
@@ -55,34 +74,24 @@ def summarize_category(columns: Columns, name: str, *, is_target: bool, stays_he
         is_target: whether it is the column to predict.
         stays_here: whether the summary is sent to nobody, as in a rehearsal. Then it lists all classes of a target.
     """
-    text = columns.text(name)  # `text.values` are its distinct cells, and `text.codes` says which each row has.
+    text = columns.text(name)
     declared = columns.options.of(name)
-    counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
-    common = {cell for cell, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
-    meant_as_values = {*declared.values, *(_VALUES_IF_COMMON & common)}
-    marks = (ALL_MISSING - meant_as_values).union(declared.missing)
-
-    # Without the marks: the distinct cells as they are written, the same in normalized form, and their counts.
-    cells = [cell for cell in text.values if cell not in marks]
-    values = [plain_text(cell) for cell in cells]
-    value_counts = counts[np.array([cell not in marks for cell in text.values], np.bool_)]
+    tally = _tally(text, declared.values, declared.missing)
+    values = tally.values
 
     notes = []
     if values and all(map(_LIKE_NUMBER.fullmatch, values)):
         advice = "for numbers leave out the unit, and for dates write years with four digits"
         notes.append(Note("suspect", f"is read as text; {advice}"))
-    if declared.kind is None and (why := _why_no_category(name, values, value_counts, is_target=is_target)):
-        if common - marks:
+    if declared.kind is None and (why := _why_no_category(name, values, tally.counts, is_target=is_target)):
+        if tally.common.difference(tally.marks):
             notes.append(hint("if it is a category", name, "kind", '"category"'))
         return unused(why, notes)
 
-    disclosable = common
+    disclosable = tally.common
     if is_target:
-        disclosable = _disclosable_classes(values, common | set(declared.values), stays_here=stays_here)
-    shown = set(declared.values)
-    for cell, value in zip(cells, values, strict=True):
-        if _fits_charter(value) and (cell in disclosable or value in disclosable):
-            shown.add(value)
+        disclosable = _disclosable_classes(values, tally.common | set(declared.values), stays_here=stays_here)
+    shown = set(declared.values) | _values_among(disclosable, tally)  # what the summary lists
     if not shown:
         return unused(f"has no value in {MIN_COUNT} rows or more", notes)
     if len(shown) > MAX_VALUES:
@@ -91,16 +100,33 @@ def summarize_category(columns: Columns, name: str, *, is_target: bool, stays_he
     if is_target and (rare := tuple(value for value in values if value not in shown)):
         advice = f"merge or drop them, or list them in {setting(name, 'values', '[...]')}"
         notes.append(Note("suspect", f"{listed(rare)}: too rare to be told as classes; {advice}", setting="values"))
-    notes += _hints_on_marks(columns, name, text, marks, shown)
+    notes += _hints_on_marks(columns, name, text, tally.marks, shown)
     has_unlisted_values = not set(map(folded, shown)).issuperset(map(folded, values))  # in any spelling
     summary = ColumnSummary(
         kind="category",
-        missing=missing_share(len(columns) - int(value_counts.sum()), len(columns)),
+        missing=missing_share(len(columns) - int(tally.counts.sum()), len(columns)),
         values=tuple(sorted(shown)),
         rare=has_unlisted_values,
         exact=declared.values,
     )
     return Summarized(summary, notes)
+
+
+def _tally(text: TextColumn, declared_values: Collection[str], declared_marks: Collection[str]) -> _Tally:
+    # `text.values` are the distinct cells. `text.codes` has each row's index into them, or is negative without a cell.
+    counts = np.bincount(text.codes[text.codes >= 0], minlength=len(text.values))
+    common = {cell for cell, count in zip(text.values, counts.tolist(), strict=True) if count >= MIN_COUNT}
+    meant_as_values = {*declared_values, *(_VALUES_IF_COMMON & common)}
+    marks = (ALL_MISSING - meant_as_values).union(declared_marks)
+    cells = [cell for cell in text.values if cell not in marks]
+    is_value = np.array([cell not in marks for cell in text.values], np.bool_)
+    return _Tally(marks, common, cells, values=[plain_text(cell) for cell in cells], counts=counts[is_value])
+
+
+def _values_among(disclosable: set[str], tally: _Tally) -> set[str]:
+    """Return the values that are `disclosable`, as they are written or normalized, and that fit into a charter."""
+    pairs = zip(tally.cells, tally.values, strict=True)
+    return {value for cell, value in pairs if _fits_charter(value) and (cell in disclosable or value in disclosable)}
 
 
 def _why_no_category(name: str, values: list[str], counts: NDArray[np.int64], *, is_target: bool) -> str | None:

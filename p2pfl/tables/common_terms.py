@@ -7,7 +7,7 @@ Members do not show their rows. Each sends a `ColumnSummary` of each column, of 
     size        the typical magnitude of the numbers
     values      the values of a category, or of a number with only a few; `rare` says whether rarer ones are left out
     exact       values whose spelling counts, so that they are not merged with similar ones
-    codes       cells that stand for a missing value
+    missing     the share of empty cells; `codes` are numbers or texts that stand for an empty cell
 
 The common description, the column's *terms*, is a dict with the keys of `ColumnTerms` or `TargetTerms`. It comes with
 remarks for a person to review. Texts are compared `folded`: without letter case and other differences of notation.
@@ -30,7 +30,6 @@ from p2pfl.tables.summary import ColumnSummary, TableSummary
 MAX_DIFFERENT = 50.0
 """How many times as large one member's numbers may be as another's, before they are told to compare units. A guess: a
 percent sign makes a factor of 100, and thousands one of 1000."""
-_APART = "reading.columns.NAME.values keeps them apart"
 
 
 @dataclass(frozen=True)
@@ -117,52 +116,55 @@ def _input(name: str, members: Sequence[Member]) -> _Input | _LeftOut:
         columns[member.file] = column
     summaries = list(columns.values())
     has_empty_cells = any(column.missing for column in summaries)
-    missing = {"missing": "zero" if has_empty_cells else "refuse", **_missing_codes(summaries)}
+    missing_terms = {"missing": "zero" if has_empty_cells else "refuse", **_missing_codes(summaries)}
     if all(column.kind == "number" for column in summaries) or _is_flag(summaries):
-        return _Input({"kind": "number", **_range(summaries), **missing}, _unit_warnings(columns))
+        return _Input({"kind": "number", **_range(summaries), **missing_terms}, _unit_warnings(columns))
     # Some member has a category. A column of numbers can join it only if its summary lists its values.
     files_without_values = [file for file, column in columns.items() if not column.values]
     if files_without_values:
         return _LeftOut(f"it holds numbers in {files_without_values[0]}, and text in others")
-    values, lines = _united_values(summaries)
-    terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing}
+    values, remarks = _united_values(summaries)
+    terms: dict[str, Any] = {"kind": "category", "values": sorted(values), **missing_terms}
     if any(column.rare for column in summaries):
         terms |= {"other": True}
-        lines.append("values in few rows count as other; add those that all members use")
-    return _Input(terms, lines)
+        remarks.append("values in few rows count as other; add those that all members use")
+    return _Input(terms, remarks)
 
 
 def target_terms(summaries: Sequence[ColumnSummary], name: str) -> tuple[dict[str, Any], str]:
-    """Return the terms of the target, as a number or with classes, and a line for review."""
+    """Return the terms of the target, as a number or with classes, and a remark to review."""
     are_numbers = all(column.kind == "number" for column in summaries)
-    all_list_values = all(column.values for column in summaries)
-    is_binary = all(_are_yes_and_no(column.values) for column in summaries)
-    has_rare_values = any(column.rare for column in summaries) and not is_binary
-    # A numeric target with only a few values, all of which the summaries list, is taken for classes.
-    if are_numbers and (has_rare_values or not all_list_values):
+    if are_numbers and not _are_class_numbers(summaries):
         return {"column": name, **_range(summaries), **_missing_codes(summaries)}, "the target, a number"
-    if not all_list_values:
+    if not all(column.values for column in summaries):
         raise InvalidConfig(f"target {name!r} is a number in some files, and text in others; write all alike")
     return _class_terms(summaries, name, are_numbers=are_numbers)
 
 
+def _are_class_numbers(summaries: Sequence[ColumnSummary]) -> bool:
+    """Return whether a numeric target stands for classes: it is 0 or 1, or has so few values that all are listed."""
+    if all(_are_yes_and_no(column.values) for column in summaries):
+        return True
+    return all(column.values and not column.rare for column in summaries)
+
+
 def _class_terms(summaries: Sequence[ColumnSummary], name: str, *, are_numbers: bool) -> tuple[dict[str, Any], str]:
-    """Return the terms of a target with classes, and a line for review."""
-    values, lines = _united_values(summaries)
+    """Return the terms of a target with classes, and a remark to review."""
+    values, remarks = _united_values(summaries)
     if len(values) < 2:
         what = f"target {name!r} has {len(values)} value in {'this file' if len(summaries) == 1 else 'these files'}"
         hint = ""
         if any(column.rare for column in summaries):
             hint = f"; describe the tables with --target {name}, which tells both of two classes"
         raise InvalidConfig(f"{what}; it needs two classes or more{hint}")
-    # Numbers ascend, and yes comes after no, so that it is class 1.
-    classes = sorted(
-        values, key=lambda value: (_number_in(value) if are_numbers else 0, value.casefold() in YES, value)
-    )
-    remark = f"the target, {len(classes)} classes"
+    classes = sorted(values)
+    classes.sort(key=lambda value: value.casefold() in YES)  # Yes comes after no, so that it is class 1.
+    if are_numbers:
+        classes.sort(key=_number_in)
+    description = f"the target, {len(classes)} classes"
     if len(classes) == 2:
-        remark += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
-    return {"column": name, "classes": classes, **_missing_codes(summaries)}, "; ".join([remark, *lines])
+        description += f"; AUC and KS rank class 1, {classes[1]!r}; swap the classes if it should be the other one"
+    return {"column": name, "classes": classes, **_missing_codes(summaries)}, "; ".join([description, *remarks])
 
 
 def _number_in(text: str) -> float:
@@ -194,13 +196,13 @@ def _are_yes_and_no(values: Sequence[str]) -> bool:
 
 
 def _is_flag(summaries: Sequence[ColumnSummary]) -> bool:
-    """Return whether some members write 1 and 0, and all others numbers or yes and no, which can be read alike."""
-    has_ones = any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in summaries)
-    return has_ones and all(column.kind == "number" or _are_yes_and_no(column.values) for column in summaries)
+    """Return whether a column is 0 or 1 at some member, and text only where that is yes or no, to be read as 1 or 0."""
+    has_zero_one = any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in summaries)
+    return has_zero_one and all(column.kind == "number" or _are_yes_and_no(column.values) for column in summaries)
 
 
 def _unit_warnings(columns: Mapping[str, ColumnSummary]) -> list[str]:
-    """Return a line if the members' numbers differ so much that their units probably do."""
+    """Return a remark if the members' numbers differ so much that their units probably do."""
     sizes = {member: column.size for member, column in columns.items() if column.size}
     if len(sizes) < 2:
         return []
@@ -220,7 +222,8 @@ def _united_values(summaries: Sequence[ColumnSummary]) -> tuple[list[str], list[
     values = [value for column in summaries for value in column.values]
     noes = [value for value in values if value.casefold() in NO | {"0"}]
     yeses = [value for value in values if value.casefold() in YES | {"1"}]
-    if not (noes and yeses and _mean_yes_and_no(summaries)):
+    is_yes_no_column = noes and yeses and _mean_yes_and_no(summaries)
+    if not is_yes_no_column:
         return _first_spellings(values, _exact_values(summaries))
     remarks = []
     # Members may well use different words. A remark is only needed if one table has several for the same answer.
@@ -260,5 +263,6 @@ def _first_spellings(values: Sequence[str], exact: set[str]) -> tuple[list[str],
         first = spellings.setdefault(key, value)
         if first != value and value not in spellings.values():
             how = "letter case" if value.casefold() == first.casefold() else "notation"
-            remarks.append(f"{value!r} and {first!r} differ in {how} only, and are one value; {_APART}")
+            advice = "reading.columns.NAME.values keeps them apart"
+            remarks.append(f"{value!r} and {first!r} differ in {how} only, and are one value; {advice}")
     return list(spellings.values()), remarks
