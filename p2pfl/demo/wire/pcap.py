@@ -1,4 +1,4 @@
-"""A capture as a pcap file, for Wireshark and its like.
+"""Writes the traffic that the demo's proxy has recorded, a `Capture`, as a pcap file for Wireshark and its like.
 
 The proxy sees bytes, not packets: Ethernet, IPv4 and TCP headers are made up around them, with a handshake before and
 an end after, so that each connection can be followed. Contents, order, times, addresses and ports are those seen;
@@ -10,30 +10,35 @@ import ipaddress
 import struct
 from collections.abc import Iterable, Iterator
 from enum import IntFlag
+from typing import NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.demo.wire.capture import Capture, Connection, Ending, Endpoint, Side
 
+# The fields of a pcap file's header
 MAGIC = 0xA1B2C3D4
 VERSION = (2, 4)
 SNAP_BYTES = 262_144
 ETHERNET = 1
-"""These four are the fields of a pcap file's header."""
+
 SEGMENT_BYTES = 1460
 """An Ethernet frame's 1500 bytes without the headers of IPv4 and TCP."""
 WINDOW, WINDOW_SHIFT = 0xFFFF, 14
 """The largest window there is (RFC 7323, section 2.3): the bytes in flight are not known, so none is ever full."""
 _HEADER_BYTES = 20
 """Of an IPv4 header, and of a TCP header without options."""
-_IPV4 = b"\x08\x00"
-"""The type of an Ethernet frame that carries IPv4."""
-_TCP = 6
-"""The number of TCP among the protocols of IP."""
-_MODULUS = 1 << 32
-_HARDWARE = {Side.DIALER: bytes.fromhex("020000000001"), Side.LISTENER: bytes.fromhex("020000000002")}
-"""Locally administered addresses; no real ones are known."""
-_FIRST = {Side.DIALER: 0x10000000, Side.LISTENER: 0x20000000}
-"""Initial sequence numbers; any do."""
+_ETHER_TYPE_IPV4 = b"\x08\x00"
+_IPV4_WITHOUT_OPTIONS = 0x45
+"""The first byte of an IP header: version 4, and a length of 5 words."""
+_DO_NOT_FRAGMENT = 0x4000
+_TIME_TO_LIVE = 64
+_PROTOCOL_TCP = 6
+_SYN_OPTIONS = struct.pack(">BBH", 2, 4, SEGMENT_BYTES) + b"\x01" + struct.pack(">BBB", 3, 3, WINDOW_SHIFT)
+"""TCP's options "maximum segment size" and "window scale", each as (kind, length, value), with a byte of padding."""
+_SEQUENCE_MODULUS = 1 << 32
+_MAC_ADDRESSES = {Side.DIALER: bytes.fromhex("020000000001"), Side.LISTENER: bytes.fromhex("020000000002")}
+"""Made-up addresses from the locally administered range."""
+_FIRST_SEQUENCE_NUMBERS = {Side.DIALER: 0x10000000, Side.LISTENER: 0x20000000}
 
 
 class Flag(IntFlag):
@@ -46,15 +51,22 @@ class Flag(IntFlag):
     ACK = 16
 
 
+class _Packet(NamedTuple):
+    """An Ethernet frame, and its time in microseconds since 1970."""
+
+    at: int
+    frame: bytes
+
+
 def pcap_bytes(capture: Capture) -> bytes:
-    """Write a capture as a file.
+    """Return the content of the pcap file.
 
     Raises:
         InvalidConfig: a connection is not over IPv4.
     """
     packets = [packet for connection in capture.connections for packet in _packets(connection)]
     # Within a connection times never fall, and sorting keeps the order of equals.
-    packets.sort(key=lambda packet: packet[0])
+    packets.sort(key=lambda packet: packet.at)
     header = struct.pack("<IHHiIII", MAGIC, *VERSION, 0, 0, SNAP_BYTES, ETHERNET)
     return header + b"".join(_record(at, frame) for at, frame in packets)
 
@@ -64,8 +76,8 @@ def _record(at: int, frame: bytes) -> bytes:
     return struct.pack("<IIII", seconds, microseconds, len(frame), len(frame)) + frame
 
 
-def _packets(connection: Connection) -> Iterator[tuple[int, bytes]]:
-    """Give a connection's packets as (microseconds since 1970, Ethernet frame)."""
+def _packets(connection: Connection) -> Iterator[_Packet]:
+    """Yield a connection's packets: the handshake, each piece of data with its acknowledgement, and the closing."""
     flow = _Flow(connection)
     at = _microseconds(connection.opened_at)
     for side, flags in (
@@ -73,22 +85,23 @@ def _packets(connection: Connection) -> Iterator[tuple[int, bytes]]:
         (Side.LISTENER, Flag.SYN | Flag.ACK),
         (Side.DIALER, Flag.ACK),
     ):
-        yield at, flow.packet(side, flags)
+        yield _Packet(at, flow.frame(side, flags))
     for piece in connection.pieces:
-        # A clock that was set back must not turn the connection around.
+        # If the clock was set back, sorting by time must still keep the packets in their order.
         at = max(at, _microseconds(piece.at))
         for start in range(0, len(piece.data), SEGMENT_BYTES):
             data = piece.data[start : start + SEGMENT_BYTES]
             last = start + SEGMENT_BYTES >= len(piece.data)
-            yield at, flow.packet(piece.sender, Flag.ACK | (Flag.PSH if last else Flag(0)), data)
-        yield at, flow.packet(piece.sender.other, Flag.ACK)
+            yield _Packet(at, flow.frame(piece.sender, Flag.ACK | (Flag.PSH if last else Flag(0)), data))
+        yield _Packet(at, flow.frame(piece.sender.other, Flag.ACK))
     if connection.ended_at is not None:
         at = max(at, _microseconds(connection.ended_at))
-        for side, flags in _ends(connection.ending):
-            yield at, flow.packet(side, flags)
+        for side, flags in _closing(connection.ending):
+            yield _Packet(at, flow.frame(side, flags))
 
 
-def _ends(ending: Ending) -> Iterable[tuple[Side, Flag]]:
+def _closing(ending: Ending) -> Iterable[tuple[Side, Flag]]:
+    """Return the sender and the flags of each packet that ends a connection."""
     if ending is not Ending.CLOSED:
         return [(Side.LISTENER, Flag.RST | Flag.ACK)]
     end = Flag.FIN | Flag.ACK
@@ -96,50 +109,59 @@ def _ends(ending: Ending) -> Iterable[tuple[Side, Flag]]:
 
 
 class _Flow:
-    """The sequence numbers of a connection, and its packets."""
+    """Builds the packets of one connection, and keeps track of its sequence numbers."""
 
     def __init__(self, connection: Connection) -> None:
-        self._ends = {Side.DIALER: connection.dialer, Side.LISTENER: connection.listener}
-        self._hosts = {side: _ipv4(end) for side, end in self._ends.items()}
-        self._next = dict(_FIRST)
-        self._count = 0
+        self._ports = {Side.DIALER: connection.dialer.port, Side.LISTENER: connection.listener.port}
+        self._hosts = {Side.DIALER: _ipv4(connection.dialer), Side.LISTENER: _ipv4(connection.listener)}
+        self._next_sequence = dict(_FIRST_SEQUENCE_NUMBERS)
+        self._packet_count = 0
 
-    def packet(self, sender: Side, flags: Flag, data: bytes = b"") -> bytes:
+    def frame(self, sender: Side, flags: Flag, data: bytes = b"") -> bytes:
         """Return the next packet from `sender` as an Ethernet frame."""
-        receiver = sender.other
-        segment = self._segment(sender, flags, data)
+        segment = self._tcp_segment(sender, flags, data)
         # SYN and FIN each take a sequence number, as a byte does.
-        self._next[sender] += len(data) + bool(flags & (Flag.SYN | Flag.FIN))
-        self._count += 1
-        hosts = self._hosts[sender] + self._hosts[receiver]
-        length = _HEADER_BYTES + len(segment)
-        # Version and header length, service, length, number, "do not fragment", 64 hops, TCP, checksum.
-        ip = struct.pack(">BBHHHBBH", 0x45, 0, length, self._count & 0xFFFF, 0x4000, 64, _TCP, 0) + hosts
-        ip = ip[:10] + struct.pack(">H", checksum(ip)) + ip[12:]  # The checksum replaces its zeros.
-        return _HARDWARE[receiver] + _HARDWARE[sender] + _IPV4 + ip + segment
+        self._next_sequence[sender] += len(data) + bool(flags & (Flag.SYN | Flag.FIN))
+        self._packet_count += 1
+        ethernet_header = _MAC_ADDRESSES[sender.other] + _MAC_ADDRESSES[sender] + _ETHER_TYPE_IPV4
+        return ethernet_header + self._ip_header(sender, len(segment)) + segment
 
-    def _segment(self, sender: Side, flags: Flag, data: bytes) -> bytes:
+    def _ip_header(self, sender: Side, segment_bytes: int) -> bytes:
+        type_of_service = 0
+        length = _HEADER_BYTES + segment_bytes
+        packet_id = self._packet_count & 0xFFFF
+        head = struct.pack(">BBHH", _IPV4_WITHOUT_OPTIONS, type_of_service, length, packet_id)
+        head += struct.pack(">HBB", _DO_NOT_FRAGMENT, _TIME_TO_LIVE, _PROTOCOL_TCP)
+        hosts = self._hosts[sender] + self._hosts[sender.other]
+        return head + struct.pack(">H", checksum(head + hosts)) + hosts
+
+    def _tcp_segment(self, sender: Side, flags: Flag, data: bytes) -> bytes:
         receiver = sender.other
-        # Maximum segment size, padding, window scale.
-        options = struct.pack(">BBHBBBB", 2, 4, SEGMENT_BYTES, 1, 3, 3, WINDOW_SHIFT) if flags & Flag.SYN else b""
-        ports = (self._ends[sender].port, self._ends[receiver].port)
-        acknowledged = self._next[receiver] % _MODULUS if flags & Flag.ACK else 0
+        options = _SYN_OPTIONS if flags & Flag.SYN else b""
+        sequence = self._next_sequence[sender] % _SEQUENCE_MODULUS
+        acknowledged = self._next_sequence[receiver] % _SEQUENCE_MODULUS if flags & Flag.ACK else 0
         header_bytes = _HEADER_BYTES + len(options)
         offset = (header_bytes // 4) << 4  # the header's length in words of 4 bytes, in the upper half of a byte
-        head = struct.pack(">HHIIBBH", *ports, self._next[sender] % _MODULUS, acknowledged, offset, flags, WINDOW)
+        ports = (self._ports[sender], self._ports[receiver])
+        head = struct.pack(">HHIIBBH", *ports, sequence, acknowledged, offset, flags, WINDOW)
+        urgent_pointer = bytes(2)
+        tail = urgent_pointer + options + data
         # TCP's checksum also covers a pseudo-header with the hosts (RFC 9293, section 3.1).
-        pseudo = struct.pack(">4s4sBBH", self._hosts[sender], self._hosts[receiver], 0, _TCP, header_bytes + len(data))
-        total = checksum(b"".join((pseudo, head, b"\0\0\0\0", options, data)))
-        return b"".join((head, struct.pack(">HH", total, 0), options, data))
+        hosts = self._hosts[sender] + self._hosts[receiver]
+        pseudo_header = hosts + struct.pack(">xBH", _PROTOCOL_TCP, header_bytes + len(data))
+        return head + struct.pack(">H", checksum(pseudo_header + head + tail)) + tail
 
 
 def checksum(data: bytes) -> int:
     """Return the Internet checksum (RFC 1071): the complement of the ones' complement sum of 16-bit words."""
     if len(data) % 2:
         data += b"\0"
-    # 2^16 is 1 modulo 2^16 - 1, so the whole as one number is congruent to the sum of its words.
-    number = int.from_bytes(data, "big")
-    return 0xFFFF ^ ((number - 1) % 0xFFFF + 1 if number else 0)
+    # Ones' complement addition is addition modulo 0xFFFF. As 2^16 is 1 in that modulus, the data as one large number
+    # has the same remainder as the sum of its words.
+    total = int.from_bytes(data, "big") % 0xFFFF
+    if total == 0 and any(data):  # Such a sum is 0 only if all words are.
+        total = 0xFFFF
+    return total ^ 0xFFFF
 
 
 def _ipv4(endpoint: Endpoint) -> bytes:
