@@ -1,9 +1,10 @@
 """The section `[averaging]` of a charter, the TOML file that all members sign before they train together.
 
 In each *round*, every member trains on its own data, and then averages its model with a group of others. *Masks* are
-random numbers that hide each member's vector, and cancel in the group's sum. Keys that a later release added default to
-None, so that older charters keep their hashes. A newly drafted charter gets better values for some of them, which are
-constants below.
+random numbers that hide each member's vector, and cancel in the group's sum.
+
+A charter is signed by its hash. So keys that a later release added default to None, which leaves the hashes of older
+charters as they are. New drafts set such keys explicitly, for example to `WEIGHT_CLASSES` and `PROTECTION`.
 """
 
 from typing import Annotated, Literal
@@ -28,7 +29,7 @@ CHANGE_CLIP = 0.5
 change of a parameter is 0.54 in round 0 and 0.09 in round 59, and half of the changes are always below 0.002."""
 MAX_PARTS = 64
 """The most `averaging.parts`. With more, models drift apart between two averages of a value; a guess."""
-MAX_IN_BYTES = 16
+MAX_8_BIT_GROUP_SIZE = 16
 """The largest `averaging.group_size` with `bits = 8`. A group then has up to 31 members. Their sum must fit into a
 byte, which leaves each member only 9 different values."""
 
@@ -37,12 +38,12 @@ class AveragingTerms(Settings):
     """Who averages with whom, and until when.
 
     Attributes:
-        topology: `groups` draws new groups for each round. Any other topology is a fixed graph. With masks, centers are
-            drawn on that graph, and each averages with all its neighbors. Without masks all neighbors average with each
-            other. `edges` is the graph given by `edges`.
+        topology: `groups` draws new groups for each round. Any other topology is a fixed graph; `edges` is the one
+            given by `edges`. With masks, each round draws stars on that graph: a member and all its neighbors, who form
+            one sum. Without masks all neighbors average with each other.
         edges: pairs of members' names, for the topology `edges`.
-        regroup: `each-round` draws new groups in each round. `never` draws cohorts that always stay together, and each
-            round's groups are unions of cohorts.
+        regroup: `each-round` draws new groups in each round. `never` divides the members once into small cohorts, and
+            makes each group of whole cohorts, so that comparing the sums of several rounds singles out no member.
         group_size: the intended number of members in a group. A group has at most twice as many, less one. With the
             default, two members may drop out of a round, and rounds are still short.
         colluders: how many members may cooperate without being able to forge an average or to learn others' updates.
@@ -75,8 +76,8 @@ class AveragingTerms(Settings):
         defense: `group-median` lets each group announce its average to all members, and all take the median of each
             value over the groups. With `norm-check` members prove that no update is longer than `training.clip_norm`.
             None: each group takes its own average, and updates can have any length.
-        combine_groups: whether members combine the averages of groups where all need the same average, instead of
-            meeting in one sum. It has no effect below `LARGE` members. None in the first release.
+        combine_groups: how all members get the same average, as at the end of training. If true, each group makes its
+            own sum, and these are combined. If None, or with fewer than `LARGE` members, all meet in one sum.
         tolerance: after training, peers go on averaging until their consensus distance is below this. The default is
             far below what changes a prediction of the built-in tasks.
         settle_rounds: the most rounds of averaging after training. The default is a guess.
@@ -135,10 +136,10 @@ class AveragingTerms(Settings):
     def _check_bits(self) -> None:
         if self.bits != 32 and self.masks == "off":
             raise ValueError(f"bits = {self.bits} needs masks; set masks to on, or bits to 32")
-        if self.bits == 8 and (self.topology != "groups" or self.group_size > MAX_IN_BYTES or self.clip < 1):
+        if self.bits == 8 and (self.topology != "groups" or self.group_size > MAX_8_BIT_GROUP_SIZE or self.clip < 1):
             raise ValueError(
-                f"bits = 8 needs topology = groups, a group_size of at most {MAX_IN_BYTES}, and a clip of at least 1; "
-                "change them, or set bits to 16"
+                f"bits = 8 needs topology = groups, a group_size of at most {MAX_8_BIT_GROUP_SIZE}, and a clip of at "
+                "least 1; change them, or set bits to 16"
             )
         if self.bits != 16 and self.change_clip is not None:
             raise ValueError("change_clip applies only to bits = 16; remove it, or set bits to 16")

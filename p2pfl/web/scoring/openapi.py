@@ -1,4 +1,8 @@
-"""Describes the scoring service in OpenAPI 3.1, with the columns and classes of the model that it serves."""
+"""Describes the HTTP service of `p2pfl score` in OpenAPI 3.1, with the columns and classes of the model it serves.
+
+An *applicant* is one row to score. A *vertical* model needs columns that other members have, its *partners*, and asks
+them for each score. If one does not answer, the score is *alone*: it comes from this member's columns only.
+"""
 
 from importlib.metadata import version
 from typing import Any
@@ -23,16 +27,16 @@ REFUSALS = {
 
 def description_of(model: RowModel, limits: Limits) -> Schema:
     """Return the content of `/openapi.json`."""
-    batch = {"type": "array", "items": _named("Applicant"), "minItems": 1, "maxItems": limits.rows}
-    health = {"200": _answer("The service is up.", _named("Health"))}
+    batch = {"type": "array", "items": _ref("Applicant"), "minItems": 1, "maxItems": limits.rows}
+    health = {"200": _answer("The service is up.", _ref("Health"))}
     metrics = {"200": {"description": "Metrics for Prometheus.", "content": {"text/plain": {"schema": TEXT}}}}
     return {
         "openapi": "3.1.0",
         "info": {"title": "p2pfl score", "version": version("p2pfl-mesh")},
         "security": [{"token": []}],
         "paths": {
-            "/score": _scoring("scoreOne", "Score one applicant.", _named("Applicant"), _named("Score"), limits),
-            "/scores": _scoring("scoreBatch", "Score applicants in their order.", batch, _named("Scores"), limits),
+            "/score": _scoring("scoreOne", "Score one applicant.", _ref("Applicant"), _ref("Score"), limits),
+            "/scores": _scoring("scoreBatch", "Score applicants in their order.", batch, _ref("Scores"), limits),
             "/health": {"get": {"operationId": "health", "security": [{}, {"token": []}], "responses": health}},
             "/metrics": {"get": {"operationId": "metrics", "responses": metrics}},
         },
@@ -44,7 +48,7 @@ def _scoring(name: str, summary: str, body: Schema, result: Schema, limits: Limi
     """Return a route that scores."""
     reasons = {"type": "integer", "minimum": 0, "maximum": MAX_REASONS, "default": 0}
     deadline = {"type": "number", "exclusiveMinimum": 0, "maximum": MAX_DEADLINE, "default": limits.deadline}
-    refusals = {status: _answer(why, _named("Error")) for status, why in REFUSALS.items()}
+    refusals = {status: _answer(why, _ref("Error")) for status, why in REFUSALS.items()}
     operation = {
         "operationId": name,
         "summary": summary,
@@ -59,28 +63,30 @@ def _scoring(name: str, summary: str, body: Schema, result: Schema, limits: Limi
 
 
 def _schemas(model: RowModel) -> Schema:
+    """Return the schemas of the bodies, by the names that `_ref` takes."""
     messages = {"type": "array", "items": TEXT, "description": "How values were read, and warnings."}
     status = {"enum": ["ok", "degraded"], "description": "Degraded: a partner does not answer, so scores are alone."}
     partners = {"type": "object", "additionalProperties": TEXT, "description": "With the token: ok, or why not."}
     fields = {name: _field(terms) for name, terms in model.fields.items()}
-    score = _object({**_score_columns(model), "messages": messages}, ["problem"])
+    score = _object({**_score_columns(model), "messages": messages}, required=["problem"])
+    scores = {"type": "array", "items": _ref("Score")}
     return {
-        "Applicant": _object(fields, list(fields)),
+        "Applicant": _object(fields, required=list(fields)),
         "Score": {
             **score,
             "description": "The columns of `p2pfl predict`. Reasons are `reason 1`, `effect 1`, and so on.",
             "additionalProperties": {"type": ["string", "number", "null"]},
         },
-        "Scores": _object({"scores": {"type": "array", "items": _named("Score")}, "messages": messages}, ["scores"]),
-        "Health": _object({"status": status, "partners": partners}, ["status"]),
-        "Error": _object({"error": TEXT}, ["error"]),
+        "Scores": _object({"scores": scores, "messages": messages}, required=["scores"]),
+        "Health": _object({"status": status, "partners": partners}, required=["status"]),
+        "Error": _object({"error": TEXT}, required=["error"]),
     }
 
 
 def _field(terms: ColumnTerms | None) -> Schema:
     """Return the schema of one column of an applicant."""
     text = {"type": ["string", "null"], "maxLength": MAX_VALUE}
-    if terms is None:
+    if terms is None:  # The column is an id, or the model's inputs are computed from it.
         return text
     if terms.kind == "category":
         return {**text, "examples": list(terms.values or ())}
@@ -90,13 +96,15 @@ def _field(terms: ColumnTerms | None) -> Schema:
 
 
 def _score_columns(model: RowModel) -> Schema:
+    """Return the schemas of the fields of one score."""
+    is_vertical = model.scorer is not None
     columns: Schema = {f"p({name})": NUMBER for name in model.classes}
     if not model.classes:
         columns["prediction"] = NUMBER
-    elif model.scorer is None:
+    elif not is_vertical:
         columns["label"] = {**TEXT, "description": "The predicted class."}
     columns["points"] = {**NUMBER, "description": "Only of a scorecard."}
-    if model.scorer is not None:
+    if is_vertical:
         columns["model"] = {"enum": ["together", "alone", ""]}
         columns["note"] = {**TEXT, "description": "Why the score is alone, and which values were read as others."}
     columns["problem"] = {**TEXT, "description": "Why the applicant has no score; else empty."}
@@ -111,5 +119,5 @@ def _answer(description: str, schema: Schema) -> Schema:
     return {"description": description, "content": {"application/json": {"schema": schema}}}
 
 
-def _named(schema: str) -> Schema:
+def _ref(schema: str) -> Schema:
     return {"$ref": f"#/components/schemas/{schema}"}

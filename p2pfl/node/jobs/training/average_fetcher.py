@@ -1,10 +1,14 @@
-"""Fetches other members' averages for a peer that looks for the model to begin with. `start_model.py` calls it.
+"""Fetches the last averaged model of an earlier training from other members. `start_model.py` calls it.
 
-Members may lie about their last average, so there are only three ways to take one:
+Members can continue a training under a new *charter*, their signed agreement. A peer that stopped early, or is new,
+then lacks the last average. It has asked the others for theirs, and each has answered with a `Start`: the number of
+rounds behind its average, and the file's hash. Members may lie, so there are only three ways to take an average:
 
-- `take_named`: more members *name* it, by its rounds and its hash, than may lie together.
+- `take_named`: more members name the same `Start` than the charter assumes may collude.
 - `take_proven`: it comes with a *proof*, the signatures of the group that computed it.
 - `take_median`: no two are equal, and the peer begins with the median of several.
+
+A received average is stored by `write_over`, which writes a copy of the initial model with the average's tensors in it.
 """
 
 import tempfile
@@ -54,7 +58,7 @@ class AverageFetcher:
         tell: shows a line to the operator.
 
     Attributes:
-        latest: the latest average that this peer has. It is in `OFFERED_FILE`, from which others can fetch it.
+        latest: the `Start` of this peer's latest average. That is in `OFFERED_FILE`, from which others can fetch it.
     """
 
     def __init__(
@@ -81,17 +85,18 @@ class AverageFetcher:
         return self.latest != NO_AVERAGE
 
     async def take_named(self, answers: Answers) -> bool:
-        """Fetch a later average that enough members name, if any; return whether this peer is up to date now."""
+        """Fetch a later average on which enough members agree, if any; return whether this peer is up to date now."""
         agreed = named_by_enough(self._charter, self.latest, answers.by_peer)
         if agreed.rounds <= self.latest.rounds:
             return True
         largest = self._initial.stat().st_size + PROOF_BYTES
-        for peer in [peer for peer, start in answers.by_peer.items() if start == agreed]:
+        sources = [peer for peer, start in answers.by_peer.items() if start == agreed]
+        for peer in sources:
             try:
                 async with stream_to(self._transport, self._others[peer]) as stream:
                     await fetch_file(stream, START_FILE, self._offered, agreed.sha256, largest)
             except (RemoteError, TransportError, InvalidConfig):
-                # Ask this member anew. It may be starting its peer, or have a later average by now.
+                # Without an answer, this member is asked again. It may be restarting, or have a later average by now.
                 del answers.by_peer[peer]
             else:
                 self.latest = agreed
@@ -99,10 +104,10 @@ class AverageFetcher:
         return False
 
     async def take_proven(self, answers: Answers) -> None:
-        """Take a later average with its proof. Each member gets one try, so a false claim costs seconds."""
-        latest_first = sorted(answers.by_peer.items(), key=lambda answer: answer[1], reverse=True)
-        for peer, start in latest_first:
-            if start.rounds > self.latest.rounds and peer not in self._asked_for_proof:
+        """Take a later average with its proof. Each member gets one try, which limits the time that a liar wastes."""
+        starts = dict(answers.by_peer)  # a copy, as further answers may arrive meanwhile
+        for peer in sorted(starts, key=starts.__getitem__, reverse=True):  # the latest first
+            if starts[peer].rounds > self.latest.rounds and peer not in self._asked_for_proof:
                 self._asked_for_proof.add(peer)
                 await self._fetch_proof(peer)
 
@@ -127,14 +132,16 @@ class AverageFetcher:
         from p2pfl.node.jobs.training.last_average import write_proven  # noqa: PLC0415 - loads torch
         from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415
 
+        # Each charter has a folder for its run. Find that of the charter which the new one continues.
         runs = [run for run in earlier_runs(self._home) if owner_of(run) == self._charter.continues]
         earlier_home = home_of_run(self._home, runs[0]) if runs else None
         if earlier_home is None:
             raise InvalidConfig("this member has not run under the earlier charter")
-        # This overwrites the file `proof` with the average that it proves.
-        rounds = write_proven(Peer.prepare(earlier_home, trains=False), proof.read_bytes(), proof)
+        earlier_peer = Peer.prepare(earlier_home, trains=False)
+        average = proof  # The file is overwritten with the average that it proves.
+        rounds = write_proven(earlier_peer, proof.read_bytes(), average)
         if rounds > self.latest.rounds:
-            write_over(model=self._initial, average=proof, target=self._offered, metadata={"rounds": str(rounds)})
+            write_over(model=self._initial, average=average, target=self._offered, metadata={"rounds": str(rounds)})
             self.latest = start_in(self._offered)
 
     async def take_median(self, answers: Answers) -> bool:
