@@ -1,12 +1,13 @@
-"""TCP gates in front of the peers of a run. They disconnect and reconnect a peer without special privileges.
+"""Lets the demo disconnect and reconnect a peer without special privileges.
 
+Each peer has a *gate*, a TCP proxy in front of its port, and the other peers dial that gate instead of the peer.
 A disconnected peer loses the connections through its own gate, and those that it opened through the gates of others,
 and cannot open new ones. The system's list of sockets tells which connections the peer opened. Where there is no such
 list (no /proc), only connections through the peer's own gate are cut.
 """
 
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -23,7 +24,7 @@ _START_SECONDS = 30.0
 
 
 class Gates:
-    """The gates of a run, which work in a thread; a context manager.
+    """A context manager that runs the gates of all peers, in a trio loop on a separate thread.
 
     Args:
         routes: by the peer's name, the addresses of its gate and of the peer itself.
@@ -39,19 +40,19 @@ class Gates:
         self._disconnected: dict[str, int | None] = {}
         """The process ids of the disconnected peers, by name."""
         self._gates: dict[str, _Gate] = {}
-        self._open = threading.Event()
-        """Is set when all gates listen, or one has failed with `_error`."""
-        self._error: P2pflError | None = None
+        self._start_finished = threading.Event()
+        self._start_error: P2pflError | None = None
         self._token: trio.lowlevel.TrioToken | None = None
-        self._ended: trio.Event
+        """Lets other threads call into the trio loop. It is None unless all gates have started."""
+        self._stop = trio.Event()
         self._thread = threading.Thread(target=trio.run, args=(self._serve,), name="gates", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
-        if not self._open.wait(_START_SECONDS):
+        if not self._start_finished.wait(_START_SECONDS):
             raise TransportError("the gates in front of the peers did not start")
-        if self._error is not None:
-            raise self._error
+        if self._start_error is not None:
+            raise self._start_error
         return self
 
     def __exit__(
@@ -59,23 +60,22 @@ class Gates:
     ) -> None:
         if self._token is not None:
             with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(self._ended.set)
+                self._token.run_sync_soon(self._stop.set)
         self._thread.join()
 
     async def _serve(self) -> None:
-        self._ended = trio.Event()
         async with trio.open_nursery() as nursery:
             try:
                 for name, route in self._routes.items():
                     self._gates[name] = _Gate(route, self._link, self)
                     await nursery.start(self._gates[name].serve)
             except P2pflError as error:
-                self._error = error
+                self._start_error = error
             else:
                 self._token = trio.lowlevel.current_trio_token()
-            self._open.set()
-            if self._error is None:
-                await self._ended.wait()
+            self._start_finished.set()
+            if self._start_error is None:
+                await self._stop.wait()
             nursery.cancel_scope.cancel()
 
     def cut(self, name: str, pid: int | None) -> None:
@@ -83,7 +83,7 @@ class Gates:
 
         Args:
             name: of the peer.
-            pid: its process id.
+            pid: its process id. With None, only the connections through its own gate are cut.
         """
         self._call(self._begin_cut, name, pid)
 
@@ -99,9 +99,12 @@ class Gates:
 
     def _begin_cut(self, name: str, pid: int | None) -> None:
         self._disconnected[name] = pid
-        dialed = ports_of(pid)
+        its_ports = ports_of(pid)
         for target, gate in self._gates.items():
-            gate.close_from(None if target == name else dialed)
+            if target == name:
+                gate.close_all()
+            else:
+                gate.close_from(its_ports)
 
     def is_cut(self, gate: "_Gate", port: int) -> bool:
         """Return whether a connection from this port through that gate belongs to a disconnected peer."""
@@ -115,29 +118,41 @@ class _Gate(Proxy):
     def __init__(self, route: Route, link: Link, gates: Gates) -> None:
         super().__init__(route, link)
         self._all_gates = gates
-        self._carried: dict[trio.CancelScope, int] = {}
+        self._connections: dict[trio.CancelScope, int] = {}
         """For each open connection, the scope that ends it and the port of its dialer."""
 
     async def _admit(self, dialer: trio.SocketStream) -> None:
-        try:
-            port = dialer.socket.getpeername()[1]
-        except OSError:
-            port = 0  # gone already
+        """Forward a new connection, unless it is to or from a disconnected peer."""
+        port = _remote_port(dialer)
         if not port or self._all_gates.is_cut(self, port):
             await dialer.aclose()
             return
         with trio.CancelScope() as scope:
-            self._carried[scope] = port
+            self._connections[scope] = port
             try:
                 await super()._admit(dialer)
             finally:
-                del self._carried[scope]
+                del self._connections[scope]
 
-    def close_from(self, ports: Iterable[int] | None) -> None:
-        """Close the connections from these ports; None: all."""
-        for scope, port in self._carried.items():
-            if ports is None or port in ports:
+    def close_all(self) -> None:
+        """Close all connections."""
+        for scope in self._connections:
+            scope.cancel()
+
+    def close_from(self, ports: Collection[int]) -> None:
+        """Close the connections from these ports."""
+        for scope, port in self._connections.items():
+            if port in ports:
                 scope.cancel()
+
+
+def _remote_port(stream: trio.SocketStream) -> int | None:
+    """Return the port at the other end of a connection; None if that end has gone already."""
+    try:
+        _host, port, *_ = stream.socket.getpeername()
+    except OSError:
+        return None
+    return int(port)
 
 
 def ports_of(pid: int | None) -> frozenset[int]:
