@@ -10,7 +10,8 @@ from p2pfl.commands.data import data_app
 from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
-from p2pfl.node.disk.home import open_home, render_config
+from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.kept_answers import FOLDER, notes_on_answers, with_kept_answers
 from p2pfl.tables.read_options import options_of
 from p2pfl.tables.translate import translate_table

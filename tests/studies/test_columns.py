@@ -11,7 +11,8 @@ import tomlkit
 from p2pfl import studies
 from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.consortium.policies import _against_terms, absent_columns
+from p2pfl.node.consortium.policies import absent_columns
+from p2pfl.node.consortium.policy_terms import _against_terms
 from p2pfl.node.jobs.study import KIND, save_answer
 from p2pfl.node.jobs.study_rows import prepared_rows
 from p2pfl.studies.filters import matches, parse_filter

@@ -26,7 +26,8 @@ from p2pfl.demo.wire.pcap import pcap_bytes
 from p2pfl.demo.wire.plaintext import run_plaintext_process
 from p2pfl.demo.wire.proxy import Proxy, Route
 from p2pfl.demo.wire.report import Report
-from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
+from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.report.run_folder import Run, open_run

@@ -24,29 +24,11 @@ from p2pfl.crypto.charter.guest_keys import guest_ids
 from p2pfl.crypto.charter.merging import state_of
 from p2pfl.crypto.charter.succession import has_majority
 from p2pfl.node.charter.change_record import Change
+from p2pfl.node.charter.draft_server import BURST, OFFER_COST, RATE, next_question
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
-from p2pfl.node.charter.messages import (
-    MAX_CHANGES,
-    ChangeCopy,
-    ChangeList,
-    ChangeRequest,
-    ChangesRequest,
-    Verdict,
-)
-from p2pfl.node.charter.protocol import (
-    BURST,
-    NOTHING,
-    OFFER_COST,
-    PROTOCOL,
-    QUESTION_SECONDS,
-    RATE,
-    ask,
-    fetch_draft,
-    next_question,
-    offer_draft,
-    send,
-)
+from p2pfl.node.charter.messages import MAX_CHANGES, ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, Verdict
+from p2pfl.node.charter.protocol import NOTHING, PROTOCOL, QUESTION_SECONDS, ask, fetch_draft, offer_draft, send
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.network.budget import Allowance
 from p2pfl.node.network.transport import DuplexStream, PeerTransport

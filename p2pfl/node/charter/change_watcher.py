@@ -24,9 +24,10 @@ from p2pfl.node.charter.averages import Averages
 from p2pfl.node.charter.change_exchange import CHANGES, ChangeExchange
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.draft_exchange import MissedSignatures
+from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.drafts import SHORT_ID, Drafts
 from p2pfl.node.charter.membership import join_charter
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer
+from p2pfl.node.charter.protocol import PROTOCOL
 from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import Home, open_home
 from p2pfl.node.disk.store import read_bytes

@@ -138,7 +138,7 @@ class DraftStore:
         }
 
     def store_for(self, peer: PeerId, known: bytes = b"") -> "DraftStore":
-        """Return this store. With this method, it is a `p2pfl.node.charter.protocol.DraftStores` of one draft."""
+        """Return this store. With this method, it is a `p2pfl.node.charter.draft_server.DraftStores` of one draft."""
         del peer, known
         return self
 

@@ -39,9 +39,10 @@ from p2pfl.node.charter.draft_exchange import (
     ignore_lane,
     ignore_refusal,
 )
+from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, NoSuchFile, exchange, fetch_file
+from p2pfl.node.charter.protocol import PROTOCOL, NoSuchFile, exchange, fetch_file
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.port_lock import LOOK, commands_turn, has_peer
 from p2pfl.node.libp2p.host import Libp2pTransport

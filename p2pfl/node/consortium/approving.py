@@ -26,7 +26,7 @@ from p2pfl.node.consortium.decisions import verify_open_jobs
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import open_job, with_own_part
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.kind_outputs import Checked
 
 RESERVE = 100

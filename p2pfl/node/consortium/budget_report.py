@@ -17,7 +17,7 @@ from p2pfl.node.consortium.budgets import jobs_without_noise, spent_on
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.policy_total import CHARGE, policy_total
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 
 
 def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:

@@ -16,7 +16,7 @@ from p2pfl.gossip.consortium.costs import Cost, signed_costs, verify_budget
 from p2pfl.gossip.consortium.exposure import exposure
 from p2pfl.node.consortium.dataset_names import names_of, remember_datasets
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.kind import kind_named
 
 

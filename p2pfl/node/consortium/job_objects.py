@@ -31,7 +31,8 @@ from p2pfl.gossip.consortium.status import job_status
 from p2pfl.node.consortium.earlier_jobs import earlier_jobs
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
-from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.kind import kind_named
 from p2pfl.node.jobs.kind_inputs import Job, OwnJob
 from p2pfl.node.network.transport import DuplexStream

@@ -2,16 +2,11 @@
 
 `open_home` reads a folder, and `create_home` makes one. The *charter* is the contract that all members sign, and a
 *draft* is one that still lacks signatures. A *task* is the code that defines a training's model and loads its data.
-
-A data set is a table in `peer.toml` with three kinds of keys: `TABLE_KEYS` say where the data is, the fields of
-`DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the task.
 """
 
-import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +23,8 @@ from p2pfl.crypto.sm2_signatures import Sm2SigningKey
 from p2pfl.crypto.suite import SUITES
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_file import load_any_charter
+from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.disk.dataset import Dataset, misspelled_limits, pop_limits
 from p2pfl.node.disk.key_files import (
     ask_passphrase,
     create_identity,
@@ -43,62 +40,6 @@ if TYPE_CHECKING:
     from p2pfl.crypto.keyring import Signer
 
 CONFIG_FILE = "peer.toml"
-TABLE_KEYS = ("path", "test_path", "reading")
-"""The keys of a data set that p2pfl's own reader of tables takes."""
-NOISE_KEYS = ("person", "colluders")
-"""These keys are limits only in a data set with `epsilon`. In others they go to the task, as in release 0.2."""
-LIKE_A_LIMIT = 0.85
-"""From this similarity by `difflib` on, a key is taken for a misspelled limit: one wrong letter in seven."""
-
-
-@dataclass(frozen=True)
-class Dataset:
-    """One of a member's data sets.
-
-    Attributes:
-        name: its name in `peer.toml`; `default` for the table `[data]`.
-        data: what a task or the reader of tables gets, like `Home.data`.
-        limits: what jobs may reveal of it.
-    """
-
-    name: str
-    data: dict[str, Any]
-    limits: DatasetLimits
-
-    def table_path(self) -> Path:
-        """Return the file of its table.
-
-        Raises:
-            InvalidConfig: the data set names no table.
-        """
-        if not isinstance(path := self.data.get("path"), str | os.PathLike):
-            raise InvalidConfig(f"the data set {self.name} names no table; give it a path in peer.toml")
-        return Path(path)
-
-    def task_keys(self) -> list[str]:
-        """Return the keys that only a task's code can read."""
-        return sorted(self.data.keys() - {*TABLE_KEYS})
-
-    def verify_keys(self) -> None:
-        """Check that the data set has no keys for a task, before a job without a task reads its table.
-
-        Such a job would ignore these keys, although the operator may have meant one as a limit.
-
-        Raises:
-            InvalidConfig: the data set has a key that the job would ignore.
-        """
-        keys = self.task_keys()
-        if keys and keys[0] in NOISE_KEYS:
-            raise InvalidConfig(
-                f"the data set {self.name} has the key {keys[0]!r}, which counts only in studies with noise; "
-                "in peer.toml, set epsilon beside it, or remove it"
-            )
-        if keys:
-            known = ", ".join((*TABLE_KEYS, *DatasetLimits.model_fields))
-            raise InvalidConfig(
-                f"the data set {self.name} has the key {keys[0]!r}, which this job would ignore; in peer.toml, use "
-                f"only {known}, and give a task's own keys a data set of their own"
-            )
 
 
 @dataclass(frozen=True)
@@ -169,9 +110,9 @@ class Home:
             raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
         table = datasets.get(name, {})
         values = {**self.config.data, **table} if name == DEFAULT_DATASET else dict(table)
-        limits = _pop_limits(values)
+        limits = pop_limits(values)
         checked = validate(DatasetLimits, limits, f"{where}: datasets.{name}")
-        if slip := next(_misspelled_limits(table), None):
+        if slip := next(misspelled_limits(table), None):
             key, limit = slip
             raise InvalidConfig(f"{where}: datasets.{name}: {key} would limit nothing; write {limit} beside path")
         return Dataset(name, self._with_absolute_paths(values), checked)
@@ -254,25 +195,6 @@ class Home:
         return cache(lambda: ask_passphrase(file, self.identity_path))
 
 
-def _pop_limits(values: dict[str, Any]) -> dict[str, Any]:
-    """Remove the keys that are limits from a data set's values, and return them."""
-    keys = list(DatasetLimits.model_fields)
-    if "epsilon" not in values:
-        keys = [key for key in keys if key not in NOISE_KEYS]
-    return {key: values.pop(key) for key in keys if key in values}
-
-
-def _misspelled_limits(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield (key, limit) for each key of a data set that looks like a limit, but would have no effect."""
-    limits = DatasetLimits.model_fields.keys() - {*NOISE_KEYS}
-    for key in sorted(table.keys() - limits):
-        for limit in get_close_matches(key.strip().lower(), limits, n=1, cutoff=LIKE_A_LIMIT):
-            yield key, limit
-        is_table_of_limits = key.lower() in ("limits", "limit", "privacy") and isinstance(table[key], Mapping)
-        if is_table_of_limits:  # Limits in a nested table have no effect.
-            yield from ((f"{key}.{limit}", limit) for limit in limits if limit in table[key])
-
-
 def open_home(config_path: Path) -> Home:
     """Read a member's `peer.toml`; `config_path` is the file or its folder.
 
@@ -334,37 +256,3 @@ def change_settings(home: Home, changes: Mapping[str, Any]) -> Home:
     permissions = path.stat().st_mode & 0o777  # They are kept, since the file may have secret URLs for notices.
     write_atomic(path, text.encode(), permissions)
     return replace(home, config=config)
-
-
-def render_config(config: PeerConfig) -> str:
-    """Return the text of a `peer.toml`, with a comment on the settings that need one."""
-    document = tomlkit.document()
-    document.add(tomlkit.comment("What this peer keeps for itself; paths are relative to this folder."))
-    notes = {
-        "listen": "where this peer listens",
-        "announce": "where the others reach it; `p2pfl charter join` puts these into the charter",
-        "threads": "of local steps; as many as this machine has cores to give, for large models",
-        "evaluate_every": "rounds",
-        "history_every": "rounds between copies of the model for plots; 0: none",
-        "seed": "draws the order of the training examples; 0 for a secret seed in each training",
-        "stop_seconds": "for a round to end in, once the peer was asked to stop",
-        "logging": "level is off, error, warning, info or debug; no file: stderr",
-        "metrics": "port 0: nothing listens",
-    }
-    for key, value in _values_to_write(config).items():
-        item = tomlkit.item(value)
-        if key in notes:
-            item.comment(notes[key])
-        document.add(key, item)
-    return tomlkit.dumps(document)
-
-
-def _values_to_write(config: PeerConfig) -> dict[str, Any]:
-    """Return the settings without the newer ones that are not in use, since older releases refuse unknown keys."""
-    values = config.model_dump(mode="json")
-    if "page" not in config.model_fields_set:
-        del values["page"]
-    for key in ("notices", "retention"):
-        values[key] = getattr(config, key).model_dump(mode="json", exclude_defaults=True)
-    omitted_if_empty = ("notices", "retention", "next", "contact", "cores", "datasets", "approve")
-    return {key: value for key, value in values.items() if value or key not in omitted_if_empty}

@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Sequence
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.home import Home
 from p2pfl.node.doctor.findings import Finding, Level
 from p2pfl.node.upkeep.overview import local_files, unreadable_files
 from p2pfl.tables.expressions import sources_of

@@ -17,7 +17,8 @@ from typing import Any, Generic, Protocol
 from p2pfl.core.charter import AnyCharter
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.keyring import Signer
-from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.home import Home
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
 
 Values = Mapping[str, Any]

@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.disk.home import Dataset, Home
+from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.disk.home import Home
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.study_history import JOBS_FOLDER
 from p2pfl.studies.catalog import StudyCharter

@@ -23,7 +23,7 @@ from p2pfl.core.text import counted, rounded_up
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
 from p2pfl.gossip.study.machine import MAX_STARTS
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.noise_journal import NoiseJournal
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import OwnJob, Values

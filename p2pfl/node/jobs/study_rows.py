@@ -18,7 +18,7 @@ from pathlib import Path
 from p2pfl.core.causes import Cause, caused_by
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.study.machine import MAX_STARTS
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.study_columns import propensity_model

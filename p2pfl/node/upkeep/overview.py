@@ -12,7 +12,7 @@ from p2pfl.node.consortium.job_folder import JOBS_FOLDER
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.peer_state import read_peer_state
 from p2pfl.node.consortium.views import job_views
-from p2pfl.node.disk.home import Dataset
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.upkeep.cleaning import all_leftovers, bytes_under
 from p2pfl.node.upkeep.outbox_file import read_queues
 from p2pfl.node.upkeep.retention import is_expiring

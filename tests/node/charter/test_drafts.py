@@ -16,10 +16,11 @@ from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.crypto.charter.succession import sign_response
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.change_exchange import CHANGES
+from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import DRAFTS_PER_MEMBER, Drafts
 from p2pfl.node.charter.membership import join_charter
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_draft, offer_draft
+from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft, offer_draft
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, render_charter, save_charter
 from p2pfl.node.disk.home import change_settings, create_home, open_home

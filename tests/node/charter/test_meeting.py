@@ -27,12 +27,13 @@ from p2pfl.node.charter.draft_exchange import (
     transport_under,
     visit_members,
 )
+from p2pfl.node.charter.draft_server import DraftServer
 from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.meeting import Meeting, attend
 from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.new_charter import INITIAL_FILE, draft_charter
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, exchange, fetch_draft, fetch_file
+from p2pfl.node.charter.protocol import PROTOCOL, exchange, fetch_draft, fetch_file
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import parse_charter, save_charter
 from p2pfl.node.disk.home import Home, create_home, open_home

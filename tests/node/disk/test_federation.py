@@ -30,8 +30,9 @@ from p2pfl.node.disk import home as home_module
 from p2pfl.node.disk.addresses import check_address
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.charter_file import load_charter, render_charter, save_charter
+from p2pfl.node.disk.config_text import render_config
 from p2pfl.node.disk.federation import open_federation
-from p2pfl.node.disk.home import Home, create_home, open_home, render_config
+from p2pfl.node.disk.home import Home, create_home, open_home
 from p2pfl.node.disk.key_files import PASSPHRASE_VARIABLE
 from p2pfl.node.disk.next_charter import remember_charter
 from p2pfl.node.disk.store import sha256_of

@@ -17,7 +17,8 @@ from p2pfl.core.trace import Note, PeerFinished
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.averages import Averages
 from p2pfl.node.charter.draft_exchange import RETRY, ignore_lane, ignore_refusal, transport_under
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_file, fetch_result
+from p2pfl.node.charter.draft_server import DraftServer
+from p2pfl.node.charter.protocol import PROTOCOL, fetch_file, fetch_result
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import AVERAGE_FILE, CARRIED_FILE, FETCHED, FINISHED_FILE, MODEL_FILE
 from p2pfl.node.disk.start_file import Start, write_over

@@ -27,7 +27,8 @@ from p2pfl.gossip.round.rules import min_masked
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.starting_point import carried_digest
 from p2pfl.node.disk.charter_file import render_charter
-from p2pfl.node.disk.home import CONFIG_FILE, Home, render_config
+from p2pfl.node.disk.config_text import render_config
+from p2pfl.node.disk.home import CONFIG_FILE, Home
 from p2pfl.node.disk.kept_answers import with_kept_answers
 from p2pfl.node.disk.run_files import AVERAGE_FILE, MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.run_owner import has_finished

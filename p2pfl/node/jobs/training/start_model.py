@@ -30,7 +30,8 @@ from p2pfl.core.trace import State
 from p2pfl.crypto.identity import Identity
 from p2pfl.node.charter.averages import Averages
 from p2pfl.node.charter.draft_exchange import ignore_lane, ignore_refusal, transport_under, unwrapped
-from p2pfl.node.charter.protocol import PROTOCOL, DraftServer, fetch_start
+from p2pfl.node.charter.draft_server import DraftServer
+from p2pfl.node.charter.protocol import PROTOCOL, fetch_start
 from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import CARRIED_FILE, OFFERED_FILE, START_FILE
 from p2pfl.node.disk.start_file import link, start_in, write_start

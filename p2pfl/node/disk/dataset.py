@@ -1,0 +1,92 @@
+"""One of a member's data sets, as `peer.toml` describes it. `Home.dataset` reads it.
+
+A data set is a table in that file with three kinds of keys: `TABLE_KEYS` say where the data is, the fields of
+`DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the *task*, the code that defines
+a training's model and loads its data.
+"""
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.config import DatasetLimits
+from p2pfl.core.errors import InvalidConfig
+
+TABLE_KEYS = ("path", "test_path", "reading")
+"""The keys of a data set that p2pfl's own reader of tables takes."""
+NOISE_KEYS = ("person", "colluders")
+"""These keys are limits only in a data set with `epsilon`. In others they go to the task, as in release 0.2."""
+LIKE_A_LIMIT = 0.85
+"""From this similarity by `difflib` on, a key is taken for a misspelled limit: one wrong letter in seven."""
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """One of a member's data sets.
+
+    Attributes:
+        name: its name in `peer.toml`; `default` for the table `[data]`.
+        data: what a task or the reader of tables gets, like `Home.data`.
+        limits: what jobs may reveal of it.
+    """
+
+    name: str
+    data: dict[str, Any]
+    limits: DatasetLimits
+
+    def table_path(self) -> Path:
+        """Return the file of its table.
+
+        Raises:
+            InvalidConfig: the data set names no table.
+        """
+        if not isinstance(path := self.data.get("path"), str | os.PathLike):
+            raise InvalidConfig(f"the data set {self.name} names no table; give it a path in peer.toml")
+        return Path(path)
+
+    def task_keys(self) -> list[str]:
+        """Return the keys that only a task's code can read."""
+        return sorted(self.data.keys() - {*TABLE_KEYS})
+
+    def verify_keys(self) -> None:
+        """Check that the data set has no keys for a task, before a job without a task reads its table.
+
+        Such a job would ignore these keys, although the operator may have meant one as a limit.
+
+        Raises:
+            InvalidConfig: the data set has a key that the job would ignore.
+        """
+        keys = self.task_keys()
+        if keys and keys[0] in NOISE_KEYS:
+            raise InvalidConfig(
+                f"the data set {self.name} has the key {keys[0]!r}, which counts only in studies with noise; "
+                "in peer.toml, set epsilon beside it, or remove it"
+            )
+        if keys:
+            known = ", ".join((*TABLE_KEYS, *DatasetLimits.model_fields))
+            raise InvalidConfig(
+                f"the data set {self.name} has the key {keys[0]!r}, which this job would ignore; in peer.toml, use "
+                f"only {known}, and give a task's own keys a data set of their own"
+            )
+
+
+def pop_limits(values: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keys that are limits from a data set's values, and return them."""
+    keys = list(DatasetLimits.model_fields)
+    if "epsilon" not in values:
+        keys = [key for key in keys if key not in NOISE_KEYS]
+    return {key: values.pop(key) for key in keys if key in values}
+
+
+def misspelled_limits(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (key, limit) for each key of a data set that looks like a limit, but would have no effect."""
+    limits = DatasetLimits.model_fields.keys() - {*NOISE_KEYS}
+    for key in sorted(table.keys() - limits):
+        for limit in get_close_matches(key.strip().lower(), limits, n=1, cutoff=LIKE_A_LIMIT):
+            yield key, limit
+        is_table_of_limits = key.lower() in ("limits", "limit", "privacy") and isinstance(table[key], Mapping)
+        if is_table_of_limits:  # Limits in a nested table have no effect.
+            yield from ((f"{key}.{limit}", limit) for limit in limits if limit in table[key])
