@@ -11,8 +11,9 @@ from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
 from p2pfl.vertical.joint_trees.credit import rivals_of
-from p2pfl.vertical.joint_trees.losses import GRADIENT, Targets, derivatives_at, held_out_loss
-from p2pfl.vertical.joint_trees.tree import MAX_STEP, STEP_FRACTION, STEPS
+from p2pfl.vertical.joint_trees.losses import GRADIENT, derivatives_at, held_out_loss
+from p2pfl.vertical.joint_trees.steps import MAX_STEP, STEP_FRACTION, STEPS
+from p2pfl.vertical.joint_trees.targets import MAX_RESIDUAL, Targets
 from p2pfl.vertical.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import LEAF_FRACTION
@@ -137,7 +138,7 @@ def test_no_terms_let_a_joint_sum_leave_its_ring():
     allowed = VerticalTerms.model_json_schema()["properties"]
     assert np.abs(STEPS).max() < MAX_STEP << STEP_FRACTION
     reach = allowed["trees"]["maximum"] * allowed["rate"]["maximum"] * MAX_STEP
-    assert (reach + losses.MAX_RESIDUAL) * 2**LEAF_FRACTION < 2**30  # A quarter of the ring, as `widen` needs.
+    assert (reach + MAX_RESIDUAL) * 2**LEAF_FRACTION < 2**30  # A quarter of the ring, as `widen` needs.
 
 
 def test_the_reach_counts_the_trees_of_earlier_turns(monkeypatch):

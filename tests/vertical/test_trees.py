@@ -16,7 +16,7 @@ from p2pfl.vertical.joint_trees import losses, questions, turn
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.joint_trees.plan import Offer, Plan
 from p2pfl.vertical.joint_trees.questions import MAX_CUTS, candidates_of
-from p2pfl.vertical.joint_trees.tree import PENALTY
+from p2pfl.vertical.joint_trees.steps import PENALTY
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
 from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.side import receive_message, send_message

@@ -8,8 +8,11 @@ docs/design/vertical-shares.md has the protocol. The files, in the order in whic
 * `plan.py`: what they tell each other in the clear before the first tree.
 * `questions.py`: the yes/no questions that a member may ask about its columns.
 * `turn.py`: one turn. It grows trees until the held-out loss no longer falls.
+* `targets.py`: what the trees are fitted to, which only the label holder knows.
 * `losses.py`: gradients, hessians and the held-out loss, for two classes and for a number.
-* `tree.py`: one tree. It chooses one question for each level, and computes the leaves.
+* `tree.py`: one tree. It splits the nodes level by level, and gives each row its leaf.
+* `scores.py`: which question a level asks.
+* `steps.py`: the nodes' Newton steps, and the leaves.
 * `columns.py`: what a tree needs of the members' columns: sums for each question, and the answers to one.
 * `opened.py`: the ordinary model that the label holder gets if all partners consent to open leaves.
 * `credit.py`: what a turn is compared with, to tell what its partner adds.

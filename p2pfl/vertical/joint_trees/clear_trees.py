@@ -1,4 +1,4 @@
-"""Trees by the rules of `tree.py`, but in the clear and only on the label holder's columns.
+"""Trees by the rules of `scores.py` and `steps.py`, but in the clear and only on the label holder's columns.
 
 They show what a turn would have reached with a partner that knows nothing (`credit.py`). Only their margins are kept.
 """
@@ -8,9 +8,9 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, Work
 from p2pfl.vertical.joint_trees.columns import sums_to_end_of_run
-from p2pfl.vertical.joint_trees.losses import Targets
 from p2pfl.vertical.joint_trees.questions import best_candidates, factors_of
-from p2pfl.vertical.joint_trees.tree import MAX_STEP, PENALTY
+from p2pfl.vertical.joint_trees.steps import MAX_STEP, PENALTY
+from p2pfl.vertical.joint_trees.targets import Targets
 from p2pfl.vertical.label_limits import OWN_BIN_ROWS
 from p2pfl.vertical.newton import predictions_of
 from p2pfl.vertical.sample import Sample

@@ -70,7 +70,7 @@ class Columns:
 
     Attributes:
         candidates: this member's questions.
-        factors: for each of these, the number by which `tree.py` multiplies its score.
+        factors: for each of these, the number by which `scores.py` multiplies its score.
         matrices: for each member by its place, what multiplies its private `Candidates.matrix` with shared vectors.
         duplicates: converts between all ids and all rows.
         training_duplicates: converts between the ids and the rows in training.

@@ -9,14 +9,13 @@ The trees continue the *start*, a model on the label holder's own columns. A *ma
 odds for two classes, or the predicted number.
 
 What is shared for each row is the sum of its leaves so far, its *joint sum*: uint32 with `LEAF_FRACTION` bits behind
-the point. The label holder adds what only it knows: the margins of the start, the targets and the sample weights.
-A gradient here points downhill, so it is the target less the prediction.
+the point. The label holder adds what only it knows (`Targets`). A gradient here points downhill, so it is the target
+less the prediction.
 
 The *reach* is the largest size that a joint sum can have after so many trees. Both members compute it from the terms.
 Once it could take a value out of the range of an operation, that value is clipped in shares first.
 """
 
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +23,7 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.shares import circuits
 from p2pfl.crypto.shares.gates import Circuit
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.joint_trees.targets import MAX_RESIDUAL, MAX_START, Targets
 from p2pfl.vertical.shares.comparisons import clipped
 from p2pfl.vertical.shares.curves import MAX_MARGIN, log_loss, relative_weights, sigmoid
 from p2pfl.vertical.shares.party import HOLDER, Party
@@ -44,10 +43,6 @@ matter less."""
 MAX_ROWS = 2_000_000
 """The most rows of the label holder. With so many, derivatives still have the two extra bits that the sigmoid's
 hessians need."""
-MAX_START = 30
-"""Log odds of the start are clipped to this size, far inside the range of the sigmoid."""
-MAX_RESIDUAL = 256
-"""A number's distance from the start is clipped to so many units of the leaves."""
 MAX_SQUARED_RESIDUAL = 512
 """The largest residual that is squared. The weighted squares of `MAX_ROWS` of them fit into their ring."""
 LOSS_FRACTION = 8
@@ -69,44 +64,6 @@ class Derivatives(NamedTuple):
     mean_unit: float
 
 
-@dataclass(frozen=True)
-class Targets:
-    """What the label holder knows of its rows. A partner has `Targets.unknown`, in which only the shapes count.
-
-    Attributes:
-        is_logistic: whether the target has two classes.
-        training_rows: the number of rows in training. They come first, and the held-out rows follow.
-        y: [rows], 0 or 1; for a number, the target less the start's prediction, over `unit`.
-        start: [rows], the start's log odds; 0 for a number.
-        weights: the sample weights, [rows].
-        unit: what a leaf of 1 adds to a margin.
-    """
-
-    is_logistic: bool
-    training_rows: int
-    y: Array
-    start: Array
-    weights: Array
-    unit: float = 1.0
-
-    @classmethod
-    def of(cls, sample: Sample, start_margins: Array) -> "Targets":
-        """Return the label holder's targets, for trees that continue a model with these margins [rows]."""
-        training = sample.training
-        if sample.is_logistic:
-            return cls(True, training.stop, sample.y, start_margins.clip(-MAX_START, MAX_START), sample.weights)
-        # In this unit the mean size of a residual is at most 1/2, and trees lower it. So their sums have room to spare.
-        residuals = sample.y - start_margins
-        unit = 2 * float(np.sqrt(np.average(residuals[training] ** 2, weights=sample.weights[training]))) or 1.0
-        y = (residuals / unit).clip(-MAX_RESIDUAL, MAX_RESIDUAL)
-        return cls(False, training.stop, y, np.zeros(len(y)), sample.weights, unit)
-
-    @classmethod
-    def unknown(cls, is_logistic: bool, rows: int, training_rows: int) -> "Targets":
-        """Return placeholders of the right shapes, for a partner."""
-        return cls(is_logistic, training_rows, np.zeros(rows), np.zeros(rows), np.ones(rows))
-
-
 def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: float) -> Circuit[Derivatives]:
     """Return the derivatives of the loss, for the shared `joint_sums` [rows]. The largest weight counts as 1."""
     rows = slice(0, targets.training_rows)
@@ -116,21 +73,31 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: flo
 
     if targets.is_logistic:
         margins = yield from _margins(party, targets, joint_sums, rows, reach)
-        # For the weight w and the probability p, `sigmoid` gives 127 w p, and 4 * 127 w p (1 - p). So the hessians
-        # already have two of the extra bits.
-        probabilities, hessians = (yield from sigmoid(party, margins, LEAF_FRACTION, weights)).T
-        labels = party.public(party.rounded_at_random(LARGEST_WEIGHT * weights * targets.y[rows]), np.uint32)
-        gradients = (labels - probabilities) << np.uint32(extra_bits)
-        hessians = hessians << np.uint32(extra_bits - 2)
+        pairs = yield from _pairs_of_classes(party, margins, targets.y[rows], weights, extra_bits)
     else:
         whole_weights = party.rounded_at_random(LARGEST_WEIGHT * weights)
         residuals = yield from _residuals(party, targets, joint_sums, rows)
-        weighted = yield from scale(party, HOLDER, whole_weights, residuals, WEIGHT_BITS)
-        gradients = shift(party, weighted, LEAF_FRACTION - extra_bits, np.uint32)
-        hessians = party.public(whole_weights, np.uint32) << np.uint32(extra_bits)
+        pairs = yield from _pairs_of_number(party, residuals, whole_weights, extra_bits)
 
     mean_unit = LARGEST_WEIGHT * 2**extra_bits * float(weights.mean())
-    return Derivatives(np.stack([gradients, hessians], axis=1), plain_sum_bits + extra_bits, mean_unit)
+    return Derivatives(pairs, plain_sum_bits + extra_bits, mean_unit)
+
+
+def _pairs_of_classes(party: Party, margins: Array, y: Array, weights: Array, extra_bits: int) -> Circuit[Array]:
+    """Return `Derivatives.pairs` of the log loss: w (y - p) and w p (1 - p), for the weight w and the probability p."""
+    # `sigmoid` gives 127 w p, and 4 * 127 w p (1 - p). So the hessians already have two of the extra bits.
+    probabilities, hessians = (yield from sigmoid(party, margins, LEAF_FRACTION, weights)).T
+    labels = party.public(party.rounded_at_random(LARGEST_WEIGHT * weights * y), np.uint32)
+    gradients = (labels - probabilities) << np.uint32(extra_bits)
+    return np.stack([gradients, hessians << np.uint32(extra_bits - 2)], axis=1)
+
+
+def _pairs_of_number(party: Party, residuals: Array, whole_weights: Array, extra_bits: int) -> Circuit[Array]:
+    """Return `Derivatives.pairs` of the squared error: the weight times the residual, and the weight."""
+    weighted = yield from scale(party, HOLDER, whole_weights, residuals, WEIGHT_BITS)
+    gradients = shift(party, weighted, LEAF_FRACTION - extra_bits, np.uint32)
+    hessians = party.public(whole_weights, np.uint32) << np.uint32(extra_bits)
+    return np.stack([gradients, hessians], axis=1)
 
 
 def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: float) -> Circuit[Array]:

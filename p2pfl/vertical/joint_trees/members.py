@@ -19,10 +19,10 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical.joint import Joint
-from p2pfl.vertical.joint_trees.losses import Targets
 from p2pfl.vertical.joint_trees.opened import OpenTurn, distinct_questions, open_model, see_turn, show_turn
 from p2pfl.vertical.joint_trees.plan import Offer, Plan, verify_plan
 from p2pfl.vertical.joint_trees.questions import MAX_CUTS, Candidates, best_candidates, candidates_of
+from p2pfl.vertical.joint_trees.targets import Targets
 from p2pfl.vertical.joint_trees.turn import Grown, Inputs, take_turn
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
 from p2pfl.vertical.sample import Sample

@@ -1,7 +1,7 @@
 """The candidate splits of joint trees: yes/no *questions* about one member's columns, such as "age >= 40?".
 
 Each member makes its questions alone, from its rows in training. Only questions with enough people on both sides are
-allowed. The trees then choose among the questions of both members on secret shares (`tree.py`).
+allowed. The trees then choose among the questions of both members on secret shares (`scores.py`).
 
 A *run* is a list of questions of which each "yes" implies "yes" to all before it, such as the rising cuts of a number.
 A level of a category, and "is it missing?", are runs of one question. The other member learns only the runs' lengths.
