@@ -1,6 +1,7 @@
 """Trees at their limits: of the number of trees, of margins, and of the label holder's rows and columns."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,9 +11,11 @@ from p2pfl.vertical import scoring
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
+from p2pfl.vertical.joint_trees.columns import Sizes
 from p2pfl.vertical.joint_trees.credit import rivals_of
-from p2pfl.vertical.joint_trees.losses import GRADIENT, derivatives_at, held_out_loss
-from p2pfl.vertical.joint_trees.steps import MAX_STEP, STEP_FRACTION, STEPS
+from p2pfl.vertical.joint_trees.losses import GRADIENT, Derivatives, derivatives_at, held_out_loss
+from p2pfl.vertical.joint_trees.scores import best_question
+from p2pfl.vertical.joint_trees.steps import MAX_STEP, STEP_FRACTION, STEPS, leaves_of
 from p2pfl.vertical.joint_trees.targets import MAX_RESIDUAL, Targets
 from p2pfl.vertical.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
@@ -139,6 +142,34 @@ def test_no_terms_let_a_joint_sum_leave_its_ring():
     assert np.abs(STEPS).max() < MAX_STEP << STEP_FRACTION
     reach = allowed["trees"]["maximum"] * allowed["rate"]["maximum"] * MAX_STEP
     assert (reach + MAX_RESIDUAL) * 2**LEAF_FRACTION < 2**30  # A quarter of the ring, as `widen` needs.
+
+
+COARSEST_UNIT = 4 * losses.LARGEST_WEIGHT
+LARGEST_SUM = COARSEST_UNIT * losses.MAX_ROWS
+OF_MOST_ROWS = Derivatives(np.empty((0, 2)), losses.MAX_SUM_BITS, COARSEST_UNIT)
+
+
+def test_the_largest_sums_of_the_most_rows_give_right_leaves():
+    totals = split(LARGEST_SUM * np.array([[1, 0], [-1, 0], [1, 1], [-1, 1], [0, 1]]), np.uint32)
+    leaves = joined(run_pair(lambda party: leaves_of(party, OF_MOST_ROWS, totals[party.place], rate=1)))
+    assert leaves / 2**LEAF_FRACTION == pytest.approx([2, -2, 1, -1, 0], rel=0.06)
+
+
+def test_the_largest_score_of_the_most_rows_wins():
+    totals = split([[LARGEST_SUM, 0]], np.uint32)  # The step is 2, so a side's score is |G - 2 H|.
+    sides = {"none": [0, 0], "a third": [1, 0], "largest": [-1, 1], "nearly": [-0.99, 1], "two thirds": [0, 1]}
+    side_sums = split(LARGEST_SUM * np.array(list(sides.values()))[:, None], np.uint32)
+
+    def circuit(party):
+        columns = SimpleNamespace(
+            party=party,
+            sizes=Sizes(losses.MAX_ROWS, losses.MAX_ROWS, ((len(sides),), ())),
+            factors=np.full(len(sides), 2**questions.FACTOR_BITS - 1),
+            candidates=SimpleNamespace(questions=list(sides)),
+        )
+        return best_question(columns, OF_MOST_ROWS, totals[party.place], side_sums[party.place])
+
+    assert [question for _, question in run_pair(circuit)] == ["largest", None]
 
 
 def test_the_reach_counts_the_trees_of_earlier_turns(monkeypatch):

@@ -416,11 +416,6 @@ def test_too_large_a_table_of_a_partner_is_refused(limit, monkeypatch):
 
 
 @pytest.mark.long
-def test_eight_members_take_seven_turns():
-    assert_as_in_the_clear(made_up(12_000, (1,) * 8))  # With fewer, the last questions would be about chance.
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("is_open", [False, True])
 def test_eight_members_match_train_and_keep_parts_that_fit_together(is_open):
     members = made_up(1000, (1,) * 8)
