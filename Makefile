@@ -125,6 +125,7 @@ bench: venv
 	$(BIN)/python benchmarks/leaks.py
 	$(BIN)/python benchmarks/noisy_studies.py --draws 200 --large-draws 50
 	$(BIN)/python benchmarks/vertical.py
+	$(BIN)/python benchmarks/vertical_rows.py
 	$(BIN)/python benchmarks/vertical_values.py
 	$(BIN)/python benchmarks/scoring.py
 	$(BIN)/python benchmarks/ranks.py

@@ -39,6 +39,7 @@ TINY = {
     "transfers": "--trees 2",
     "vertical": "match tenfold openmined cores tree --ids 2000 --scale 20",
     "vertical_limits": "--only wage",
+    "vertical_rows": "--people 3000 --rows 6000",
     "vertical_values": "--only diabetes --people 1000",
 }
 """The arguments of each benchmark."""
