@@ -4,9 +4,9 @@ The method runs on whitened columns, which are uncorrelated and have variance 1 
 *parameters*; a matrix `to_coefficients` leads back to the coefficients of the given columns. A shared intercept is the
 first parameter. If each member has an intercept of its own, that is no parameter: the member finds it alone.
 
-`fit_glm` has the steps: whiten the columns, rescale the outcome, find the maximum of the likelihood
-(`glm_likelihood.py`), and compute errors (`glm_errors.py`) and figures. Every member runs it on its own rows. Each
-`yield from` adds arrays up over all members, and gives *pooled* ones.
+`fit_glm` sets up the problem, finds the maximum of the likelihood (`glm_likelihood.py`), and computes the standard
+errors (`glm_errors.py`) and the figures of the fit. Every member runs it on its own rows. Each `yield from` adds arrays
+up over all members, and gives *pooled* ones.
 """
 
 import math
@@ -22,7 +22,7 @@ from p2pfl.studies.answer import Answer, table_of_figures
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
 from p2pfl.studies.fitting.families import LINEAR, LOGISTIC, Family
 from p2pfl.studies.fitting.fit_figures import Deviances, constant_of, likelihood_figures, null_test
-from p2pfl.studies.fitting.glm_errors import errors_of
+from p2pfl.studies.fitting.glm_errors import Errors, errors_of
 from p2pfl.studies.fitting.glm_likelihood import Likelihood, Response, rescaled_response
 from p2pfl.studies.fitting.glm_options import DEFAULT_OPTIONS, GlmOptions
 from p2pfl.studies.fitting.newton import Maximum, maximum_of
@@ -65,6 +65,7 @@ class _Problem(NamedTuple):
     """What Newton's method is to solve.
 
     Attributes:
+        columns: the whitened columns, with the pooled means and number of rows.
         names: of the coefficients that all members share.
         to_coefficients: [names, parameters].
         is_estimated: for each name, whether its column varies and does not follow from others.
@@ -72,10 +73,21 @@ class _Problem(NamedTuple):
     """
 
     likelihood: Likelihood
+    columns: Whitened
     names: list[str]
     to_coefficients: Array
     is_estimated: Array
     intercepts: int
+
+    @property
+    def slope_count(self) -> int:
+        """The number of slopes that are estimated."""
+        return int(self.columns.is_used.sum())
+
+    @property
+    def residual_df(self) -> int:
+        """The residual degrees of freedom."""
+        return self.columns.rows - self.intercepts - self.slope_count
 
 
 def fit_glm(
@@ -101,76 +113,61 @@ def fit_glm(
     Raises:
         NoAnswer: a rule of disclosure refuses the model, or it has no finite estimate.
     """
-    is_within = options.member_intercepts  # then slopes come only from differences within each member
-    # If a member's outcomes are all 0, say, an infinite intercept of its own fits them perfectly, whatever the slopes
-    # are. That member is *idle*: its rows get the weight 0.
-    is_idle = is_within and not has_finite_intercept(family, outcome.values)
-    # The rules of disclosure in `whitened` judge the outcome as it enters the first gradient, net of the offset.
-    net_outcome = Outcome(outcome.name, family.net_outcome(outcome.values, offset))
-    columns = yield from whitened(member, names, x, net_outcome, options.weights, within=is_within, is_idle=is_idle)
-    weights = options.weights.values if options.weights else np.ones(len(offset))
-    response = yield from rescaled_response(member, outcome, offset, weights, family, columns.rows)
-
-    if is_within:
-        problem = yield from _with_own_intercepts(family, names, columns, response, weights, is_idle=is_idle)
-    else:
-        problem = _with_shared_intercept(family, names, columns, response, weights)
+    problem = yield from _problem_of(member, names, x, outcome, offset, family, options)
     likelihood = problem.likelihood
+    columns = problem.columns
     maximum = yield from maximum_of(member, likelihood.pooled, problem.names, problem.to_coefficients)
+    errors = yield from errors_of(member, likelihood, maximum, options, columns.rows, problem.residual_df)
+    coefficients = _coefficients_of(problem, maximum, errors, options)
+    if options.member_intercepts:
+        slopes = coefficients.estimates
+        # This member's intercept was fitted to centered columns.
+        intercept = likelihood.real_own_intercept() - float(slopes @ columns.centers)
+    else:
+        intercept = float(coefficients.estimates[0])
+        slopes = coefficients.estimates[1:]
 
-    slope_count = int(columns.is_used.sum())
-    residual_df = columns.rows - problem.intercepts - slope_count
-    errors = yield from errors_of(member, likelihood, maximum, options, columns.rows, residual_df)
-    estimates, slopes, intercept = _estimates(problem, maximum, columns, has_own_intercept=is_within)
-    coefficients = Coefficients(
-        problem.names,
-        problem.is_estimated,
-        estimates,
-        covariance_of(problem.to_coefficients * response.scale, errors.covariance),
-        df=residual_df if family.has_dispersion and not options.has_sandwich else math.inf,
-        ratio=family.ratio,
+    deviances = yield from _deviances_of(member, problem, maximum, errors, options)
+    constant_term = yield from constant_of(family, outcome.values, options.weights)  # of the log likelihood
+    figures = _deviance_figures(family, maximum, deviances, columns.rows, problem.residual_df)
+    figures |= likelihood_figures(
+        family, deviances.fitted, constant_term, columns.rows, options.mean_weight, problem.residual_df
     )
-
-    null_value = yield from _null_log_likelihood(member, likelihood, maximum, options, columns)
-    constant = yield from constant_of(family, outcome.values, options.weights)  # the rest of the log likelihood
-    # Log likelihoods are relative to a perfect fit, so -2 times one is a deviance. Newton's method has seen weights
-    # with mean 1 and a rescaled outcome; `unit` undoes both.
-    unit = options.mean_weight * response.scale**2
-    deviances = Deviances(-2 * maximum.value * unit, -2 * null_value * unit, errors.dispersion * unit)
-    figures = _deviance_figures(family, maximum, deviances, columns.rows, residual_df)
-    figures |= likelihood_figures(family, deviances.fitted, constant, columns.rows, options.mean_weight, residual_df)
-    if options.has_sandwich:  # A ratio of likelihoods would rely on the family's variance again.
+    # Test whether all slopes are 0. Whoever asks for sandwich (robust) errors doubts the family's variance, which the
+    # usual test of the deviances assumes.
+    if options.has_sandwich:
         wald, df, p = coefficients.joint_test(set(names))
         figures |= {"Wald": wald, "df": df, "p": p}
     else:
-        figures |= null_test(family, deviances, slope_count, residual_df)
+        figures |= null_test(family, deviances, problem.slope_count, problem.residual_df)
     if errors.clusters:
         figures["clusters"] = errors.clusters
     return GlmFit(coefficients, figures, intercept, slopes, columns.means, columns.rows)
 
 
-def _deviance_figures(
-    family: Family, maximum: Maximum, deviances: Deviances, rows: int, residual_df: int
-) -> dict[str, Any]:
-    """Return the first cells of the table "fit", in the order in which they are shown."""
-    figures: dict[str, Any] = {"rows": rows, "residual df": residual_df, "deviance": deviances.fitted}
-    if family is LINEAR:
-        residual_squares = -2 * maximum.value
-        figures["R squared"] = 1 - residual_squares / rows  # The standardized outcome has the sum of squares `rows`.
-    figures["null deviance"] = deviances.null
-    return figures
-
-
-def _estimates(
-    problem: _Problem, maximum: Maximum, columns: Whitened, *, has_own_intercept: bool
-) -> tuple[Array, Array, float]:
-    """Return the shared coefficients, the slopes among them, and the intercept, in the units of the given columns."""
-    likelihood = problem.likelihood
-    estimates = times(problem.to_coefficients, maximum.parameters) * likelihood.response.scale
-    if has_own_intercept:  # All estimates are slopes. The intercept was fitted to centered columns.
-        return estimates, estimates, likelihood.real_own_intercept() - float(estimates @ columns.centers)
-    estimates[0] += likelihood.response.shift
-    return estimates, estimates[1:], float(estimates[0])
+def _problem_of(
+    member: StudyMember,
+    names: Sequence[str],
+    x: Array,
+    outcome: Outcome,
+    offset: Array,
+    family: Family,
+    options: GlmOptions,
+) -> Sums[_Problem]:
+    """Whiten the columns, rescale the outcome, and set up the likelihood. The arguments are those of `fit_glm`."""
+    is_within = options.member_intercepts  # then slopes come only from differences within each member
+    # If a member's outcomes are all 0, say, an infinite intercept of its own fits them perfectly, whatever the slopes
+    # are. That member is *idle*: its rows get the weight 0.
+    is_idle = is_within and not has_finite_intercept(family, outcome.values)
+    # `whitened` also refuses a model whose sums would expose a few rows. For that it needs the outcome as it will be
+    # summed, which in a linear model is the outcome minus the offset.
+    net_outcome = Outcome(outcome.name, family.net_outcome(outcome.values, offset))
+    columns = yield from whitened(member, names, x, net_outcome, options.weights, within=is_within, is_idle=is_idle)
+    weights = options.weights.values if options.weights else np.ones(len(offset))
+    response = yield from rescaled_response(member, outcome, offset, weights, family, columns.rows)
+    if is_within:
+        return (yield from _with_own_intercepts(family, names, columns, response, weights, is_idle=is_idle))
+    return _with_shared_intercept(family, names, columns, response, weights)
 
 
 def _with_shared_intercept(
@@ -180,7 +177,7 @@ def _with_shared_intercept(
     z = np.r_[np.ones((1, len(weights))), columns.z]
     likelihood = Likelihood(family, z, response, weights, fits_intercept=False)
     is_estimated = np.r_[True, columns.is_used]
-    return _Problem(likelihood, [INTERCEPT, *names], to_coefficients_of(columns), is_estimated, intercepts=1)
+    return _Problem(likelihood, columns, [INTERCEPT, *names], to_coefficients_of(columns), is_estimated, intercepts=1)
 
 
 def _with_own_intercepts(
@@ -191,7 +188,31 @@ def _with_own_intercepts(
         raise NoAnswer("no column of the formula varies within a member; remove --member-intercepts")
     members_with_rows = int((yield from total_of("intercepts", len(weights) > 0, np.int64)))
     likelihood = Likelihood(family, columns.z, response, np.where(is_idle, 0.0, weights), fits_intercept=not is_idle)
-    return _Problem(likelihood, list(names), columns.basis, columns.is_used, intercepts=members_with_rows)
+    return _Problem(likelihood, columns, list(names), columns.basis, columns.is_used, intercepts=members_with_rows)
+
+
+def _coefficients_of(problem: _Problem, maximum: Maximum, errors: Errors, options: GlmOptions) -> Coefficients:
+    """Return the shared coefficients and their covariance, in the units of the given columns and outcome."""
+    family = problem.likelihood.family
+    response = problem.likelihood.response  # The fit has seen (outcome - shift) / scale.
+    estimates = times(problem.to_coefficients, maximum.parameters) * response.scale
+    if not options.member_intercepts:
+        estimates[0] += response.shift  # the shared intercept
+    covariance = covariance_of(problem.to_coefficients * response.scale, errors.covariance)
+    uses_t_distribution = family.has_dispersion and not options.has_sandwich
+    df = problem.residual_df if uses_t_distribution else math.inf
+    return Coefficients(problem.names, problem.is_estimated, estimates, covariance, df=df, ratio=family.ratio)
+
+
+def _deviances_of(
+    member: StudyMember, problem: _Problem, maximum: Maximum, errors: Errors, options: GlmOptions
+) -> Sums[Deviances]:
+    """Return the deviances of the fitted model and of the null model, and the dispersion."""
+    null_value = yield from _null_log_likelihood(member, problem.likelihood, maximum, options, problem.columns)
+    # Log likelihoods are relative to a perfect fit, so -2 times one is a deviance. Newton's method has seen weights
+    # with mean 1 and a rescaled outcome; `unit` undoes both.
+    unit = options.mean_weight * problem.likelihood.response.scale**2
+    return Deviances(-2 * maximum.value * unit, -2 * null_value * unit, errors.dispersion * unit)
 
 
 def _null_log_likelihood(
@@ -208,3 +229,15 @@ def _null_log_likelihood(
     null = Likelihood(family, ones, likelihood.response, likelihood.weights, fits_intercept=False)
     null_maximum = yield from maximum_of(member, null.pooled, [INTERCEPT], np.ones((1, 1)))
     return null_maximum.value
+
+
+def _deviance_figures(
+    family: Family, maximum: Maximum, deviances: Deviances, rows: int, residual_df: int
+) -> dict[str, Any]:
+    """Return the first cells of the table "fit", in the order in which they are shown."""
+    figures: dict[str, Any] = {"rows": rows, "residual df": residual_df, "deviance": deviances.fitted}
+    if family is LINEAR:
+        residual_squares = -2 * maximum.value
+        figures["R squared"] = 1 - residual_squares / rows  # The standardized outcome has the sum of squares `rows`.
+    figures["null deviance"] = deviances.null
+    return figures

@@ -17,14 +17,14 @@ import numpy as np
 
 from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Cell
-from p2pfl.studies.quantiles import values_at
+from p2pfl.studies.quantiles import Searched, values_at
 from p2pfl.studies.sums import add_up, total_of
 from p2pfl.studies.time_to_event.curves import Curve
 from p2pfl.studies.time_to_event.follow_up import FollowUp
 from p2pfl.studies.time_to_event.life_tables import LifeTable
 
 TOLERANCE = 2**-26
-"""A share so close to 0.5 is 0.5, as in R's `survfit`."""
+"""A line that is within this distance of 0.5 counts as exactly 0.5, as in R's `survfit`."""
 NOT_REACHED = -1
 """Stands for the rank of a median that a curve does not reach."""
 CLEAR_ERRORS = 2
@@ -58,41 +58,46 @@ def interval_medians(
     The curve tells which event takes a line to 0.5, such as the 57th. The members then search together for the time of
     the event with that rank. All members run this generator, and each `yield from` adds up figures of all of them.
 
-    A cell is None if its line clearly never falls to 0.5. It is `HIDDEN` if that is uncertain, if the event is one of
-    the first or last few, or if the search gives no exact time.
-
     Args:
         member: this member.
         groups: its own rows, for each curve.
         tables: the life table of all members' rows, for each curve.
         curves: the curves that were computed from these tables.
     """
-    samples = [group.event_times() for group in groups]
-    own_counts = [_events_so_far(sample, curve) for sample, curve in zip(samples, curves, strict=True)]
+    event_times = [group.event_times() for group in groups]
+    own_counts = [_events_so_far(times, curve) for times, curve in zip(event_times, curves, strict=True)]
     all_counts = yield from add_up("events so far", *own_counts, kind=np.int64)
     ranks = np.array([_ranks_at_half(curve, counts) for curve, counts in zip(curves, all_counts, strict=True)])
     yield from _verify_same_ranks(ranks)
 
     # The time of one of the first or last events would describe too few rows, so it is never searched for. The middle
     # event stands in for it in the search, and that result is not used.
-    total_events = np.array([counts[-1:] for counts in all_counts])  # [curves, 1]
+    total_events = np.array([counts[-1] for counts in all_counts])[:, None]  # [curves, 1]
     may_show = (ranks >= member.min_rows - 1) & (ranks <= total_events - member.min_rows)  # [curves, 3], like `ranks`
-    all_times = yield from values_at(member, samples, list(np.where(may_show, ranks, total_events // 2)))
+    ranks_to_search = np.where(may_show, ranks, total_events // 2)
+    times_at_ranks = yield from values_at(member, event_times, list(ranks_to_search))
+    by_curve = zip(tables, curves, ranks, may_show, times_at_ranks, strict=True)
+    return [_cells_of(*of_curve) for of_curve in by_curve]
 
-    medians = []
-    for group, (table, curve, times) in enumerate(zip(tables, curves, all_times, strict=True)):
-        last_shares = np.array([line[-1] for line in _lines_of(curve)])
-        stays_above = table.is_complete & (last_shares - CLEAR_ERRORS * curve.error[-1] > 0.5)
-        cells: list[Cell] = []
-        for line, time in enumerate(times.values.tolist()):
-            if stays_above[line] and ranks[group, line] == NOT_REACHED:
-                cells.append(None)
-            elif may_show[group, line] and times.is_exact[line]:
-                cells.append(time)
-            else:
-                cells.append(HIDDEN)
-        medians.append(cells)
-    return medians
+
+def _cells_of(table: LifeTable, curve: Curve, ranks: Array, may_show: Array, times: Searched) -> list[Cell]:
+    """Return one curve's median and confidence limits. `ranks`, `may_show` and `times` have an entry for each line.
+
+    A cell is None if its line clearly never falls to 0.5. It is `HIDDEN` if that is uncertain, if the event is one of
+    the first or last few, or if the search gave no exact time.
+    """
+    last_shares = np.array([line[-1] for line in _lines_of(curve)])
+    ends_clearly_above = last_shares - CLEAR_ERRORS * curve.error[-1] > 0.5
+    has_later_events = not table.is_complete  # After the last interval, a line may then still fall.
+    cells: list[Cell] = []
+    for line, time in enumerate(times.values.tolist()):
+        if ranks[line] == NOT_REACHED and ends_clearly_above[line] and not has_later_events:
+            cells.append(None)
+        elif may_show[line] and times.is_exact[line]:
+            cells.append(time)
+        else:
+            cells.append(HIDDEN)
+    return cells
 
 
 def _events_so_far(event_times: Array, curve: Curve) -> Array:
