@@ -1,12 +1,14 @@
-"""Encodes a categorical column, or a target with classes, as positions in the list of values that the charter gives.
+"""Encodes a categorical column, or a target with classes, by the list of values that the members have agreed on.
 
-With the values ("north", "south"), the cells "south", "North" and "" become 1, 0 and `MISSING_CODE`. A text counts as a
-value also if it differs only in letter case or the like (`matching.folded`), or says yes or no in other words. If the
-column's terms allow *other* values, these share the position after the last value. A *mark* is a text such as "-",
-which mostly stands for a missing value.
+That list is in the column's *terms*, a part of the members' agreement, the charter. A cell's *code* is the position of
+its value in the list. With the values ("north", "south"), the cells "south", "North" and "" get the codes 1, 0 and
+`MISSING_CODE`. A text counts as a value also if it differs only in letter case or the like (`folded`), or says yes or
+no in other words. If the terms allow *other* values, these share the code after that of the last value.
 
-A `TextColumn` is dictionary-encoded: `values` has its distinct texts, and `codes` each row's index among these, or -1
-for an empty cell. So positions are found for the distinct texts, and then looked up for the rows.
+A *mark* is a text such as "-", which mostly stands for a missing value. The terms may declare more texts to be missing,
+such as "999", in their setting `missing_codes`.
+
+A `TextColumn` stores each distinct text once. So codes are found for these texts, and then looked up for the rows.
 """
 
 from collections import Counter
@@ -25,20 +27,20 @@ from p2pfl.tables.notes import Note
 from p2pfl.tables.numerals import NO, YES
 
 MISSING_CODE, UNKNOWN_CODE = -1, -2
-"""In place of a position: for a missing value, and for one that the terms refuse."""
+"""The codes of a missing value, and of one that the terms refuse."""
 
 
 class EncodedColumn(NamedTuple):
-    """A categorical column as positions.
+    """A categorical column as codes.
 
     Attributes:
-        positions: int64 [rows]; `MISSING_CODE` if the row's value is missing or refused.
+        codes: int64 [rows]; `MISSING_CODE` if the row's value is missing or refused.
         is_missing: bool [rows].
         faults: what is wrong with the column.
         notes: for the user, on cells that were not taken as they are written.
     """
 
-    positions: NDArray[np.int64]
+    codes: NDArray[np.int64]
     is_missing: NDArray[np.bool_]
     faults: tuple[Fault, ...]
     notes: tuple[Note, ...]
@@ -53,9 +55,9 @@ def read_codes(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bo
     except NoText as error:
         fault = Fault(error.problem, error.advice)
         return EncodedColumn(np.full(len(columns), MISSING_CODE), np.zeros(len(columns), np.bool_), (fault,), ())
-    positions, notes = places_among(columns, column, terms)
-    missing = positions == MISSING_CODE
-    unknown = positions == UNKNOWN_CODE
+    codes, notes = codes_of_rows(columns, column, terms)
+    missing = codes == MISSING_CODE
+    unknown = codes == UNKNOWN_CODE
     faults: list[Fault] = []
     if missing.any() and terms.missing == "refuse":
         advice = missing_advice(is_target=is_target)
@@ -64,37 +66,38 @@ def read_codes(columns: Columns, name: str, terms: ColumnTerms, *, is_target: bo
         problem = f"{what}: {unknown_text(columns, column, unknown)}"
         reason = f"{what}: a value that the charter does not have"
         faults.append(Fault(problem, f"the charter has {listed(values)}", unknown, reason))
-    return EncodedColumn(np.where(unknown, MISSING_CODE, positions), missing, tuple(faults), tuple(notes))
+    return EncodedColumn(np.where(unknown, MISSING_CODE, codes), missing, tuple(faults), tuple(notes))
 
 
-def places_among(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tuple[NDArray[np.int64], list[Note]]:
-    """Return each row's position, or `MISSING_CODE` or `UNKNOWN_CODE`; and notes on how cells were read."""
+def codes_of_rows(columns: Columns, column: TextColumn, terms: ColumnTerms) -> tuple[NDArray[np.int64], list[Note]]:
+    """Return each row's code, and notes on how cells were read."""
     respellings = _respellings(column.values, terms)
-    position_of_text = _positions(column.values, terms, respellings)
-    # Empty cells have the code -1, so both lookups get a last entry for them.
-    position_of_row = np.array([*position_of_text, MISSING_CODE], np.int64)[column.codes]
-    is_mark_or_empty = np.array([*(text in MARKS for text in column.values), True])[column.codes]
+    code_of_text = _codes_of_texts(column.values, terms, respellings)
+    text_of_row = column.codes  # indices into `column.values`; -1 for an empty cell, so each array gets a last entry
+    code_of_row = np.array([*code_of_text, MISSING_CODE], np.int64)[text_of_row]
+    is_mark_or_empty = np.array([*(text in MARKS for text in column.values), True])[text_of_row]
 
     notes = [Note("spelling", _spelling_text(respellings))] if respellings else []
-    notes += _notes_on_marks(columns, column, terms, respellings, position_of_text)
-    other_position = len(terms.values or ())
-    is_other = (position_of_row == other_position) & ~is_mark_or_empty  # Marks have their own notes.
+    notes += _notes_on_marks(columns, column, terms, respellings, code_of_text)
+    other_code = len(terms.values or ())
+    is_other = (code_of_row == other_code) & ~is_mark_or_empty  # Marks have their own notes.
     if is_other.any():
         rows = columns.where(is_other)
         notes.append(Note("other", f"a value that the charter does not list counts as other in {rows}"))
-    return position_of_row, notes
+    return code_of_row, notes
 
 
 def _notes_on_marks(
-    columns: Columns, column: TextColumn, terms: ColumnTerms, respellings: dict[str, str], position_of_text: list[int]
+    columns: Columns, column: TextColumn, terms: ColumnTerms, respellings: dict[str, str], code_of_text: list[int]
 ) -> list[Note]:
     """Say how each text was read that may stand for a missing value: a mark, or one of the terms' `missing_codes`."""
+    text_of_row = column.codes
     notes = []
-    for code, text in enumerate(column.values):
+    for index, text in enumerate(column.values):
         is_unlisted_mark = text in MARKS and text not in (terms.values or ()) and text not in respellings
         if text in (terms.missing_codes or ()) or is_unlisted_mark:
-            rows = columns.where(column.codes == code)
-            if position_of_text[code] == MISSING_CODE:
+            rows = columns.where(text_of_row == index)
+            if code_of_text[index] == MISSING_CODE:
                 notes.append(Note("missing", f"{text!r} is read as missing in {rows}"))
             else:
                 notes.append(Note("other", f"{text!r} counts as other in {rows}"))
@@ -108,50 +111,56 @@ def _respellings(texts: tuple[str, ...], terms: ColumnTerms) -> dict[str, str]:
     return {text: value for text, value in respellings.items() if text not in (terms.missing_codes or ())}
 
 
-def _positions(texts: tuple[str, ...], terms: ColumnTerms, respellings: dict[str, str]) -> list[int]:
-    """Return the position of each text among the charter's values, or `MISSING_CODE` or `UNKNOWN_CODE`."""
+def _codes_of_texts(texts: tuple[str, ...], terms: ColumnTerms, respellings: dict[str, str]) -> list[int]:
+    """Return the code of each text."""
     values = terms.values or ()
-    missing_codes = frozenset(terms.missing_codes or ())
-    position_of_value = {value: position for position, value in enumerate(values)}
+    declared_missing = frozenset(terms.missing_codes or ())
+    code_of_value = {value: code for code, value in enumerate(values)}
     # Where the charter refuses missing values but allows others, a mark such as "-" counts as other.
     missing_texts = ALL_MISSING - MARKS if terms.other and terms.missing == "refuse" else ALL_MISSING
 
-    def position_of(text: str) -> int:
-        if text in missing_codes:
+    def code_of(text: str) -> int:
+        if text in declared_missing:
             return MISSING_CODE
         value = respellings.get(text, text)
-        if value in position_of_value:
-            return position_of_value[value]
+        if value in code_of_value:
+            return code_of_value[value]
         if text in missing_texts:
             return MISSING_CODE
         return len(values) if terms.other else UNKNOWN_CODE
 
-    return [position_of(text) for text in texts]
+    return [code_of(text) for text in texts]
 
 
 def code_patterns(terms: ColumnTerms) -> dict[int, str]:
-    """Return for each position a regular expression (RE2) of the texts that `read_codes` puts there.
+    """Return for each code a regular expression (RE2) of the texts that get this code from `read_codes`.
 
     With these, a model in ONNX encodes its inputs by itself. `MISSING_CODE` has a pattern too; other values match none.
     """
     values = terms.values or ()
-    missing_codes = terms.missing_codes or ()
-    yes_and_no = _same_answers(tuple(sorted(YES | NO | {"0", "1"})), values)
+    declared_missing = terms.missing_codes or ()
+    value_of_answer = _same_answers(tuple(sorted(YES | NO | {"0", "1"})), values)
+    patterns = _exact_patterns((*values, *value_of_answer, *declared_missing, *ALL_MISSING), terms)
 
-    # First the texts exactly as they are written.
-    texts = (*values, *yes_and_no, *missing_codes, *ALL_MISSING)
-    texts_at: dict[int, set[str]] = {}
-    for text, position in zip(texts, _positions(texts, terms, _respellings(texts, terms)), strict=True):
-        texts_at.setdefault(position, set()).add(text)
-    patterns = {position: exact_pattern(each) for position, each in texts_at.items() if position < len(values)}
-
-    # Then their other spellings. But if the charter lists both AA and aa, each matches only its exact spelling.
-    lookalikes = Counter(map(folded, {*values, *missing_codes}))
-    value_of = {value: value for value in values} | yes_and_no
-    for text, value in value_of.items():
-        if lookalikes[folded(text)] <= 1 and text not in missing_codes:
+    # A value, or a word for yes or no, also matches in other spellings. But if the charter lists both AA and aa, each
+    # matches only as it is written.
+    listed_spellings = Counter(map(folded, {*values, *declared_missing}))
+    value_of_text = {value: value for value in values} | value_of_answer
+    for text, value in value_of_text.items():
+        is_ambiguous = listed_spellings[folded(text)] > 1
+        if not is_ambiguous and text not in declared_missing:
             patterns[values.index(value)] += f"|{folded_pattern(text)}"
     return patterns
+
+
+def _exact_patterns(texts: tuple[str, ...], terms: ColumnTerms) -> dict[int, str]:
+    """Group texts by their code, and return a pattern that matches just each group. Other values are left out."""
+    codes = _codes_of_texts(texts, terms, _respellings(texts, terms))
+    texts_by_code: dict[int, set[str]] = {}
+    for text, code in zip(texts, codes, strict=True):
+        texts_by_code.setdefault(code, set()).add(text)
+    other_code = len(terms.values or ())
+    return {code: exact_pattern(group) for code, group in texts_by_code.items() if code != other_code}
 
 
 def _same_answers(texts: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:
@@ -181,12 +190,13 @@ def _spelling_text(respellings: dict[str, str]) -> str:
 
 def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_]) -> str:
     """Describe the values that are not in the charter, the most frequent first, with the first row of each."""
-    codes, first_indices, counts = np.unique(column.codes[unknown], return_index=True, return_counts=True)
+    text_of_row = column.codes
+    texts, first_indices, counts = np.unique(text_of_row[unknown], return_index=True, return_counts=True)
     first_rows = columns.numbers_of_rows[unknown][first_indices]
-    order = sorted(range(len(codes)), key=lambda index: (-counts[index], first_indices[index]))
+    order = sorted(range(len(texts)), key=lambda index: (-counts[index], first_indices[index]))
     descriptions = []
     for index in order[:QUOTED_VALUES]:
-        text = quoted(column.values[codes[index]])
+        text = quoted(column.values[texts[index]])
         descriptions.append(f"{text} in {counted(int(counts[index]), 'row')} (first row {first_rows[index]})")
-    more = len(codes) - len(descriptions)
+    more = len(texts) - len(descriptions)
     return f"unknown {', '.join(descriptions)}" + (f" and {more} more" if more else "")

@@ -23,7 +23,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms, TableTerms
 from p2pfl.core.text import counted
 from p2pfl.tables.answers import ColumnAnswers, FileAnswers
-from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, places_among, unknown_text
+from p2pfl.tables.categories import MISSING_CODE, UNKNOWN_CODE, codes_of_rows, unknown_text
 from p2pfl.tables.check import targets_of
 from p2pfl.tables.columns import Columns, TextColumn, matched_names
 from p2pfl.tables.faults import listed, rows_text
@@ -177,7 +177,7 @@ def _translated(
     labels = category_labels(columns.labels_of(name), terms.values or ())  # Statistics files may label their codes.
     text = _without_repeats([labels.get(each, each) for each in texts], codes)
     # For each row, the index of its value in the terms; or `MISSING_CODE` or `UNKNOWN_CODE`, which are negative.
-    indices, notes = places_among(columns, text, member_terms)
+    indices, notes = codes_of_rows(columns, text, member_terms)
     is_unknown = indices == UNKNOWN_CODE
     if is_unknown.any():
         effect = "cannot be a target" if is_target else "is read as missing"
