@@ -1,4 +1,9 @@
-"""Runs a scenario, with the engine that it names, and keeps the run in a folder."""
+"""Runs a *scenario*, the settings of a simulated training, once for each of its seeds, and keeps the run in a folder.
+
+The scenario names one of two engines. "dense" computes all peers at once, as stacked tensors, and can go on after any
+round if it was stopped. "simnet" runs single peers on a simulated network, and can go on only after a completed seed.
+Until a run has ended, its progress is saved in its folder (`Unfinished`).
+"""
 
 import time
 from collections.abc import Callable
@@ -57,18 +62,18 @@ def simulate(
 def _simulate(
     scenario: Scenario, folder: Path | None, device: str, watch: Watch | None, observe: Observe | None, *, again: bool
 ) -> Run:
-    run = partial(compute, scenario, device=device, watch=watch, observe=observe)
+    compute_in = partial(compute, scenario, device=device, watch=watch, observe=observe)
     if folder is None:
-        return run(None)
+        return compute_in(None)
     path = folder / scenario.folder
     if again:
         (path / UNFINISHED_FILE).unlink(missing_ok=True)
     elif is_complete(path, observed=observe is not None):
         return open_simulated(path)
-    if scenario.engine == "simnet":  # It keeps only whole seeds, so Ctrl-C may take effect at once.
-        return save(run(path), path)
+    if scenario.engine == "simnet":  # It cannot save an unfinished seed, so Ctrl-C need not wait for a round to end.
+        return save(compute_in(path), path)
     with interrupts_delayed() as stopped:
-        return save(run(path, stopped=stopped), path)
+        return save(compute_in(path, stopped=stopped), path)
 
 
 def compute(
@@ -97,7 +102,7 @@ def compute(
         raise InvalidConfig(f"device {device}: it lacks float64, which the simulator needs; take cpu or cuda")
     torch_device = usable(device)
     state = unfinished.read()
-    # Another number of threads could change the last bits.
+    # A run goes on with the number of threads that it began with. Another could change the last bits of its results.
     with nullcontext() if state is None else torch_threads(state["threads"]):
         return DenseRun(scenario, torch_device, state, observe).finish(watch, unfinished, stopped)
 
@@ -106,36 +111,45 @@ def _simulate_network(
     scenario: Scenario, unfinished: Unfinished, watch: Watch | None, observe: Observe | None,
     stopped: Callable[[], bool],
 ) -> Run:  # fmt: skip
-    """Run a scenario with the engine simnet, one seed after the other. The state is that of the seeds that ended."""
-    asynchronous = scenario.training.algorithm == "ad-psgd"
-    if asynchronous:
+    """Run a scenario with the engine simnet, one seed after the other, and save the progress after each."""
+    is_asynchronous = scenario.training.algorithm == "ad-psgd"  # Its peers average in pairs, without rounds.
+    if is_asynchronous:
         verify_asynchronous(scenario)
     else:
         verify_peers(scenario)
+    run_seed = run_asynchronous if is_asynchronous else run_peers
     began = time.perf_counter()
     setup = Setup(scenario)
     rounds = scenario.training.rounds
-    curves: list[Curve] = []
-    if (state := unfinished.read()) is not None:
-        ended = scenario.seeds[: len(state["curves"])]
-        curves = [Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better)) for seed in ended]
-        unpack(state["curves"], curves)
+    curves = _saved_curves(scenario, setup, unfinished)  # one for each completed seed
 
-    def after_round(complete: int) -> None:
+    def after_round(rounds_done: int) -> None:
         if stopped():
             raise KeyboardInterrupt
         if watch is not None:
-            watch(len(curves) * rounds + complete, len(scenario.seeds) * rounds)
+            watch(len(curves) * rounds + rounds_done, len(scenario.seeds) * rounds)
 
-    for seed in scenario.seeds[len(curves) :]:
-        run = run_asynchronous if asynchronous else run_peers
+    remaining_seeds = scenario.seeds[len(curves) :]
+    for seed in remaining_seeds:
         observer = Observer(observe, seed, setup, partial(_sampler, scenario, setup, seed))
-        curves.append(run(scenario, setup, seed, evaluated_rounds(scenario), after_round, observer))
+        curves.append(run_seed(scenario, setup, seed, evaluated_rounds(scenario), after_round, observer))
         if len(curves) < len(scenario.seeds):
             unfinished.write({"curves": packed(curves)})
-    size = layout(make_model(setup.task)).size
-    engine = {"engine": "simnet", "tier": "pairs" if asynchronous else "peers", "device": "cpu"}
+    size = layout(make_model(setup.task)).size  # the number of parameters
+    # The summary calls the variant of an engine its tier.
+    engine = {"engine": "simnet", "tier": "pairs" if is_asynchronous else "peers", "device": "cpu"}
     return summarize(scenario, setup, curves, engine, size, time.perf_counter() - began, observed=observe is not None)
+
+
+def _saved_curves(scenario: Scenario, setup: Setup, unfinished: Unfinished) -> list[Curve]:
+    """Return the learning curves of the seeds that were completed before the run was stopped; none for a new run."""
+    state = unfinished.read()
+    if state is None:
+        return []
+    completed_seeds = scenario.seeds[: len(state["curves"])]
+    curves = [Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better)) for seed in completed_seeds]
+    unpack(state["curves"], curves)  # fills in their rows
+    return curves
 
 
 def _sampler(scenario: Scenario, setup: Setup, seed: int) -> Sampler:

@@ -1,9 +1,12 @@
 """Records the learning curve of a simulation in which the code of real peers runs on a simulated network (simnet).
 
 The network calls `Recorder.step` for each *step*: one peer has handled one input, and has returned *effects*, such as
-messages to send or the report that a round has ended. The recorder turns these into a `Curve`, whose row k has the
-losses, bytes and time after k rounds. Peers are not all in the same round, so their reports wait here until a row is
-final. A peer's *place* is its index in the network; honest peers come before attackers.
+messages to send or the report that a round has ended. The recorder turns these into a `Curve` of losses, bytes and
+time.
+
+Rounds count from 0, and row k of the curve shows the state after k rounds, that is, at the end of round k - 1. Peers
+are not all in the same round, so their reports wait in a `_History` until the row is due. A peer's *place* is its index
+in the network; honest peers come before attackers.
 """
 
 import math
@@ -13,7 +16,6 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from p2pfl.core.machine import Emit, Finish, Send, SendBulk, Vector
 from p2pfl.core.trace import RoundEnded
@@ -36,6 +38,65 @@ class _RoundEnd(NamedTuple):
     at: float
 
 
+class _History:
+    """Keeps how each peer has ended each round, and replays that one round at a time.
+
+    Attributes:
+        models: each peer's model after the round that was last replayed, float32 [peers, parameters].
+        sent: the bytes that each peer had sent by then, [peers].
+        seconds: the time at which the last peer ended that round.
+        losses: each peer's training loss in that round, [peers]; nan if it has none.
+        working: how many peers took part in that round; before the first round, all.
+    """
+
+    def __init__(self, peers: int, start: Vector) -> None:
+        self.models = np.tile(start, (peers, 1))
+        self.sent = np.zeros(peers)
+        self.seconds = 0.0
+        self.losses = np.full(peers, math.nan)
+        self.working = peers
+        self._round_ends: dict[tuple[int, int], _RoundEnd] = {}
+        """By round and place, until they are replayed."""
+        self._adoptions_read = [0] * peers
+
+    def add(self, place: int, end: _RoundEnd) -> None:
+        """Note how a peer has ended a round."""
+        self._round_ends[end.event.round, place] = end
+
+    def replay(self, round: int, network: Network) -> None:
+        """Advance the attributes to the end of `round`, which follows the one that was last replayed."""
+        peers = len(self.models)
+        self.losses = np.full(peers, math.nan)
+        self.working = 0
+        for place in range(peers):
+            self.models[place] = self._model_after(round, place, network)
+            end = self._round_ends.pop((round, place), None)
+            if end is None:  # The peer was away.
+                continue
+            self.sent[place] = end.sent
+            self.seconds = max(self.seconds, end.at)
+            if end.event.loss is not None:
+                self.losses[place] = end.event.loss
+            if end.event.outcome != "skip":
+                self.working += 1
+
+    def _model_after(self, round: int, place: int, network: Network) -> Vector:
+        """Return a peer's model at the end of a round.
+
+        The network lists each model that a peer has adopted, with its round. This reads on in that list from where the
+        last call stopped. A peer that has adopted nothing since keeps its model.
+        """
+        model: Vector = self.models[place]
+        adopted = network.peers[place].adopted
+        while self._adoptions_read[place] < len(adopted):
+            adopted_in, vector = adopted[self._adoptions_read[place]]
+            if adopted_in > round:
+                break
+            model = vector
+            self._adoptions_read[place] += 1
+        return model
+
+
 class Recorder(Check):
     """Records each peer's model after each round, and what it has sent. Halts the network when the run is to end.
 
@@ -55,7 +116,7 @@ class Recorder(Check):
 
     Attributes:
         network: the network, to be set before it runs.
-        curve: the rows so far. The row before the first round is there from the start.
+        curve: the rows so far, from the start with row 0. Its `outcome` is set once the rule for stopping early is met.
         failure: which honest peer failed, and why; empty if none did.
     """
 
@@ -74,34 +135,22 @@ class Recorder(Check):
         self._evaluated_rows = evaluated
         self._watch = watch
         self._evaluator = ModelEvaluator(scenario, setup)
-
-        # What the peers have done so far.
+        self._history = _History(peers, start)
         self._sent = np.zeros(peers)
         """The bytes that each peer has sent so far."""
-        self._round_ends: dict[tuple[int, int], _RoundEnd] = {}
-        """By round and place, for the rounds that have no row yet."""
         self._peers_done = Counter[int]()
         """How many peers have completed each round."""
         self._last_round = np.full(peers, -1)
         """The latest round that each peer has completed; -1 before its first."""
         self._may_have_final_rows = False
         """Whether a peer ended a round, or finished, in the previous step."""
-
-        # The state at the last row.
-        self._models = np.tile(start, (peers, 1))
-        """Each peer's model after the round of the last row."""
-        self._sent_at_last_row = np.zeros(peers)
-        """The bytes that each peer had sent by the last row."""
-        self._seconds = 0.0
-        """The time of the last row."""
-        self._adoptions_read = [0] * peers
-        """For each peer, how many entries of its list of models `_model_after` has read."""
         self.curve = Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better))
         self._add_row(0)
 
     def step(self, step: Step) -> None:
         """Count what is sent, and record how rounds end."""
-        if self._may_have_final_rows:  # The effects of the previous step have been carried out by now.
+        # The network carries out a step's effects after this call. So rows that a step completes are added in the next.
+        if self._may_have_final_rows:
             self._may_have_final_rows = False
             self._add_final_rows()
         place = step.peer.place
@@ -128,84 +177,44 @@ class Recorder(Check):
 
     def complete_curve(self) -> Curve:
         """Return the curve with all its rows, after the network has ended."""
-        while not self.curve.outcome and len(self.curve.rows) <= self._rounds:
-            self._add_row(len(self.curve.rows))
+        self._add_rows_up_to(self._rounds)
         return self.curve
 
     def _record_end(self, ended: RoundEnded, place: int) -> None:
-        self._round_ends[ended.round, place] = _RoundEnd(ended, float(self._sent[place]), self.network.now)
+        self._history.add(place, _RoundEnd(ended, float(self._sent[place]), self.network.now))
         self._peers_done[ended.round] += 1
         if self._watch is not None and self._peers_done[ended.round] == self._peers:
             self._watch(ended.round + 1)
 
     def _add_final_rows(self) -> None:
-        """Add the rows that nothing can change any more."""
-        # Rounds count from 0, so row k shows the end of round k - 1. It is final one round later: once all peers that
-        # still run have ended round k.
-        ended = [int(self._last_round[peer.place]) for peer in self.network.peers if not peer.finished]
-        last_final_row = min([self._rounds, *ended])
-        while not self.curve.outcome and len(self.curve.rows) <= last_final_row:
-            self._add_row(len(self.curve.rows))
-        if self.curve.outcome:  # The scenario's rule for stopping early is met.
+        """Add the rows that nothing can change any more: row k, once all peers that still run have ended round k."""
+        last_rounds = [int(self._last_round[peer.place]) for peer in self.network.peers if not peer.finished]
+        self._add_rows_up_to(min([self._rounds, *last_rounds]))
+        if self.curve.outcome:
             self.network.halt()
 
+    def _add_rows_up_to(self, last_row: int) -> None:
+        while not self.curve.outcome and len(self.curve.rows) <= last_row:
+            rounds_done = len(self.curve.rows)
+            self._history.replay(rounds_done - 1, self.network)
+            self._add_row(rounds_done)
+
     def _add_row(self, rounds_done: int) -> None:
-        """Add the row after this number of completed rounds."""
-        if rounds_done > 0:
-            losses, working = self._advance_to(rounds_done)
-        else:  # The row before the first round has the initial models, and counts all peers as working.
-            losses = np.full(self._peers, math.nan)
-            working = self._peers
-        honest_losses = losses[: self._evaluator.honest]
-        honest_models = self._models[: self._evaluator.honest]
+        """Add the present state of the history as the row after this number of rounds."""
+        history = self._history
+        honest_losses = history.losses[: self._evaluator.honest]
+        honest_models = history.models[: self._evaluator.honest]
         row: dict[str, float] = {
             "seed": self.curve.seed,
             "round": rounds_done,
             "train_loss": math.nan if np.isnan(honest_losses).all() else float(np.nanmean(honest_losses)),
-            "working": working,
-            "modelled_bytes": float(self._sent_at_last_row.mean()),
-            "modelled_seconds": self._seconds,
+            "working": history.working,
+            "modelled_bytes": float(history.sent.mean()),
+            "modelled_seconds": history.seconds,
         }
         if rounds_done in self._evaluated_rows:
-            row |= self._evaluator.measure(self._models, losses, self.curve, rounds_done)
+            row |= self._evaluator.measure(history.models, history.losses, self.curve, rounds_done)
         else:
             row["consensus"] = consensus_distance(honest_models)
         self._observer.add_to(row, lambda: torch.from_numpy(honest_models.copy()), torch.from_numpy(honest_losses))
         self.curve.add(row)
-
-    def _advance_to(self, rounds_done: int) -> tuple[NDArray[np.float64], int]:
-        """Update the models, bytes and time from those of the last row to those after `rounds_done` rounds.
-
-        Returns:
-            Each peer's loss in that round, [peers], nan if it has none; and how many peers took part in it.
-        """
-        losses = np.full(self._peers, math.nan)
-        working = 0
-        for place in range(self._peers):
-            self._models[place] = self._model_after(place, rounds_done)
-            end = self._round_ends.pop((rounds_done - 1, place), None)
-            if end is None:  # The peer was away.
-                continue
-            self._sent_at_last_row[place] = end.sent
-            self._seconds = max(self._seconds, end.at)
-            if end.event.loss is not None:
-                losses[place] = end.event.loss
-            if end.event.outcome != "skip":
-                working += 1
-        return losses, working
-
-    def _model_after(self, place: int, rounds_done: int) -> Vector:
-        """Return a peer's model after this number of rounds.
-
-        The network lists each model that a peer has adopted, with its round. This reads on in that list from where the
-        last call stopped. A peer that has adopted nothing since keeps its model.
-        """
-        model: Vector = self._models[place]
-        adopted = self.network.peers[place].adopted
-        while self._adoptions_read[place] < len(adopted):
-            round, vector = adopted[self._adoptions_read[place]]
-            if round >= rounds_done:
-                break
-            model = vector
-            self._adoptions_read[place] += 1
-        return model
