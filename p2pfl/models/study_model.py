@@ -137,7 +137,7 @@ class StudyModel:
             return self._rows_of_member()
         columns = {**self.columns, self.target: self.fitted.about.target_terms}
         table = read_table(file, columns, self.options, every_row=True)
-        return self._usable_rows(table, f"rows of {file}")
+        return self._usable_rows(table, f"rows of {file}", is_selected=np.ones(len(table), bool))
 
     def _rows_of_member(self) -> LabelledRows:
         """Read the member's table again, and choose the rows that the study chose."""
@@ -146,7 +146,7 @@ class StudyModel:
         table = self._table_of_member(self.job)
         held_out_share = self.fitted.about.held_out
         source = "held-out rows" if held_out_share else "rows that it was trained on"
-        rows = self._usable_rows(table, source, self.job.charter.study, held_out_share)
+        rows = self._usable_rows(table, source, _selected_by(self.job.charter.study, table), held_out_share)
         if not has_changed_since(self.job.folder, self.job.dataset.data):
             return rows
         change = "the table has changed since the study, so these may be other rows than it had"
@@ -158,43 +158,35 @@ class StudyModel:
         """Read the study's columns from the member's table.
 
         Raises:
-            NoOwnRows: a column that is needed is in no file, because the study computed it from propensity scores.
+            NoOwnRows: the model or the filter needs propensity scores. The study computed these, so no file has them.
         """
         from p2pfl.node.jobs.study_rows import table_path  # noqa: PLC0415 - a model from a file needs no jobs
 
         study = job.charter.study
-        propensity_columns = study.made_columns()
+        propensity_columns = set(study.made_columns())
         filter_columns = {*columns_in(parse_filter(study.where)), *(study.complete or ())}
-        needed = {*filter_columns, *self.columns, self.target}
-        if not needed.isdisjoint(propensity_columns):
+        if propensity_columns & {*filter_columns, *self.columns, self.target}:
             raise NoOwnRows("the study used propensity scores, which the data set lacks; name a table with the target")
-        id_columns = study.all_needs().keys  # such as a patient's id, which matters here only if the filter uses it
-        skipped = {*id_columns, *propensity_columns} - filter_columns
-        columns = {name: terms for name, terms in job.charter.columns.items() if name not in skipped}
+        id_columns = set(study.all_needs().keys)  # such as a patient's id, by which the study grouped rows
+        not_to_read = propensity_columns | (id_columns - filter_columns)
+        columns = {name: terms for name, terms in job.charter.columns.items() if name not in not_to_read}
         return read_table(table_path(job.dataset), columns, self.options, every_row=True)
 
-    def _usable_rows(
-        self, table: Table, source: str, study: Study | None = None, held_out_share: float = 0.0
-    ) -> LabelledRows:
-        """Return the rows that have a target and no problem.
+    def _usable_rows(self, table: Table, source: str, is_selected: Array, held_out_share: float = 0.0) -> LabelledRows:
+        """Return those of the selected rows that have a target and no problem.
 
         Args:
             table: the rows.
             source: what they are called in messages.
-            study: if given, only the rows that pass its filter and have its required columns are used.
+            is_selected: bool [rows].
             held_out_share: if above 0, only the rows that a study with this share holds out are used.
         """
-        rows = rows_of(table)
         inputs, problems = self.encode(table)
-        targets = self.fitted.truth(rows[self.target])
+        targets = self.fitted.truth(rows_of(table)[self.target])
         _add_problem(problems, ~np.isfinite(targets), "the target is missing or unknown")
 
-        is_used = np.ones(len(table), bool)
-        if study is not None:
-            is_used &= matches(parse_filter(study.where), rows)
-            for name in study.complete or ():
-                is_used &= ~np.isnan(rows[name].values)
-        left_out = Counter(reason for row, reason in problems.items() if is_used[row])
+        left_out = Counter(reason for row, reason in problems.items() if is_selected[row])
+        is_used = is_selected.copy()
         is_used[list(problems)] = False
         used = np.flatnonzero(is_used)
         if held_out_share:  # Chosen among the usable rows, as in the study, so these are the same rows.
@@ -221,6 +213,16 @@ class StudyModel:
             )
         write_atomic(path, content)
         return [f"{path}: the model of the study"]
+
+
+def _selected_by(study: Study, table: Table) -> Array:
+    """Return which rows pass the study's filter, and have a value in each column that must be `complete`."""
+    rows = rows_of(table)
+    is_selected = np.ones(len(table), bool)
+    is_selected &= matches(parse_filter(study.where), rows)
+    for name in study.complete or ():
+        is_selected &= ~np.isnan(rows[name].values)
+    return is_selected
 
 
 def _add_problem(problems: dict[int, str], is_affected: Array, reason: str) -> None:

@@ -5,7 +5,8 @@ In a vertical job, members have different columns about the same people. What ea
 - The *label holder*, who has the target, has a model on its own columns (`alone`) and its side of the joint model
   (`together`). To score with the joint one, it asks the partners.
 - A *partner* has a `Part` of the joint model, and no labels.
-- After a *transfer* there is no joint model. A partner has learned a model of its own, whose `together` is None.
+- In a *transfer*, a job in which the label holder teaches a partner, there is no joint model. The partner ends with a
+  model on its own columns, whose `together` is None, and still has no labels.
 """
 
 from collections import Counter
@@ -25,16 +26,16 @@ from p2pfl.node.jobs.vertical.files import load_held_out
 from p2pfl.node.jobs.vertical.result import VerticalResult
 from p2pfl.node.jobs.vertical.scorer import Scorer
 from p2pfl.tables.read_options import options_of
-from p2pfl.vertical.models import Part
+from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.terms import VerticalCharter
 
 MAX_SUMMARY_LINES = 10
-"""Each line counts the rows with one note. Notes can differ from row to row."""
+"""The summary of predictions has a line for each distinct note on the rows, of which there may be many."""
 
 
 @dataclass(frozen=True)
 class VerticalModel:
-    """What this member has of the model of a vertical job that is done. See `Model` for the methods."""
+    """What this member has of the model of a vertical job that is done. `model.py` describes the methods."""
 
     job: OwnJob[VerticalCharter]
 
@@ -44,7 +45,7 @@ class VerticalModel:
         return VerticalResult(self.job).scorer
 
     def predict(self, file: Path, options: PredictOptions) -> Predictions:
-        """Score a table together with the partners, and count the rows that the joint model has not scored."""
+        """Score a table together with the partners, and count the rows by their model and note."""
         if option := options.first_given("keep", "cutoff"):
             raise InvalidConfig(f"{option} does not apply to the model of a vertical job; leave it out")
         table = self.scorer.score_file(
@@ -74,18 +75,23 @@ class VerticalModel:
     def importance(self, file: Path | None, watch: Callable[[int, int], None]) -> Importances:
         """Return how important each of this member's columns is.
 
-        With labels, that is the column's effect on the metric. Without, it is the column's share in this member's part.
+        With labels, that is the column's effect on the metric. Without, it is its share in this member's own score.
         """
-        part = VerticalResult(self.job).part
-        # A partner has no labels. Nor has a transfer's model, unless `file` brings them.
-        if isinstance(part, Part) or (part.together is None and file is None):
-            return shares_of_part(self.job.member, part, file or self._own_table, options_of(self.job.dataset.data))
+        member = self.job.member
+        model = VerticalResult(self.job).part  # a `Part` at a partner of a joint model, and else a whole model
+        if isinstance(model, Part):
+            return self._importance_without_labels(model, file or self._own_table)
         if file is not None:
-            return importances_on(self.job.member, part, self._rows_of(file), watch)
-        held_out = load_held_out(self.job.folder, part)
+            return importances_on(member, model, self._rows_of(file), watch)
+        if model.together is None:  # a transfer
+            return self._importance_without_labels(model, self._own_table)
+        held_out = load_held_out(self.job.folder, model)
         if held_out is None:
             raise InvalidConfig("the job has kept no held-out rows; name a table with the ids and the target")
-        return importances_on(self.job.member, part, RowsToMeasure(held_out, "held-out rows"), watch)
+        return importances_on(member, model, RowsToMeasure(held_out, "held-out rows"), watch)
+
+    def _importance_without_labels(self, model: Model | Part, file: Path) -> Importances:
+        return shares_of_part(self.job.member, model, file, options_of(self.job.dataset.data))
 
     @property
     def _own_table(self) -> Path:

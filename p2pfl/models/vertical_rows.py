@@ -23,7 +23,7 @@ from p2pfl.vertical.labels import LARGEST
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.people import numbers_of, without_charter
 from p2pfl.vertical.persons import persons_of
-from p2pfl.vertical.scoring import ALONE, TOGETHER, score
+from p2pfl.vertical.scoring import ALONE, TOGETHER, Scores, score
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.validation import KnownRows
 
@@ -52,39 +52,45 @@ class RowsToMeasure:
 def rows_of_file(scorer: Scorer, terms: VerticalTerms, file: Path) -> RowsToMeasure:
     """Read a table with ids, columns and the target, and ask the partners about each row that has a target.
 
+    The table reader's messages speak of "the charter". `without_charter` rewords them to speak of the model.
+
     Raises:
         InvalidConfig: the file cannot be read, or the joint model can score none of its rows.
     """
     model = scorer.model
-    has_partners = bool(model.widths)  # A model from the action `transfer` has none.
-    is_weighted = terms.weights is not None
     columns = {**model.columns, model.target: _target_terms(model)}
-    if is_weighted:
+    if terms.weights is not None:
         columns[str(terms.weights)] = _ANY_NUMBER
-    as_read = read_table(file, columns, scorer.options, texts=model.id, every_row=True)
-    ids, table = ids_to_score(file, as_read, terms, scorer.options)
+    raw_table = read_table(file, columns, scorer.options, texts=model.id, every_row=True)
+    ids, table = ids_to_score(file, raw_table, terms, scorer.options)  # This adds damaged ids to the table's problems.
     x = numbers_of(table, model.columns)  # [columns, rows]
     y = _targets(table, model)
-    weights = table[str(terms.weights)].clipped() if is_weighted else np.ones(len(table))
+    weights = np.ones(len(table)) if terms.weights is None else table[str(terms.weights)].clipped()
 
-    scores = score(model, x, ids, _problems(table, y, weights), partial(scorer.asker.look_up, tell=lambda _: None))
+    ask_partners = partial(scorer.asker.look_up, tell=lambda _: None)
+    scores = score(model, x, ids, _problems(table, y, weights), ask_partners)
     # A person whom a partner does not know is scored by this member's model alone. That says nothing of the joint one.
-    wanted = TOGETHER if has_partners else ALONE
-    used = scores.rows_of(wanted)
-    left_out = Counter(note for name, note in zip(scores.models, scores.notes, strict=True) if name != wanted)
-    # The table reader's messages say "the charter" where this user knows "the model"; `without_charter` rewords them.
+    has_partners = bool(model.widths)  # `widths` is by partner. A model from the action `transfer` has none.
+    measured_model = TOGETHER if has_partners else ALONE
+    used = scores.rows_of(measured_model)
+    left_out = _reasons_left_out(scores, measured_model)
     if not len(used):
-        reason = max(left_out, key=left_out.__getitem__, default="it has none")
-        raise InvalidConfig(f"{file}: no row can be measured: {without_charter(reason)}")
+        commonest_reason = max(left_out, key=left_out.__getitem__, default="it has none")
+        raise InvalidConfig(f"{file}: no row can be measured: {without_charter(commonest_reason)}")
 
-    from_partners = scores.given
+    from_partners = scores.given  # only for the rows that were scored together
     return RowsToMeasure(
         KnownRows(x[:, used], from_partners, y[used], weights[used]),
         source=f"rows of {file}",
         persons=_persons([ids[row] for row in used.tolist()], terms) if has_partners else None,
         left_out={without_charter(reason): count for reason, count in left_out.most_common()},
-        notes=tuple(map(without_charter, as_read.notes)),
+        notes=tuple(map(without_charter, raw_table.notes)),
     )
+
+
+def _reasons_left_out(scores: Scores, measured_model: str) -> Counter[str]:
+    """Count the rows that this model has not scored, by the reason. For each row, `scores` has a model and a note."""
+    return Counter(note for model, note in zip(scores.models, scores.notes, strict=True) if model != measured_model)
 
 
 def _problems(table: Table, y: Array, weights: Array) -> dict[int, str]:

@@ -1,4 +1,6 @@
-"""The reasons for a score: the label holder's columns, and the partners, that raise it most above the average.
+"""The reasons for a vertical model's score: the columns, and the partners, that raise it most above the average.
+
+The *label holder* is the member that has the target and computes the score. Its *partners* have further columns.
 
 An *effect* is how far one column or partner moves a row's margin from that of an average row in training. The margin
 is the log odds of the predicted class, or the predicted number. A partner counts as a whole, because the label holder
@@ -7,8 +9,10 @@ has only its total. If it has agreed to more, its strongest columns follow its n
 If the joint trees' leaves stay secret-shared, nobody can split them by column. So the label holder's columns have their
 effects in the trees that it has grown alone, and all trees with one partner are one reason: `joint trees with shop`.
 
-`x` is the label holder's columns, [columns, rows]. `given` has each partner's scores, or its answers to the trees'
-splits, [scores or answers, rows]; it is None for the model without partners. `Model.widths` says how many each gives.
+The label holder's `Model` has one model on its own columns (`alone`) and the joint one (`together`). `x` is these
+columns, [columns, rows]. `given` has what each partner has sent, [values, rows]: its score, or its answers to the
+trees' splits. The number of these values is the partner's entry in `Model.widths`. Without `given`, `alone` is
+explained.
 """
 
 from collections.abc import Mapping, Sequence
@@ -38,21 +42,26 @@ def reasons_of(model: Model, x: Array, given: Mapping[str, Array] | None, count:
     """
     effects = _effects(model, x, given)
     strengths = effects if model.classes else np.abs(effects)
-    strongest = np.argsort(-strengths, axis=0, kind="stable")[:count]
-    names = [*model.columns, *map(model.name_of_score, model.widths)]
+    strongest = np.argsort(-strengths, axis=0, kind="stable")[:count]  # [count, rows], indices into `names`
+    names = [*model.columns, *map(model.name_of_score, model.widths)]  # the columns, and then the partners
+
+    def reason_at(index: int, row: int) -> Reason:
+        name = names[index]
+        effect = float(effects[index, row])
+        is_partner = index >= len(model.columns)
+        tells_its_columns = is_partner and name in model.named_columns
+        # A partner tells only the columns that raise the margin, so they do not explain a negative effect.
+        if given is not None and tells_its_columns and effect > 0:
+            name = _with_named_columns(model, name, given[name][:, row])
+        return Reason(name, effect)
+
     reasons = []
-    for row, places in enumerate(strongest.T.tolist()):
+    for row, indices in enumerate(strongest.T.tolist()):
         of_row = []
-        for place in places:
-            if strengths[place, row] <= 0:
+        for index in indices:
+            if strengths[index, row] <= 0:
                 break
-            name = names[place]
-            effect = float(effects[place, row])
-            is_partner = place >= len(model.columns)
-            # A partner names only columns that raise the margin.
-            if given is not None and is_partner and name in model.named_columns and effect > 0:
-                name = _with_named_columns(model, name, given[name][:, row])
-            of_row.append(Reason(name, effect))
+            of_row.append(reason_at(index, row))
         reasons.append(tuple(of_row))
     return reasons
 
@@ -61,7 +70,8 @@ def reasons_of_scores(model: Model, x: Array, scores: Scores, count: int) -> lis
     """Return `reasons_of` each row under the model that has scored it; none for a row without a score."""
     reasons: list[tuple[Reason, ...]] = [()] * len(scores.models)
     for name, given in ((ALONE, None), (TOGETHER, scores.given)):
-        if len(rows := scores.rows_of(name)):
+        rows = scores.rows_of(name)
+        if len(rows):
             for row, of_row in zip(rows.tolist(), reasons_of(model, x[:, rows], given, count), strict=True):
                 reasons[row] = of_row
     return reasons
@@ -69,20 +79,29 @@ def reasons_of_scores(model: Model, x: Array, scores: Scores, count: int) -> lis
 
 def _effects(model: Model, x: Array, given: Mapping[str, Array] | None) -> Array:
     """Return float64 [columns + partners, rows]. Without `given`, those of the model alone: [columns, rows]."""
-    if given is None or model.together is None:
-        return model.alone.effects(x) if isinstance(model.alone, Trees) else column_effects(model.alone, x)
+    together = model.together
+    if given is None or together is None:
+        return _effects_alone(model, x)
+    if isinstance(together, SharedTrees):  # A partner's effect is all that the trees with it add to the model alone.
+        return np.vstack([_effects_alone(model, x), *model.additions(x, given).values()])
     by_partner = [given[partner] for partner in model.widths]
-    if isinstance(model.together, SharedTrees):
-        return np.vstack([_effects(model, x, None), *model.additions(x, given).values()])
-    if not isinstance(model.together, Trees):
-        # A partner's inputs are centered, so its score is its effect.
-        return np.vstack([column_effects(model.together, x), *(values[0] for values in by_partner)])
+    if isinstance(together, Trees):
+        return _effects_in_trees(together, x, by_partner, list(model.widths.values()))
+    # The model is linear. A partner's columns are centered, so its score, the first of its values, is its effect.
+    partner_scores = [values[0] for values in by_partner]
+    return np.vstack([column_effects(together, x), *partner_scores])
 
-    # To the trees, each answer of a partner is one more column.
-    effects = model.together.effects(np.concatenate([x, *by_partner], dtype=np.float32))
-    starts = np.cumsum([len(x), *model.widths.values()])[:-1]
-    of_columns, *of_answers = np.split(effects, starts)
-    return np.vstack([of_columns, *(each.sum(0) for each in of_answers)])
+
+def _effects_alone(model: Model, x: Array) -> Array:
+    return model.alone.effects(x) if isinstance(model.alone, Trees) else column_effects(model.alone, x)
+
+
+def _effects_in_trees(trees: Trees, x: Array, answers: list[Array], answer_counts: list[int]) -> Array:
+    """Return the effects in joint trees. To these, each answer is one more column; a partner's effect is their sum."""
+    effects = trees.effects(np.concatenate([x, *answers], dtype=np.float32))
+    partner_starts = np.cumsum([len(x), *answer_counts])[:-1]
+    of_columns, *of_partners = np.split(effects, partner_starts)
+    return np.vstack([of_columns, *(of_answers.sum(0) for of_answers in of_partners)])
 
 
 def _with_named_columns(model: Model, partner: str, given: Array) -> str:
@@ -96,7 +115,10 @@ def _with_named_columns(model: Model, partner: str, given: Array) -> str:
 def reason_columns(
     reasons: Sequence[Sequence[Reason]], count: int, scale: Scale | None
 ) -> dict[str, Sequence[str] | Array]:
-    """Return the columns `reason 1`, `effect 1`, with a scale `points lost 1`, and so on up to `count`."""
+    """Return the reasons as the columns of a table: `reason 1`, `effect 1`, and so on up to `count`.
+
+    A scorecard has a `scale` that converts log odds to points. It also gets the columns `points lost 1` and so on.
+    """
     no_reason = Reason("", np.nan)
     columns: dict[str, Sequence[str] | Array] = {}
     for rank in range(count):

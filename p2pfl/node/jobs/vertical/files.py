@@ -3,6 +3,9 @@
 In a vertical job, members have different columns about the same people. The *label holder* has the column to predict,
 the others are its *partners*, and the *common* people are those whom all have. An interrupted job starts again as a new
 *attempt*, whose results replace those of earlier ones.
+
+`People` is a member's table: its distinct `ids`, sorted; for each row the index of its id, `id_of_row`; the columns
+`x`, [columns, rows]; and the target `y`.
 """
 
 import hashlib
@@ -72,7 +75,10 @@ def _digest_of(people: People) -> str:
     columns = list(people.x)
     if people.y is not None:  # Only the label holder has a target, and may have several rows for an id.
         columns += [people.id_of_row, people.y]
-    columns += [values for values in (people.weights, people.is_late) if values is not None]
+    if people.weights is not None:
+        columns.append(people.weights)
+    if people.is_late is not None:  # It marks the rows that are held out by their date.
+        columns.append(people.is_late)
     if columns:
         by_person = np.argsort(people.id_of_row, kind="stable")
         for values in columns:
@@ -80,15 +86,14 @@ def _digest_of(people: People) -> str:
     return digest.hexdigest()
 
 
-def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
-    """Store the outcome of an attempt durably. With None, remove the stored one.
+def remove_outcome(folder: Path) -> None:
+    """Remove the stored outcome of an earlier attempt, beginning with the file `RUN`."""
+    for name in (RUN, REPORT, MODEL, REFERENCE, HELD_OUT, COMMON):
+        (folder / name).unlink(missing_ok=True)
 
-    The file `RUN` is written last and removed first. So if it exists, the outcome is complete, even after a crash.
-    """
-    if outcome is None:
-        for name in (RUN, REPORT, MODEL, REFERENCE, HELD_OUT, COMMON):
-            (folder / name).unlink(missing_ok=True)
-        return
+
+def store_outcome(folder: Path, people: People, outcome: Outcome) -> None:
+    """Store the outcome of an attempt. `RUN` comes last, so that after a crash it shows that all files are there."""
     if outcome.common is not None:
         replace_durably(folder / COMMON, _ids_as_written(people, outcome.common))
     if outcome.model is not None:
@@ -101,7 +106,7 @@ def keep(folder: Path, people: People, outcome: Outcome | None) -> None:
 
 
 def _as_npz(rows: KnownRows) -> bytes:
-    """Return rows as an .npz file. The partners' arrays are `arr_0`, `arr_1` and so on, in the model's order."""
+    """Return rows as an .npz file. The arrays `given` by the partners are named `arr_0`, `arr_1` and so on."""
     buffer = io.BytesIO()
     np.savez(buffer, *rows.given.values(), x=rows.x, y=rows.y, weights=rows.weights)
     return buffer.getvalue()
@@ -118,7 +123,7 @@ def load_held_out(folder: Path, model: Model) -> KnownRows | None:
         return None
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
-            partners = list(model.widths)
+            partners = model.widths.keys()  # in the order in which their arrays were saved
             given = {partner: arrays[f"arr_{place}"] for place, partner in enumerate(partners)}
             return KnownRows(arrays["x"], given, arrays["y"], arrays["weights"])
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
@@ -130,14 +135,15 @@ def _ids_as_written(people: People, places: Array) -> Iterator[bytes]:
 
     Each id is spelled as in the first row of the member's table that has it, not in its cleaned form.
     """
+    id_columns = people.written  # by name, with the cells as the table has them
     rows = len(people.id_of_row)
     first_rows = np.full(len(people.ids), rows)  # for each id, the lowest of its rows
     np.minimum.at(first_rows, people.id_of_row, np.arange(rows))
-    header = as_csv(dict.fromkeys(people.written, ()))
+    header = as_csv(dict.fromkeys(id_columns, ()))
     yield header.encode()
     for start in range(0, len(places), ROWS_AT_ONCE):
         some_rows = first_rows[places[start : start + ROWS_AT_ONCE]]
-        some_ids = {name: cells_at(cells, some_rows) for name, cells in people.written.items()}
+        some_ids = {name: cells_at(cells, some_rows) for name, cells in id_columns.items()}
         yield as_csv(some_ids).removeprefix(header).encode()
 
 
@@ -152,7 +158,7 @@ def load_report(folder: Path) -> Report:
 
 
 def load_model(folder: Path) -> Model | Part | None:
-    """Return the stored model or part; None if the job has left this member none."""
+    """Return the stored model, which for a partner is its `Part` of the joint one; None if there is none."""
     kinds: TypeAdapter[Model | Part] = TypeAdapter(Annotated[Model | Part, Field(discriminator="kind")])
     return load_json(folder / MODEL, kinds) if (folder / MODEL).exists() else None
 

@@ -130,7 +130,9 @@ class VerticalKind(Kind[VerticalCharter]):
                 files.pin_rows(job.folder, read_once())
                 if terms.action == "value" and not side.is_holder:
                     replace_durably(job.folder / VALUED, [])
-            files.keep(job.folder, read_once(), outcome)
+                files.remove_outcome(job.folder)
+            else:
+                files.store_outcome(job.folder, read_once(), outcome)
 
         def attempt() -> Script[object]:
             _verify_release(terms)  # This member may have approved before it was upgraded.

@@ -20,7 +20,7 @@ from p2pfl.crypto import suite as suites
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
-from p2pfl.node.jobs.vertical.files import keep, write_for_people
+from p2pfl.node.jobs.vertical.files import remove_outcome, store_outcome, write_for_people
 from p2pfl.tables.matching import folded
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.reader import read_columns
@@ -99,8 +99,8 @@ def rehearse_files(
     if output is not None:
         for name in names:
             make_folder(output / name)
-            keep(output / name, members[name], None)  # Removes what an earlier rehearsal left.
-            keep(output / name, members[name], outcomes[name])
+            remove_outcome(output / name)  # of an earlier rehearsal
+            store_outcome(output / name, members[name], outcomes[name])
             _write_card(output / name / CARD, outcomes[name], agreed)
     return report
 
