@@ -5,9 +5,9 @@ process of its own, so this one never imports torch. The *charter* is the member
 training itself, *the charter's own training*, which is no job but also gets a process. When the members sign a new
 *version* of the charter, the peer changes to it without a restart.
 
-Three parts last as long as the process: the *scheduler* starts the jobs, the *switchboard* lends their processes the
-connections, and the metrics describe both. The connections themselves, and the exchange of the ledger with the
-*neighbors*, are made anew for each version. A method named `keep` is a part's background task: it runs until cancelled.
+Some parts last as long as the process: the *scheduler* starts the jobs, and the *switchboard* lends their processes the
+connections. Others begin anew with each version: the connections, the exchange of the ledger with the *neighbors*, and
+the *attendant*, which watches for the next version. A part's method `keep` is its background task.
 """
 
 import logging
@@ -54,6 +54,8 @@ LONGEST_PAUSE = 60.0
 """The longest time before the charter's own training is started again after it has failed, in seconds."""
 FLUSH_SECONDS = 0.3
 """Seconds for the last entries to leave before the connections are closed. The others can fetch them later, too."""
+_NO_JOB = ""
+"""In place of a job's id, for the process of the charter's own training."""
 
 Beside = Callable[[Home, Signer], Awaitable[None]]
 
@@ -72,6 +74,7 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
     tell = partial(_with_time, tell)
     with as_peer(config, tell) as home, logging_to(home.config.logging, home.path):
         current_home = take_up_version(config, tell, ())  # This changes to a next version, if one is in force.
+        # This process sends the ledger's entries to others, and runs too long to hold all of them in memory.
         file = LedgerFile(current_home, is_sent=True, saves_memory=True)
         file.create()
         peer = _StandingPeer(file, tell)
@@ -79,7 +82,7 @@ def serve(config: Path, tell: Tell, beside: Sequence[Beside] = ()) -> None:
             try:
                 trio.run(peer.run, beside)
             except BaseExceptionGroup as group:
-                raise _first(group) from None
+                raise _first_error(group) from None
 
 
 def _with_time(tell: Tell, line: str) -> None:
@@ -87,14 +90,42 @@ def _with_time(tell: Tell, line: str) -> None:
     tell(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
 
 
-def _first(error: BaseException) -> BaseException:
-    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+def _first_error(error: BaseException) -> BaseException:
+    return _first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 class _NextVersion(NamedTuple):
     """Says that a next version of the charter is in force. `absent` names the members that were away at that time."""
 
     absent: frozenset[str]
+
+
+class _Interruptions:
+    """Ends what the peer is doing. At any time it either serves a version, or changes to the next one.
+
+    Attributes:
+        is_stopping: whether a signal has told the peer to stop.
+        version_ends: ends the serving of the present version. A signal sets it, and so does a next version.
+        change: the scope in which the peer changes to the next version. A signal cancels it.
+    """
+
+    def __init__(self) -> None:
+        self.is_stopping = False
+        self.version_ends = trio.Event()
+        self.change = trio.CancelScope()
+
+    def begin_version(self) -> trio.Event:
+        """Return a new `version_ends`, which is set already if a signal has arrived."""
+        self.version_ends = trio.Event()
+        if self.is_stopping:
+            self.version_ends.set()
+        return self.version_ends
+
+    def stop(self) -> None:
+        """End both the serving and a change."""
+        self.is_stopping = True
+        self.version_ends.set()
+        self.change.cancel()
 
 
 class _StandingPeer:
@@ -109,22 +140,7 @@ class _StandingPeer:
         self._scheduler = JobScheduler(file, self._signer, self._neighbors, self._switchboard, self._tell)
         self._metrics = StandingMetrics(file, self._neighbors)
         self._refusals = Refusals()
-        self._is_stopping = False
-        """Whether a signal has arrived."""
-        self._version_ends = trio.Event()
-        """Set at a signal, or when the next version is in force."""
-        self._between_versions = trio.CancelScope()
-        """Lets a signal interrupt the change to the next version."""
-
-    def _tell(self, text: str, level: int = logging.INFO) -> None:
-        logger.log(level, "%s", text, extra={"fields": {"event": "consortium"}})
-        self._print(printable(text))
-
-    def _on_refused(self, who: str, reason: str) -> None:
-        self._metrics.refused(reason)
-        name = next((each.name for each in self._ledger.charter.members if each.peer_id == who), who)
-        if self._refusals.is_news(who, reason, trio.current_time()):
-            self._tell(f"refused {name}: {reason}", logging.WARNING)
+        self._interruptions = _Interruptions()
 
     async def run(self, beside: Sequence[Beside]) -> None:
         """Start the parts that last as long as the process, and then serve the versions."""
@@ -147,9 +163,9 @@ class _StandingPeer:
     async def _serve_versions(self) -> None:
         """Serve one version after the other, until a signal arrives or this member has left."""
         while (next_version := await self._serve_version()) is not None:
-            with trio.CancelScope() as self._between_versions:
+            with trio.CancelScope() as self._interruptions.change:
                 await self._change_to_next_version(next_version.absent)
-            if self._is_stopping:  # A signal has arrived during the change.
+            if self._interruptions.is_stopping:  # A signal has arrived during the change.
                 await self._scheduler.stop()
                 return
 
@@ -160,24 +176,19 @@ class _StandingPeer:
         charter = load_any_charter(home.charter_path)
         transport = self._transport_under(charter)
         others = {PeerId(each.peer_id) for each in charter.members} - {signer.identity.peer_id}
-        ends = trio.Event()
-        self._version_ends = ends
-        if self._is_stopping:
-            ends.set()
-        # Among other things, the attendant watches for the next version, and sets `ends` when that is in force.
-        attendant = Attendant(home, charter, signer, transport, others, ends.set, self._tell)
-        async with transport.run(home.config.listen, _no_lane, self._on_refused) as bound:
+        version_ends = self._interruptions.begin_version()
+        attendant = Attendant(home, charter, signer, transport, others, version_ends.set, self._tell)
+        async with transport.run(home.config.listen, _no_lane, self._on_refused) as addresses:
             self._switchboard.connect(transport)
             self._metrics.connect(transport)
             try:
                 async with trio.open_nursery() as nursery:
                     await nursery.start(self._neighbors.keep, transport, signer)
                     nursery.start_soon(self._neighbors.contacts.keep, transport, lambda: self._neighbors.linked)
-                    attendant.start(nursery, bound, self._neighbors.hint)
-                    self._tell(
-                        f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {', '.join(bound)}"
-                    )
-                    goes_on = await self._work(charter, attendant)
+                    attendant.start(nursery, addresses, self._neighbors.hint)
+                    listed = ", ".join(addresses)
+                    self._tell(f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {listed}")
+                    goes_on = await self._until_version_ends(charter, attendant)
                     await trio.sleep(FLUSH_SECONDS)
                     nursery.cancel_scope.cancel()
             finally:
@@ -194,13 +205,18 @@ class _StandingPeer:
         key = self._signer.identity.seed()
         return Libp2pTransport.under(charter, key, site, relay=home.config.relay, needs=needs, is_shared=True)
 
-    async def _work(self, charter: BaseCharter, attendant: Attendant) -> bool:
-        """Run the charter's own training, if it has one, until the version ends; return whether a next one follows."""
+    async def _until_version_ends(self, charter: BaseCharter, attendant: Attendant) -> bool:
+        """Wait for the end of the version, and meanwhile run the charter's own training, if it has one.
+
+        Returns:
+            Whether the peer goes on with a next version. If not, its jobs have been stopped.
+        """
+        version_ends = self._interruptions.version_ends
         async with trio.open_nursery() as nursery:
             if isinstance(charter, Charter):
-                nursery.start_soon(self._train, self._ledger.home, charter, self._version_ends)
-            await self._version_ends.wait()
-            goes_on = attendant.watcher.has_next_charter and not self._is_stopping
+                nursery.start_soon(self._train, self._ledger.home, charter, version_ends)
+            await version_ends.wait()
+            goes_on = attendant.watcher.has_next_charter and not self._interruptions.is_stopping
             if not goes_on:
                 await self._scheduler.stop()
         return goes_on
@@ -216,7 +232,7 @@ class _StandingPeer:
                 return
             self._switchboard.add(charter, is_own=True)
             try:
-                code = await run_process(Work.TRAIN, home, "", self._signer, stop, home.config.stop_seconds)
+                code = await run_process(Work.TRAIN, home, _NO_JOB, self._signer, stop, home.config.stop_seconds)
             finally:
                 self._switchboard.remove(charter)
             if code == FINAL:  # the exit code of a failure that another start would not mend
@@ -254,11 +270,19 @@ class _StandingPeer:
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             await anext(signals)
             self._tell("stopping; the jobs go on after the next start")
-            self._is_stopping = True
-            self._version_ends.set()
-            self._between_versions.cancel()
+            self._interruptions.stop()
             await anext(signals)
             everything.cancel()
+
+    def _tell(self, text: str, level: int = logging.INFO) -> None:
+        logger.log(level, "%s", text, extra={"fields": {"event": "consortium"}})
+        self._print(printable(text))
+
+    def _on_refused(self, who: str, reason: str) -> None:
+        self._metrics.refused(reason)
+        name = next((each.name for each in self._ledger.charter.members if each.peer_id == who), who)
+        if self._refusals.is_news(who, reason, trio.current_time()):
+            self._tell(f"refused {name}: {reason}", logging.WARNING)
 
 
 async def _no_lane(_: LaneKind, lane: IncomingLane) -> None:

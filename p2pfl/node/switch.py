@@ -2,7 +2,8 @@
 
 The *charter* is the members' signed agreement. A next version *binds* a member once it has all signatures, and the
 member has signed it or was rightly removed (`p2pfl.node.disk.next_charter`). Each version has a *run folder* for its
-models and checkpoints. A `Home` is a member's folder with its `peer.toml`, which names one version.
+models and checkpoints. A `Home` is a member's folder with its `peer.toml`, which names the present version, and
+may name a next one. Only a charter of the class `Charter` has a training, and so has models.
 
 `begin_charter` works in two steps. If a next version binds the member, `peer.toml` is changed to it, and the models are
 taken along to its run folder. Then, if that version continues a training, the members agree on the average from which
@@ -33,12 +34,12 @@ from p2pfl.node.monitoring.logs import log_event, logging_to
 
 
 def begin_charter(home: Home, tell: Callable[[str], None], absent: Collection[str] = ()) -> Home:
-    """Change to the next charter, if it binds this member; return the member under the charter to run under.
+    """Change to the next charter, if it binds this member; return its `Home` with the charter in force.
 
     Args:
         home: the member.
         tell: called with a line about a change. The log gets it too.
-        absent: who was away when this member's peer stopped for the next charter.
+        absent: the members that were offline when this peer stopped for the change. It need not wait for them.
 
     Raises:
         InvalidConfig: this member is not in the next charter, or a file is missing or wrong.
@@ -50,19 +51,19 @@ def begin_charter(home: Home, tell: Callable[[str], None], absent: Collection[st
             log_event(Note(line))
         tell(line)
 
-    before: BaseCharter | None = load_any_charter(home.charter_path) if home.charter_path.exists() else None
+    old_charter: BaseCharter | None = load_any_charter(home.charter_path) if home.charter_path.exists() else None
     home = switch_to_next_charter(home)
-    present = load_any_charter(home.charter_path)
-    veterans: tuple[str, ...] = ()  # the members of the earlier version, if this peer has just left it
-    if present != before:
-        veterans = () if before is None else before.names()
-        note(f"{present.name}: version {present.version} is in force, with {', '.join(present.names())}")
-    if isinstance(present, Charter) and present.continues is not None and not has_run(home):
+    charter = load_any_charter(home.charter_path)
+    old_members: tuple[str, ...] = ()  # known only if this peer has just left their version
+    if charter != old_charter:
+        old_members = () if old_charter is None else old_charter.names()
+        note(f"{charter.name}: version {charter.version} is in force, with {', '.join(charter.names())}")
+    if isinstance(charter, Charter) and charter.continues is not None and not has_run(home):
         identity = home.identity()
-        own_membership(home, present, identity)
+        own_membership(home, charter, identity)  # raises unless the charter lists this member with this key
         make_folder(home.run_path)
         with exclusive(home.run_path, RUNNING):
-            agreed_start(home, present, identity, veterans, absent, note)
+            agreed_start(home, charter, identity, old_members, absent, note)
     return home
 
 
@@ -73,41 +74,43 @@ def switch_to_next_charter(home: Home) -> Home:
         InvalidConfig: this member is not in that version, or its peer runs.
         StoreFailed: the model cannot be taken along.
     """
-    if not home.charter_path.exists():
+    if not home.charter_path.exists():  # Without a present charter, there is nothing to take along.
         return begin_next(home)
     drafts = Drafts(home)
-    if drafts.settle() is not None:  # A draft binds this member, and `peer.toml` now names it as the next version.
+    binding_draft = drafts.settle()  # This names it in `peer.toml` as the next version.
+    if binding_draft is not None:
         home = open_home(home.path / home.file)
-    following = upcoming(home)  # the same member under the next version
-    if following is home:  # no next version binds this member
+    new_home = upcoming(home)  # `home` itself, if no next version binds this member
+    if new_home is home:
         return home
-    charter = load_any_charter(following.charter_path)
-    if charter.member(home.config.name) is None:
+    old_charter = drafts.present
+    new_charter = load_any_charter(new_home.charter_path)
+    if new_charter.member(home.config.name) is None:
         raise InvalidConfig(
-            f"{home.config.name} has left {charter.name}: version {charter.version} is in force without it; its last "
-            f"model is in {home.run_path}"
+            f"{home.config.name} has left {new_charter.name}: version {new_charter.version} is in force without it; "
+            f"its last model is in {home.run_path}"
         )
     with exclusive(home.run_path, RUNNING), privately():
-        if isinstance(drafts.present, Charter) and isinstance(charter, Charter):
-            _bring_models(home, drafts.present, following, charter)
-        keep_charter(home)  # copies it into the member's folder, since its run still needs it
-        return begin_next(home)
+        if isinstance(old_charter, Charter) and isinstance(new_charter, Charter):
+            _bring_models(home, old_charter, new_home, new_charter)
+        keep_charter(home)  # copies the old charter into the member's folder, since its run still needs it
+        return begin_next(home)  # makes the next version the present one in `peer.toml`
 
 
-def _bring_models(home: Home, present: Charter, following: Home, charter: Charter) -> None:
-    """Take this member's models along to the run folder of the next charter, if that goes on with them."""
-    initial = following.charter_path.parent / charter.model.file
-    keeps_model = (charter.task, charter.model) == (present.task, present.model)
-    if charter.continues is not None and keeps_model:
+def _bring_models(old_home: Home, old: Charter, new_home: Home, new: Charter) -> None:
+    """Take this member's models along to the run folder of the new charter, if that goes on with them."""
+    initial = new_home.charter_path.parent / new.model.file
+    keeps_model = (new.task, new.model) == (old.task, old.model)
+    if new.continues is not None and keeps_model:
         # Drafted by `p2pfl change`: the initial model stays, and training goes on from the last average.
         # A member with a new key cannot read its checkpoints. It will fetch the others' average instead.
         with suppress(InvalidConfig):
-            save_last_average(home)
-        carry_over(home.run_path, following.run_path, initial)
-    elif charter.task == present.task and metadata_in(initial).get("charter") == present.hash().hex():
-        # Drafted by `p2pfl charter next`: its initial model is an average under the present charter.
-        carry_over(home.run_path, following.run_path, initial=None)
-        write_start(charter, initial, following.run_path)  # that average, with this member's unshared tensors
+            save_last_average(old_home)
+        carry_over(old_home.run_path, new_home.run_path, initial)
+    elif new.task == old.task and metadata_in(initial).get("charter") == old.hash().hex():
+        # Drafted by `p2pfl charter next`: its initial model is an average under the old charter.
+        carry_over(old_home.run_path, new_home.run_path, initial=None)
+        write_start(new, initial, new_home.run_path)  # that average, with this member's unshared tensors
 
 
 def save_last_average(home: Home) -> None:
@@ -134,7 +137,7 @@ def save_last_average(home: Home) -> None:
         charter = load_charter(home.charter_path)
         model = home.run_path / MODEL_FILE
         about = {"charter": charter.hash().hex(), "rounds": metadata_in(model).get("rounds", "0")}
-        # The tensors that are never averaged must not leave this member, so they get their initial values back.
+        # Copy it. The tensors that are never averaged must not leave this member, so they get their initial values.
         initial = home.charter_path.parent / charter.model.file
         write_over(model, initial, target=average, metadata=about, only=never_averaged(charter, model))
 

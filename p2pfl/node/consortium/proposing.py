@@ -9,7 +9,8 @@ import hashlib
 import json
 import os
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -78,21 +79,17 @@ def propose(
     """
     home = file.home
     kind = kind_named(request.kind)
-    version = file.ledger.present
+    charter_version = file.ledger.present
     file.create()
-    file.verify_not_restored()
+    file.verify_not_restored()  # from a backup, which may lack this member's latest entries
     invited = _invited(file, request.members)
     dataset = home.dataset(request.dataset or usual_dataset(home))
-    fewest = len(invited) if request.min_members is None else request.min_members
-    if not 2 <= fewest <= len(invited):
-        raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
+    min_members = _min_members(request, invited)
     options = validate(kind.options, dict(request.options), f"the options of a job of the kind {request.kind}")
-    earlier = None if request.continues is None else _continued(file, request.kind, request.continues)
-    make_folder(home.path / JOBS_FOLDER)
-    with tempfile.TemporaryDirectory(prefix=".draft-", dir=home.path / JOBS_FOLDER) as made:
-        folder = JobFolder(Path(made, "job"))
-        folder.create()
-        drafting = Request(
+    continued_job = None if request.continues is None else _continued(file, request.kind, request.continues)
+    with _temporary_job_folder(home.path / JOBS_FOLDER) as folder:
+        # The request as the kind of job gets it: with defaults filled in, and names looked up.
+        kind_request = Request(
             kind=request.kind,
             values=request.values,
             beside=request.beside,
@@ -101,55 +98,86 @@ def propose(
             dataset=dataset,
             options=options,
             invited=invited,
-            continues=earlier,
+            continues=continued_job,
             tell=tell,
-            min_members=fewest,
-            # Peers after release 0.2 always send their contact details, even if these are empty. So a member that has
-            # sent none may still run 0.2.
-            maybe_0_2=tuple(sorted({*invited} - {file.me, *read_peer_state(file).contacts})),
+            min_members=min_members,
+            maybe_0_2=_maybe_on_release_0_2(file, invited),
         )
-        proposal = _draft(file, request, drafting)
-        drafted = open_job(file, JobEntries(_NO_ID_YET, version, [], proposal, file.me), folder)
-        verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
-        own = with_own_part(file, drafted, dataset.name, request.options)
-        checked = check_for_approval(file, own)
-        confirm(own, checked)
+        proposal = _draft(file, request, kind_request)
+
+        # The proposer's data is checked like that of any approver, as if the job were in the ledger already.
+        entries = JobEntries(id=_NO_ID_YET, version=charter_version, proposal=proposal, proposer=file.me)
+        job = open_job(file, entries, folder)
+        _verify_proposal_limits(file, proposal)
+        job_with_data = with_own_part(file, job, dataset.name, request.options)
+        checked = check_for_approval(file, job_with_data)
+        confirm(job_with_data, checked)  # shows the result to the user, and raises if they decline
         folder.keep_options(request.options)
+
         with file.locked():
             # Again, because the ledger may have changed during the check and the confirmation.
-            verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
+            _verify_proposal_limits(file, proposal)
             verify_daily_entries(file)
-            proposed = file.entry(proposal, signer, version)
-            approval = approval_of(proposed.id, signer, dataset, checked, policy=None)
-            approved = file.entry(approval, signer, version, after=proposed)
-            folder.path.rename(JobFolder.of(home, proposed.id).path)
+            proposal_entry = file.entry(proposal, signer, charter_version)
+            job_id = proposal_entry.id
+            approval = approval_of(job_id, signer, dataset, checked, policy=None)
+            approval_entry = file.entry(approval, signer, charter_version, after=proposal_entry)
+            folder.path.rename(JobFolder.of(home, job_id).path)
             sync_folder(home.path / JOBS_FOLDER)
             remember_datasets(file)
-            file.write(proposed, approved)
-    return proposed.id
+            file.write(proposal_entry, approval_entry)
+    return job_id
 
 
-def _draft(file: LedgerFile, request: JobRequest, drafting: Request) -> Propose:
+def _min_members(request: JobRequest, invited: tuple[str, ...]) -> int:
+    fewest = len(invited) if request.min_members is None else request.min_members
+    if not 2 <= fewest <= len(invited):
+        raise InvalidConfig(f"min_members is {fewest}; it must be from 2 to {len(invited)}, the number of the invited")
+    return fewest
+
+
+@contextmanager
+def _temporary_job_folder(jobs: Path) -> Iterator[JobFolder]:
+    """Yield a new folder for a job. It is removed at the end, unless it has been renamed."""
+    make_folder(jobs)
+    with tempfile.TemporaryDirectory(prefix=".draft-", dir=jobs) as temporary:
+        folder = JobFolder(Path(temporary, "job"))
+        folder.create()
+        yield folder
+
+
+def _maybe_on_release_0_2(file: LedgerFile, invited: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the invited members that may still run p2pfl 0.2. Later releases always send their contact details."""
+    with_contacts = read_peer_state(file).contacts
+    return tuple(sorted({*invited} - {file.me, *with_contacts}))
+
+
+def _verify_proposal_limits(file: LedgerFile, proposal: Propose) -> None:
+    """Check that this member's open proposals, with this one, are neither too many nor too large."""
+    verify_room(open_proposals(file.ledger, file.me), proposal, file.me)
+
+
+def _draft(file: LedgerFile, request: JobRequest, kind_request: Request) -> Propose:
     """Let the kind of job draft the terms, write them beside its other files, and return the proposal of these."""
     kind = kind_named(request.kind)
     if request.like is None:
-        title, terms = kind.draft(drafting)
+        title, terms = kind.draft(kind_request)
     else:
         original = file.find(request.like)
-        title, terms = kind.draft_again(drafting, open_job(file, original))
+        title, terms = kind.draft_again(kind_request, open_job(file, original))
         if not request.values:  # only the same terms keep the title; others may ask another question
             title = proposal_of(original).title
     # Members that are not invited see the file's hash, and without the random part could guess the terms.
     content = json.dumps({"terms": terms, "random": os.urandom(16).hex()}, allow_nan=False)
-    write_atomic(drafting.files / TERMS_FILE, content.encode(), KEY_MODE)
+    write_atomic(kind_request.files / TERMS_FILE, content.encode(), KEY_MODE)
     values = {
         "kind": request.kind,
         "title": title[:200] if request.title is None else request.title,
         "note": request.note,
-        "invited": drafting.invited,
-        "min_members": drafting.min_members,
-        "continues": None if drafting.continues is None else drafting.continues.id,
-        "files": {path.name: _described(path) for path in sorted(drafting.files.iterdir()) if path.is_file()},
+        "invited": kind_request.invited,
+        "min_members": kind_request.min_members,
+        "continues": None if kind_request.continues is None else kind_request.continues.id,
+        "files": {path.name: _described(path) for path in sorted(kind_request.files.iterdir()) if path.is_file()},
     }
     return validate(Propose, values, "the proposal")
 

@@ -4,9 +4,9 @@ In each round of a training, the members' models are averaged. Among three to ei
 limit on updates stops a member that lies, and one lie in the last round can ruin the model. So a member ends with its
 best earlier average if its data rejects the last one. This needs no message. It finds no backdoor.
 
-To *judge* a model is to measure its losses on the held-out rows (see `p2pfl.learning.own_judgment`). The data *rejects*
-a model whose losses are clearly above those of the best one. A peer calls `OwnBest.see` during the rounds, and
-`OwnBest.choose` at their end.
+To *judge* a model is to measure its `Losses` on the held-out rows, together with those of a *blank* model that knows
+nothing, as a yardstick. The data *rejects* a model whose losses are clearly above those of the best one. A peer calls
+`OwnBest.see` during the rounds, and `OwnBest.choose` at their end.
 
 A training may continue an earlier job, or an earlier version of the members' agreement, the charter. The best model
 from there is *carried* over, and competes with the new averages.
@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from enum import Enum, auto
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from safetensors import SafetensorError, safe_open
@@ -75,29 +75,37 @@ class Chosen(NamedTuple):
     warnings: tuple[str, ...]
 
 
-class _Origin(Enum):
-    """Where the best model is from."""
+@dataclass
+class _Best:
+    """Describes the best model so far. The model itself is on the disk only, where it also survives a restart.
 
-    THIS_TRAINING = auto()
-    EARLIER_UNMEASURED = auto()
-    """An earlier version or job. Its losses are still those on the held-out data of that time."""
-    EARLIER_MEASURED = auto()
-    """The same, once it has been measured on the held-out data of today."""
+    Attributes:
+        losses: its held-out losses; None while there is no model to compare with.
+        rounds: after how many rounds it was the average.
+        is_carried: whether it is from an earlier version or job.
+        has_old_losses: whether `losses` were measured back then, on held-out data that may have changed since.
+    """
+
+    losses: Losses | None = None
+    rounds: int = 0
+    is_carried: bool = False
+    has_old_losses: bool = False
 
 
 class OwnBest:
-    """Judges the models of a peer. The best one is on the disk only, where it also survives a restart."""
+    """Judges the models of a peer, and keeps the best one.
+
+    Attributes:
+        last_round: the number of the training's last round, counted from 0. The model from which it starts is always
+            judged.
+    """
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
         self._path = peer.home.run_path / BEST_FILE
-        self._best_losses: Losses | None = None
-        """The held-out losses of the best model so far; None while there is none to compare with."""
-        self._best_rounds = 0
-        """After how many rounds the best model was the average."""
+        self._best = _Best()
         self._next_judgment = 0
         """After how many rounds the next judgment is due."""
-        self._origin = _Origin.THIS_TRAINING
         self._failures: tuple[str, ...] = ()
         """The warning about the last judgment that has failed, if any; see `_noting_failure`."""
         self.last_round = peer.plan.rounds - 1
@@ -112,11 +120,11 @@ class OwnBest:
                 # A model from an earlier charter counts too. After a liar is removed, training may go on from the
                 # average that it has ruined, and only this model shows how bad that is.
                 if about["charter"] != peer.started.charter:
-                    self._origin = _Origin.EARLIER_UNMEASURED
-                self._best_rounds = int(about["rounds"])
-                self._best_losses = Losses(file.get_tensor("own"), file.get_tensor("blank"))
+                    self._best = _Best(is_carried=True, has_old_losses=True)
+                self._best.rounds = int(about["rounds"])
+                self._best.losses = Losses(model=file.get_tensor("own"), blank=file.get_tensor("blank"))
 
-    def see(self, rounds: int, model: Vector, loss: float | None) -> None:
+    def see(self, rounds: int, model: Vector, mean_loss: float | None) -> None:
         """Judge the model after so many rounds, given its mean held-out loss, if that is due.
 
         Raises:
@@ -127,13 +135,16 @@ class OwnBest:
             return
         self._next_judgment = math.floor(SPACING * rounds) + 1
         with self._noting_failure():
-            self._keep_if_best(rounds, model, loss)
+            self._keep_if_best(rounds, model, mean_loss)
 
-    def choose(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
-        """Return what this member ends with, given the last model and its mean held-out loss."""
+    def choose(self, last: Vector, mean_loss: float | None, *, is_done: bool) -> Chosen:
+        """Return what this member ends with, given the last model and its mean held-out loss.
+
+        If the training `is_done`, and not just interrupted, the result is also compared with training alone.
+        """
         chosen = Chosen(last, None, ())
         with self._noting_failure():
-            chosen = self._last_or_best(last, loss, is_done=is_done)
+            chosen = self._last_or_best(last, mean_loss, is_done=is_done)
         return chosen._replace(warnings=(*chosen.warnings, *self._failures))
 
     @contextmanager
@@ -149,32 +160,28 @@ class OwnBest:
                 raise
             self._failures = (NOT_JUDGED.format(reason=printable(str(error))),)
 
-    def _keep_if_best(self, rounds: int, model: Vector, loss: float | None) -> None:
+    def _keep_if_best(self, rounds: int, model: Vector, mean_loss: float | None) -> None:
         self._update_carried_losses()
-        losses = self._losses(model, loss)
+        losses = self._losses(model, mean_loss)
         if losses is None or self._rejects(losses):
             return
-        if self._best_losses is not None and not losses.are_as_low_as(self._best_losses):
+        if self._best.losses is not None and not losses.are_as_low_as(self._best.losses):
             return
-        self._best_losses = losses
-        self._best_rounds = rounds
-        self._origin = _Origin.THIS_TRAINING
-        # `Losses` has those of the model itself, and those of a blank model that knows nothing, as a yardstick.
+        self._best = _Best(losses, rounds)
         tensors = {"model": model, "own": losses.model.numpy(), "blank": losses.blank.numpy()}
         replace_durably(self._path, [save(tensors, {"charter": self._peer.started.charter, "rounds": str(rounds)})])
 
-    def _last_or_best(self, last: Vector, loss: float | None, *, is_done: bool) -> Chosen:
+    def _last_or_best(self, last: Vector, mean_loss: float | None, *, is_done: bool) -> Chosen:
         """Return the last model, or the best if the last is clearly worse. Warn if training alone would beat it."""
         self._update_carried_losses()
         chosen = Chosen(last, None, ())
-        losses = self._losses(last, loss)
+        losses = self._losses(last, mean_loss)
         if losses is not None and self._rejects(losses):
-            is_carried = self._origin is not _Origin.THIS_TRAINING
-            origin = " of an earlier version or job" if is_carried else ""
-            warning = REPLACED.format(rounds=self._best_rounds, of=origin)
-            earlier = FROM_EARLIER_TRAINING if is_carried else self._best_rounds
+            origin = " of an earlier version or job" if self._best.is_carried else ""
+            warning = REPLACED.format(rounds=self._best.rounds, of=origin)
+            earlier = FROM_EARLIER_TRAINING if self._best.is_carried else self._best.rounds
             chosen = Chosen(self._stored_best(), earlier, (warning,))
-            losses = self._best_losses
+            losses = self._best.losses
         if not is_done or losses is None:
             return chosen
         alone = self._losses_alone()
@@ -190,27 +197,27 @@ class OwnBest:
 
     def _update_carried_losses(self) -> None:
         """Measure the best model of an earlier version on the held-out data of today."""
-        if self._origin is _Origin.EARLIER_UNMEASURED:
+        if self._best.has_old_losses:
             model = self._stored_best()
-            self._origin = _Origin.EARLIER_MEASURED
-            self._best_losses = self._losses(model, self._peer.trainer.evaluate(model).get("loss"))
+            self._best.has_old_losses = False
+            self._best.losses = self._losses(model, self._peer.trainer.evaluate(model).get("loss"))
 
     def _rejects(self, losses: Losses) -> bool:
         """Return whether these losses are clearly above those of the best model."""
-        return self._best_losses is not None and losses.are_clearly_above(
-            self._best_losses, counts_bias=self._best_rounds >= BIAS_LEARNED_ROUNDS
+        return self._best.losses is not None and losses.are_clearly_above(
+            self._best.losses, counts_bias=self._best.rounds >= BIAS_LEARNED_ROUNDS
         )
 
-    def _losses(self, model: Vector, loss: float | None) -> Losses | None:
+    def _losses(self, model: Vector, mean_loss: float | None) -> Losses | None:
         """Return a model's losses on the held-out rows.
 
-        If the task has no loss for single rows, they are made from the mean `loss`. If that is None too, return None.
+        If the task has no loss for single rows, they are made from `mean_loss`. If that is None too, return None.
         """
         peer = self._peer
         assign(peer.trainer.model, model)
         losses = losses_of_rows(peer.federation.task.task, peer.trainer.model, peer.data.test)
-        if losses is None and loss is not None:
-            return losses_of_mean(loss, self._best_losses)
+        if losses is None and mean_loss is not None:
+            return losses_of_mean(mean_loss, self._best.losses)
         return losses
 
     def _losses_alone(self) -> Losses | None:
