@@ -1,7 +1,8 @@
-"""Models that a run is compared with: of each peer alone, of all data in one place, and without noise.
+"""Trains the *baselines* with which a report compares a run: each peer alone, all data in one place, and no noise.
 
-They are trained once for a charter, the peers' data settings and their seeds; `baselines.json` in the run's folder has
-the results.
+A `Run` is the folder of a federated training, with the settings and results of its peers. A peer's *share* is its part
+of the data. The results are saved in `baselines.json` in the run's folder. They are computed again only if the charter
+(the members' agreement), the peers' data settings or their seeds change.
 """
 
 import hashlib
@@ -40,7 +41,7 @@ Curve = dict[int, dict[str, float]]
 
 @dataclass(frozen=True)
 class Share:
-    """One peer's data, and what it reaches alone.
+    """The size of one peer's data, and the results of training on it alone.
 
     Attributes:
         examples: number of training examples.
@@ -58,7 +59,7 @@ class Baselines:
     """The results of the models that a run is compared with.
 
     Attributes:
-        shares: by the peer's name.
+        shares: the results of each peer alone, by its name.
         central: the curve of a model trained on all data in one place; empty for a single member.
         classes: number of classes in all data; None if the targets are not classes.
         missing: why there are no baselines, in one line; empty if there are.
@@ -133,7 +134,8 @@ def _key(run: Run) -> str:
     """Return a digest of everything that the baselines depend on."""
     configs = [[peer.name, peer.home.config.seed, peer.home.config.data] for peer in run.peers]
     parts = [run.charter.hash().hex(), MAX_POINTS, configs]
-    if run.rounds_before:  # Only then, so that the files of runs under a first charter keep their key.
+    # The baselines also train for the rounds under earlier charters. A 0 is left out, so that older files stay valid.
+    if run.rounds_before:
         parts.append(run.rounds_before)
     text = json.dumps(parts, sort_keys=True, default=str)
     return hashlib.sha256(text.encode()).hexdigest()
@@ -159,23 +161,23 @@ def _stored_curve(values: Mapping[str, dict[str, float]]) -> Curve:
     return {int(rounds): metrics for rounds, metrics in values.items()}
 
 
-def _train(run: Run, shares: Mapping[str, Data], progress: Progress) -> Baselines:
+def _train(run: Run, data_by_peer: Mapping[str, Data], progress: Progress) -> Baselines:
     """Train each peer alone, and where their data can be pooled, the central model and the one without noise."""
     task = run.federation.task.task
     rounds = run.all_rounds
     tasks = {peer.name: task_of(run.federation, peer.home) for peer in run.peers}
     # A `LoopTask` keeps its data to itself, and members with tasks of their own have models of different shapes.
-    can_pool = not isinstance(task, LoopTask) and all(each is task for each in tasks.values())
-    trains_central = can_pool and len(shares) > 1
+    can_pool = not isinstance(task, LoopTask) and all(peer_task is task for peer_task in tasks.values())
+    trains_central = can_pool and len(data_by_peer) > 1
     trains_noiseless = can_pool and run.charter.privacy is not None
-    models = len(shares) + int(trains_central) + int(trains_noiseless)
+    models = len(data_by_peer) + int(trains_central) + int(trains_noiseless)
     progress.begin(models, models * rounds)
 
     alone_results = {
-        peer.name: _train_alone(run, peer, tasks[peer.name], shares[peer.name], progress) for peer in run.peers
+        peer.name: _train_alone(run, peer, tasks[peer.name], data_by_peer[peer.name], progress) for peer in run.peers
     }
 
-    data = list(shares.values())
+    data = list(data_by_peer.values())
     first = run.peers[0]
     initial = flatten(initial_model(run, first))  # Where data can be pooled, all peers have the same one.
     central_curve: Curve = {}
@@ -202,8 +204,10 @@ def _train_alone(run: Run, peer: PeerRun, task: Task, data: Data, progress: Prog
 
 def initial_model(run: Run, peer: PeerRun) -> nn.Module:
     """Return the model with which a member begins to train alone."""
-    with seeded(peer.home.config.seed):  # It draws the layers whose shapes are this member's own, which no file has.
+    # A member may have layers of its own shape. No file has their weights, so they stay as its seed initializes them.
+    with seeded(peer.home.config.seed):
         model = make_model(task_of(run.federation, peer.home))
+    # A run that continues earlier charters is compared from the initial model of the first of them.
     load_model(run.first_model or run.federation.model_path, model)
     return model
 
@@ -230,8 +234,8 @@ def spread_out(count: int, limit: int) -> list[int]:
     return [round(step * (count - 1) / (limit - 1)) for step in range(limit)]
 
 
-def _classes(share: Data) -> set[int]:
-    targets = classes_in(share.train)
+def _classes(data: Data) -> set[int]:
+    targets = classes_in(data.train)
     return set() if targets is None else set(targets.tolist())
 
 

@@ -1,8 +1,13 @@
-"""The folder with which a member shows an auditor that its value is true, and the auditor's check.
+"""Writes the evidence with which a member shows an auditor that its reported value is true, and checks that evidence.
 
-A member's *value* is what its contribution to a training is worth. It follows from the member's own model and from the
-*basis*, a file that all members of the job share, and whose hash each signs in its last entry in the ledger, its `End`.
-The job's *passport* is an extract of the ledger with these entries; see `p2pfl.node.consortium.audit_file`.
+A member's *value* says what its data is worth to a training: it is how well the model that it has trained alone does on
+a synthetic test set. The evidence is a folder with three files:
+
+- that model;
+- the *basis*, which is the same at all members. It has the statistics from which the test set is drawn, and the hash of
+  each member's model, which was fixed before anybody knew the test set;
+- the job's *passport*, an extract of the members' shared log of signed entries. A member's last entry, its `End`, has
+  its value and the hash of the basis.
 """
 
 import json
@@ -23,8 +28,8 @@ from p2pfl.node.jobs.training.contributions.record import BASIS_FILE, FOLDER, MO
 
 PASSPORT_FILE = f"job{PASSPORT_SUFFIX}"
 TOLERANCE = 1e-3
-"""How far the value that is computed again may be from the reported one. It is measured on made-up rows, and on a
-processor that rounds differently, four of them may get another class."""
+"""How far the value that is computed again may be from the reported one. Another processor rounds differently, so a few
+rows of the test set may get another class."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +40,8 @@ class CheckedValue:
         member: whose value it is.
         value: the value, as it was computed again.
         witnesses: the other members that signed the same basis.
-        codes: by the consortium's version, the codes that the auditor must compare with those that members give it.
+        codes: a short fingerprint of each version of the members' agreement, by its number. The auditor asks a member
+            to confirm them, because the folder cannot show that its keys are those of the real members.
     """
 
     member: str
@@ -68,7 +74,7 @@ def check_evidence(folder: Path) -> CheckedValue:
 
     Raises:
         InvalidConfig: a file cannot be read.
-        NotVerified: the model is not the one that was fixed before the sum, or has another value.
+        NotVerified: the model is not the one that the basis names, or has another value than was reported.
     """
     from p2pfl.learning.tasks.tabular import Tabular  # noqa: PLC0415 - loads torch
     from p2pfl.node.jobs.training.contributions.estimate import value_of  # noqa: PLC0415 - loads torch
@@ -80,14 +86,13 @@ def check_evidence(folder: Path) -> CheckedValue:
         raise NotVerified(f"{path}: {audited.findings[0]}")
     if file.passport is None:
         raise NotVerified(f"{path}: is no passport")
-    member = file.sealed_by
+    member = file.sealed_by  # who has written and signed the passport
+    ends = [(entry.author, entry.body.content) for entry in file.entries if isinstance(entry.body.content, End)]
+    own_ends = [end for author, end in ends if author == member]
 
     # Most of the job's members must have signed this basis. Else the member could make up one that suits its model.
-    digest = sha256_of(folder / BASIS_FILE, "the basis")
-    ends = [(entry.author, end) for entry in file.entries if isinstance(end := entry.body.content, End)]
-    own_ends = [end for author, end in ends if author == member]
-    signers = {author for author, end in ends if end.job == file.passport.id and end.digests.get("basis") == digest}
-    job_members = audited.approvals.keys()
+    signers = _signers_of_basis(folder / BASIS_FILE, file.passport.id, ends)
+    job_members = set(audited.approvals)
     witnesses = tuple(sorted((signers & job_members) - {member}))
     is_majority = 2 * (len(witnesses) + 1) > len(job_members)  # with the member itself
     if len(own_ends) != 1 or member not in signers or not is_majority:
@@ -97,9 +102,16 @@ def check_evidence(folder: Path) -> CheckedValue:
     if basis["models"].get(member) != sha256_of(folder / MODEL_FILE, "the model"):
         raise NotVerified(f"{folder / MODEL_FILE}: is not the model that {member} named before the sum")
 
-    table = validate(TableTerms, terms_in(file.passport.terms.encode())["task"]["table"], str(path))
+    job_terms = terms_in(file.passport.terms.encode())
+    table = validate(TableTerms, job_terms["task"]["table"], str(path))
     value = value_of(Tabular(table), folder / MODEL_FILE, basis)
-    claimed = own_ends[0].figures.get("value", 0.0)
-    if abs(value - claimed) > TOLERANCE:
-        raise NotVerified(f"{folder}: {member} has reported the value {claimed:.4f}, but its model has {value:.4f}")
+    reported = own_ends[0].figures.get("value", 0.0)
+    if abs(value - reported) > TOLERANCE:
+        raise NotVerified(f"{folder}: {member} has reported the value {reported:.4f}, but its model has {value:.4f}")
     return CheckedValue(member, value, witnesses, audited.codes)
+
+
+def _signers_of_basis(basis: Path, job_id: str, ends: list[tuple[str, End]]) -> set[str]:
+    """Return the members whose `End` of the job has the hash of this file. `ends` has each with its author."""
+    digest = sha256_of(basis, "the basis")
+    return {author for author, end in ends if end.job == job_id and end.digests.get("basis") == digest}

@@ -1,17 +1,20 @@
-"""The statements by which members check a sum of their vectors before they adopt it.
+"""The signed statements by which members check a sum of their vectors before they adopt it.
 
-Each member has *uploaded* its vector in *chunks*. Each chunk was summed by one member, its *aggregator*, or else by
-that member's *deputy*, who signed the sum as the chunk's *result*. The *survivors* are the members whose vectors are in
-the sum. Random *masks* may hide the single vectors. Three things are checked:
+Each member has *uploaded* its vector in *chunks*. Two members get all uploads of a chunk: its *aggregator*, and a
+*deputy* in case that one fails. One of the two signs their sum as the chunk's *result*. The *survivors* are the members
+whose vectors are in the sum. Uploads may be hidden by random *masks*, which come off only in the sum (`masking.py`).
 
-- whether each result is the sum of the uploads: by random checksums (`Challenge`, `Products`), or else by summing again
-  (`Recount`, `FalseSum`). The kinds that begin with `Second` repeat this after a result was refuted and replaced;
-- the *header* with which each masked chunk begins: a few numbers, such as the member's weight, which are summed with
-  it (`Headers`, `Opening`);
-- whether a member's update is too long (`Projection`, `Mismatch`).
+Three things are checked:
+
+1. Is each result the sum of its uploads? Random checksums show that cheaply (`Challenge`, `Products`). If they do not,
+   members add the uploads up again (`Recount`, `FalseSum`). A false result is replaced, and the new one is checked with
+   the kinds that begin with `Second`.
+2. Has each member sent a right *header*? That is a few numbers, such as its weight, with which each masked chunk
+   begins, and which are summed with it (`Headers`, `Opening`).
+3. Is a member's update too long (`Projection`, `Mismatch`)?
 
 The member that makes a statement is its *signer*, and `kind` is the statement's number in the encoding. `session` is
-the id of the sum. Seeds, pair keys and deals are explained in `masking.py`.
+the id of the sum.
 """
 
 from dataclasses import dataclass
@@ -22,11 +25,11 @@ from p2pfl.core.ids import Round
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """Under masks: the signer has a signed result of every chunk. All nonces together seed the checksums' randomness.
+    """The signer has received a result for every chunk of a masked sum, and adds its part to the checksums' seed.
 
     Attributes:
         digests: the digests of the results, in the chunks' order.
-        nonce: random bytes that nobody knew when the results were signed.
+        nonce: random bytes. All nonces together are the seed, so nobody knew it when the results were signed.
         by_deputy: bit i is set if the result of chunk i is signed by the deputy of its aggregator.
     """
 
@@ -48,9 +51,9 @@ class Products:
     Attributes:
         products: the checksum of each chunk of the signer's upload; empty for a chunk that is not checked, or was not
             computed in time.
-        witnessed: for each chunk, the checksum of the upload of the member that summed it, which could otherwise fit
-            its own checksum to a false sum. Only the other one of aggregator and deputy has that upload. For all other
-            signers the entry is empty.
+        witnessed: the checksums of other members' uploads, by chunk. Whoever signs a false result could hide that by
+            a false checksum of its own upload. So the deputy computes that checksum if the aggregator has signed the
+            result, and the other way round. The entry is empty for each chunk in which the signer has no such duty.
     """
 
     kind: ClassVar[int] = 13
@@ -66,8 +69,8 @@ class Recount:
 
     Attributes:
         digests: the digests of the results that it found to be right, in the chunks' order; zeros for all others.
-        unchecked: bit i is set if the signer could not sum chunk i again, because it could no longer get the uploads of
-            several members. If the upload of the result's own signer is among the missing ones, the bit is not set.
+        unchecked: bit i is set if the signer could not check chunk i, because several uploads were no longer to be
+            had. This excuse requires that the member who signed the result has at least supplied its own upload.
     """
 
     kind: ClassVar[int] = 23
@@ -114,7 +117,7 @@ class SecondRecount(Recount):
 
 @dataclass(frozen=True, slots=True)
 class Headers:
-    """Under masks: the masked headers of the signer's chunks, in the chunks' order.
+    """The masked headers of the signer's chunks, in the chunks' order. Only masked sums have this statement.
 
     With them all members can check the sums of the headers, and find out who sent a wrong one.
     """
@@ -129,14 +132,15 @@ class Headers:
 class Opening:
     """The keys that unmask one member's headers, but not its vector, to see whether it has sent a wrong one.
 
-    Both lists are in the members' order.
+    A member's masks come from a *seed* of its own, and from a *pair key* that it shares with each other member. Headers
+    are masked with *header keys*, which are derived from the pair keys and do not reveal them.
 
     Attributes:
         owner: whose headers these are.
-        seed: the seed of the owner's self mask; empty if the signer is the owner, which has revealed it.
-        header_keys: the keys that mask the headers between the owner and each other member; empty for the owner.
-        key_digests: the hashes of the pair keys from which the header keys are derived; both together match the owner's
-            commitments in its deal.
+        seed: the owner's seed; empty if the signer is the owner, which has published it already.
+        header_keys: the owner's header key with each member, in the members' order; empty at the owner's own place.
+        key_digests: the hash of each pair key, in that order. With these, anybody can verify the header keys against
+            the commitments that the owner published before the sum, in its `Deal`.
     """
 
     kind: ClassVar[int] = 19
@@ -155,8 +159,8 @@ class Projection:
     See `p2pfl.gossip.round.checks.lengths`.
 
     Attributes:
-        projections: for each chunk `PROJECTION_BYTES` of `p2pfl.crypto.masking.projections`, so that a chunk can be
-            left out whose result is lost.
+        projections: one for each chunk, so that a chunk whose result is lost can be left out. Their format is in
+            `p2pfl.crypto.masking.projections`.
     """
 
     kind: ClassVar[int] = 25
@@ -170,7 +174,7 @@ class Mismatch:
     """The signer has adopted nothing, because the projections of the updates contradict that of their sum.
 
     Attributes:
-        members: of the session. One of them has lied.
+        members: those who took part in the sum. One of them has lied.
     """
 
     kind: ClassVar[int] = 26
