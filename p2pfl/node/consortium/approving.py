@@ -2,7 +2,8 @@
 
 A person approves, or a *policy*, a rule in the member's settings. The approval is an entry in the *ledger*, the log of
 signed entries that all members share; `file` is this member's copy. It names the data set, and has *conditions*, which
-all members see. The approver's *options* stay in the job's folder, and may change until this member signs the job.
+all members see. The approver's *options* stay in the job's folder. They may change until the job is about to run, when
+this member's peer *signs* it.
 """
 
 import json
@@ -48,9 +49,9 @@ def approve(
         file: the ledger.
         signer: the member's keys.
         job: the job.
-        dataset: the data set to give; None for that of `dataset_for`.
-        options: see `p2pfl.node.jobs.kind.Kind.options`.
-        confirm: see `Confirm`.
+        dataset: the name of the data set to give; None to let `dataset_for` choose.
+        options: the approver's choices for this kind of job, such as its column of ids.
+        confirm: shows the result of the check to the person, and raises if they decline.
         policy: the number of the policy that approves; None for a person.
 
     Raises:
@@ -64,20 +65,21 @@ def approve(
             f"job {job.id[:8]}: {missing[0]} has not arrived; `p2pfl serve` fetches it from a member that is up"
         )
     name = dataset or dataset_for(file.home, job)
-    own = with_own_part(file, open_job(file, job), name, options)
-    # A person may add options to a policy's approval, but its conditions stay as they are.
+    job_with_data = with_own_part(file, open_job(file, job), name, options)
+    # If a person adds options to a policy's approval, the check must be the policy's again, for the same conditions.
     is_by_policy = policy is not None or (earlier_approval is not None and earlier_approval.policy is not None)
     try:
-        checked = check_for_approval(file, own, is_by_policy=is_by_policy)
+        checked = check_for_approval(file, job_with_data, is_by_policy=is_by_policy)
     except InvalidConfig as error:
         folder.note_failed_check(str(error))
         raise
-    folder.note_failed_check("")
+    folder.note_failed_check("")  # removes the note of an earlier failure
     if difference := other_name(job, name):
-        # No warning, which would stop every policy: members often have different names for one cohort.
+        # The proposer's data set has another name. That is common, so it is only a note: a warning would stop a policy.
         checked = replace(checked, notes=(difference, *checked.notes))
-    confirm(own, checked)
-    _write_approval(file, signer, job, approval_of(job.id, signer, own.dataset, checked, policy), options)
+    confirm(job_with_data, checked)
+    approval = approval_of(job.id, signer, job_with_data.dataset, checked, policy)
+    _write_approval(file, signer, job, approval, options)
 
 
 def _write_approval(
@@ -102,11 +104,11 @@ def _write_approval(
             folder.keep_options(options)
             remember_datasets(file)
             file.write(file.entry(approval, signer, job.version))
-        folder.note_problem("")
+        folder.note_problem("")  # removes an earlier note
 
 
 def _replace_approval(file: LedgerFile, job: JobEntries, options: Mapping[str, Any]) -> None:
-    """Change the options of this member's approval, and its recorded person: what runs is what that one approved."""
+    """Change the options of this member's approval, and record the person who has changed them as its approver."""
     folder = JobFolder.of(file.home, job.id)
     entry = next(entry for entry, _ in job.of(Approve) if entry.author == file.me)
     # In this order, a crash may leave no name, but never a name beside another person's options.

@@ -1,9 +1,11 @@
 """Trains boosted trees in a vertical job: `lead` is the label holder's side, and `follow` a partner's.
 
-Both are *scripts*: generators that yield what to send, receive and compute (`gossip/vertical/script.py`). The trees are
-grown on secret shares between two members at a time. Their candidate splits are called *questions*.
+The *label holder* has the column to predict, and its *partners* have further columns about the same people. Both sides
+are *scripts*: generators that yield what to send, receive and compute (`gossip/vertical/script.py`). The trees are
+grown on secret shares between two members at a time. Their candidate splits are called *questions*. A *run* is a list
+of related questions, such as the rising cuts of one column. Members tell each other only their `run_lengths`.
 
-1. Each partner sends an `Offer` with the sizes of its questions, and gets the label holder's `Plan` (`plan.py`).
+1. Each partner sends an `Offer` with its run lengths, and gets the label holder's `Plan` (`plan.py`).
 2. The label holder takes one *turn* with each partner, in the order of their names: the two grow trees (`turn.py`).
    Each row's sum of the leaves so far (`joint_sums`) stays secret-shared. After its turn, a partner hands its shares of
    these sums to the next partner, so that the next trees continue the boosting.
@@ -33,10 +35,10 @@ from p2pfl.vertical.tree_models import Question, SharedTrees, Trees, Turn
 from p2pfl.vertical.trees import constant_model
 
 NEARLY_ALL = 0.9
-"""If the partner knows this share of the label holder's people, joint trees may start from a constant.
+"""If the partner knows this share of the label holder's people, the joint trees may start from a constant.
 
-The trees that the label holder has grown alone have then seen hardly more people, and they chose their splits without
-the partner's columns. Continuing them lost 0.005 AUC on average over six real tables."""
+Usually they continue the trees that the label holder has grown alone, because those have seen more people. Here that
+hardly helps, and it lost 0.005 AUC on average over six real tables."""
 UNEVEN_WEIGHTS = 32
 """If the largest sample weight is so many times the mean, a note says that the others are rounded coarsely."""
 
@@ -79,15 +81,16 @@ def lead(
     sees_whole_table = not is_thinned and not columns_left_out
     starts_anew = sees_whole_table and _may_start_anew(sample, offers, alone_people)
     start = constant_model(sample, names) if starts_anew else alone
-    start_margins = yield from computed(start.of, sample.x)
+    start_margins = yield from computed(start.of, sample.x)  # its predictions, as log odds or numbers
     targets = Targets.of(sample, start_margins)
     yield from computed(side.before_scores)  # The last check of whether this member may take part; it raises if not.
 
     grown, open_turns = yield from _take_turns(side, sample, plan, offers, candidates, targets)
 
-    shared = SharedTrees(start=start, unit=targets.unit, turns={name: each.turn for name, each in grown.items()})
+    turns = {partner: result.turn for partner, result in grown.items()}
+    shared = SharedTrees(start=start, unit=targets.unit, turns=turns)
     # The report judges each partner by the predictions for the held-out rows before and after its turn.
-    scores = {partner: shared.scores_of(np.asarray(each.held_out_sums)) for partner, each in grown.items()}
+    scores = {partner: shared.scores_of(np.asarray(result.held_out_sums)) for partner, result in grown.items()}
     before, after = _margins_around_turns(start_margins[sample.held_out], scores)
     notes = (
         *_notes_on_turns(offers, shared.turns),
@@ -99,7 +102,8 @@ def lead(
     if not plan.opens_leaves:
         return joint
     model = yield from computed(open_model, start, len(names), open_turns, targets.unit)
-    return replace(joint, model=model, given={partner: turn.given for partner, turn in open_turns.items()})
+    partners_answers = {partner: turn.given for partner, turn in open_turns.items()}  # to the trees' questions
+    return replace(joint, model=model, given=partners_answers)
 
 
 def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees]:
@@ -119,11 +123,7 @@ def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees
     yield from computed(side.before_scores)  # The last check of whether this member may take part; it raises if not.
 
     place = side.partners.index(side.name)
-    joint_sums = np.zeros(plan.rows, np.uint32)
-    if place > 0:
-        earlier = side.partners[place - 1]
-        yield from computed(lambda: None, text=f"waiting for the turn of {earlier} to end")
-        joint_sums = yield from receive_array(earlier, "<u4", plan.rows)
+    joint_sums = yield from _sums_before_turn(side, place, plan.rows)
     session = yield from start_session(side, holder)
     targets = Targets.unknown(plan.is_logistic, plan.rows, plan.training_rows)
     inputs = Inputs(plan.sizes_with(offer), sample, candidates, targets, joint_sums, earlier_turns=place)
@@ -136,6 +136,15 @@ def follow(side: Side, sample: Sample, *, consents: bool) -> Script[PartnerTrees
         questions = yield from show_turn(session, holder, grown.turn, sample)
         return PartnerTrees(None, questions, usable_columns)
     return PartnerTrees(grown.turn, distinct_questions(grown.turn), usable_columns)
+
+
+def _sums_before_turn(side: Side, place: int, rows: int) -> Script[Array]:
+    """Return a partner's shares of the joint sums: zeros for the first partner, and else those of the one before it."""
+    if place == 0:
+        return np.zeros(rows, np.uint32)
+    earlier = side.partners[place - 1]
+    yield from computed(lambda: None, text=f"waiting for the turn of {earlier} to end")  # only to show this text
+    return (yield from receive_array(earlier, "<u4", rows))
 
 
 def _announce_plan(side: Side, sample: Sample, run_lengths: tuple[int, ...]) -> Script[tuple[Plan, dict[str, Offer]]]:
