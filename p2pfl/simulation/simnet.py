@@ -64,9 +64,8 @@ from p2pfl.simulation.liars import LyingMachine
 from p2pfl.simulation.log import FaultEntry, LogEntry
 from p2pfl.simulation.network.connections import Connections
 from p2pfl.simulation.network.disk import Disk
-from p2pfl.simulation.network.host import Host
+from p2pfl.simulation.network.host import Host, links_between
 from p2pfl.simulation.network.lanes import Lanes
-from p2pfl.simulation.network.link import links_between
 from p2pfl.simulation.network.link_faults import breaks, disturb
 from p2pfl.simulation.network.machines import Machines
 from p2pfl.simulation.network.processes import Processes

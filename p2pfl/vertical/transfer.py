@@ -90,7 +90,7 @@ def _targets(everybody: Sample, common: Sample) -> Script[Array]:
     if common.levels:  # This list has an entry for each column. Without columns, there is no teacher.
         tasks = [partial(_teacher_predictions, everybody, common, fold) for fold in range(FOLDS)]
         by_fold = yield Work(tasks, "training the teacher")
-        predictions = sum(by_fold)  # Each is 0 outside its fold.
+        predictions = np.sum(by_fold, axis=0)  # Each is 0 outside its fold.
     teacher_share = min(0.5, TEACHER_PEOPLE / common.people_in(common.training))
     by_row = common.y + teacher_share * (predictions - common.y)
     return np.bincount(common.id_of_row, by_row) / np.bincount(common.id_of_row)

@@ -22,7 +22,7 @@ from p2pfl.core.machine import (
     Persisted,
     Trained,
 )
-from p2pfl.core.trace import RoundEnded, State
+from p2pfl.core.trace import Event, RoundEnded, State
 from p2pfl.core.upload_log import Resume
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.adopter import Adopter
@@ -168,7 +168,7 @@ class Rounds:
         self._inbox.past.add(state.round, pause.session)
         state.session = None
         self._current = None
-        reports = [*events.refutations(state.plan, pause.session), pause.record]
+        reports: list[Event] = [*events.refutations(state.plan, pause.session), pause.record]
         return [Emit(report) for report in reports], pause.session
 
     def _pause(self) -> _Pause:

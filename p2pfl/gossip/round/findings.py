@@ -16,9 +16,9 @@ from p2pfl.core.statements import (
     Proposal,
     Statement,
 )
-from p2pfl.gossip.round.blame.loss_causes import causes_of_loss
 from p2pfl.gossip.round.check_verdicts import Refuted, Verdict
 from p2pfl.gossip.round.context import Context
+from p2pfl.gossip.round.loss_causes import causes_of_loss
 from p2pfl.gossip.round.session_stages import SessionStages
 
 

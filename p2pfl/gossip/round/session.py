@@ -51,7 +51,7 @@ from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.output import Output
 from p2pfl.gossip.round.patience import Patience
-from p2pfl.gossip.round.payloads.resend import Resend
+from p2pfl.gossip.round.resend import Resend
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms

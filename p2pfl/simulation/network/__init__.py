@@ -3,8 +3,7 @@
 What holds state:
 
     spec.py          what the caller says about the peers and the network
-    host.py          a peer, with its `clock.py` and its `disk.py`
-    link.py          the link between two peers
+    host.py          a peer, with its `clock.py` and its `disk.py`, and the link between two peers
 
 What acts on it:
 

@@ -17,8 +17,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.wire import Hello
 from p2pfl.simulation.events import EventQueue
-from p2pfl.simulation.network.host import Host
-from p2pfl.simulation.network.link import FIRST_PAUSE, Direction, Link
+from p2pfl.simulation.network.host import FIRST_PAUSE, Direction, Host, Link
 from p2pfl.simulation.network.machines import Machines
 
 # Copies of constants in `p2pfl.node.network`, which opens sockets and is not imported here. A test compares them.

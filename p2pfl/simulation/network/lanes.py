@@ -24,8 +24,7 @@ from p2pfl.simulation.events import EventQueue
 from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.log import LogEntry, LostEntry
 from p2pfl.simulation.network.connections import Connections
-from p2pfl.simulation.network.host import Host
-from p2pfl.simulation.network.link import MAX_BULK, Direction
+from p2pfl.simulation.network.host import MAX_BULK, Direction, Host
 from p2pfl.simulation.network.machines import Machines
 
 MAX_BACKLOG = 512

@@ -7,7 +7,7 @@ Faults name peers by their *place*, their index in the network.
 from collections.abc import Sequence
 
 from p2pfl.simulation.faults import Cut, Delay, Duplicate, Fault, Loss, Partition, Reorder
-from p2pfl.simulation.network.link import Direction, Link
+from p2pfl.simulation.network.host import Direction, Link
 
 
 def disturb(link: Link, faults: Sequence[Fault]) -> None:
