@@ -27,10 +27,10 @@ class Findings:
 
     Args:
         context: has the terms and the signed statements.
-        stages: of the session that this peer is in, or follows; None if there is none.
+        stages: the state of the session's stages, such as the check; None if no session came about.
         session: that session's id.
         members: its members.
-        survivors: None before they are certain.
+        survivors: None until the members have voted on them.
         is_released: whether the whole average is here.
     """
 
@@ -58,12 +58,12 @@ class Findings:
 
     @property
     def acknowledged_for(self) -> tuple[int, ...]:
-        """The session's members, if this peer has said whose uploads it holds; else nobody."""
+        """The session's members; empty if it failed before this peer had acknowledged the uploads that it received."""
         acknowledgements = self._context.statements.of(Acknowledged, self._session)
         return self._members if self._context.terms.me in acknowledgements else ()
 
     def causes_of_loss(self) -> set[int]:
-        """Return the members of which one has cost the round a chunk, unless a bad link did."""
+        """Return the members that may be to blame if a chunk of the sum was lost; empty if none was."""
         return set() if self._stages is None else causes_of_loss(self._context, self._stages.holdings)
 
     # The check of the results
@@ -82,18 +82,19 @@ class Findings:
 
     @property
     def has_wrong_checksums(self) -> bool:
-        """Whether a survivor has signed checksums that failed a right sum, and nobody knows which one."""
+        """Whether an unidentified survivor has signed false checksums, so that a correct result was refuted."""
         terms = self._context.terms
-        is_liar_known = not self._context.convictions.keys().isdisjoint(self._survivors or ())
-        if not terms.checks_all or is_liar_known:
+        is_a_survivor_convicted = not self._context.convictions.keys().isdisjoint(self._survivors or ())
+        if not terms.checks_all or is_a_survivor_convicted:
             return False
         if terms.center == terms.me and not self._is_released:
             # This peer made the sum itself, and knows that it is right. So a refutation comes from wrong checksums.
             return bool(self.refutations) and not self.causes_of_loss()
         for _, refuted, verdict in self.refutations:
+            # A result can also be refuted because it could not be checked, or because a rival result was signed.
             was_refuted_by_checksums = not refuted.is_unchecked and refuted.rival is None
-            was_right = verdict in (Verdict.AGREED, Verdict.SETTLED)
-            if was_refuted_by_checksums and was_right:
+            was_confirmed_later = verdict in (Verdict.AGREED, Verdict.SETTLED)
+            if was_refuted_by_checksums and was_confirmed_later:
                 return True
         return False
 
@@ -101,12 +102,16 @@ class Findings:
 
     @property
     def is_unmeasured(self) -> bool:
-        """Whether the session sums without the norm check that the charter asks for; known until the round retires."""
-        if self._stages is None or self._stages.summation.reduce is None:
+        """Whether the session sums without the norm check, although the charter asks for it.
+
+        Read it before the round frees its memory, which drops the stages that it looks at.
+        """
+        if self._stages is None or self._stages.summation.reduce is None:  # Summing has not begun.
             return False
-        return bool(self._context.terms.max_update) and self._stages.summation.lengths is None
+        has_norm_check = self._stages.summation.lengths is not None
+        return bool(self._context.terms.max_update) and not has_norm_check
 
     @property
     def mismatches(self) -> Mapping[int, Statement]:
-        """Who has signed that a member lied about the length of its update."""
+        """By signer, the statements that the norm check has failed. They do not say whose update was too long."""
         return self._context.statements.signed(Mismatch, self._session)

@@ -1,16 +1,17 @@
-"""Keeps what is decided on each chunk's result, and carries those decisions out.
+"""Carries out the decisions that the check of a sum takes on each chunk: accept it, sum it again, or give it up.
 
 Vectors are summed in chunks. A chunk's *aggregator* signs its sum, the *result*; if that fails, its *deputy* does.
-`check.py` checks the results by checksums, in a first *run*, and in a second one for results that were made again.
-A chunk of a run is `pending` until one of these is called:
+`check.py` compares each result with the members' checksums. The check has two *runs*: the second is for results that
+replace refuted ones. A chunk is `pending` until the check calls one of three methods:
 
-    method    the chunk is then in          what follows
-    `close`   `holdings.results.verdicts`   its result is decoded, unless the verdict is `LOST`
-    `refute`  `holdings.results.refuted`    the deputy sums it again, for the second run; if nobody can, it is lost
-    `doubt`   `doubts`                      members *recount* it: they compare the result with the uploads themselves.
-                                            Then `recount.py` or `star_recount.py` calls `close` or `give_up`
+    `close`    The chunk gets its verdict. Unless that is `LOST`, the result is decoded into the average.
+    `refute`   The result is dropped, and the deputy sums the chunk again. If nobody can, the chunk is lost.
+    `doubt`    The members *recount*: they add up the uploads themselves. The recount ends with `close` or `give_up`.
 
-Whatever this peer has found, a result counts once enough others have checked it. Then `adopt.py` calls `settle`.
+Whatever this peer has found, it accepts a result once enough others have checked it. Then `adopt.py` calls `settle`.
+
+The decisions change two stores. `holdings.results` has the verdicts and the payloads, which wait in `unchecked`, and
+are decoded once they are moved to `arrived`. `holdings.choice` says which signed results of a chunk are acceptable.
 """
 
 from typing import NamedTuple
@@ -36,9 +37,9 @@ class Rulings:
 
     Attributes:
         doubts: by chunk, the results that wait for a recount.
-        contradicted: the chunks put in doubt whose result checksums or witnesses contradict: somebody has lied.
-        withheld: the chunks put in doubt whose check lacks a part that their signer may have kept back.
-        evidence: by chunk, the signed results that were refuted, or that contradicted a refuted one.
+        contradicted: the doubted chunks whose result disagrees with checksums or a recount, so that somebody has lied.
+        withheld: the doubted chunks that could not be checked, perhaps because their signer kept its own part back.
+        evidence: by chunk, the signed results that were refuted, and other signed results that conflict with those.
     """
 
     def __init__(self, exchange: Exchange) -> None:
@@ -59,7 +60,7 @@ class Rulings:
         return (self._exchange.chunks or set()) - self.holdings.results.verdicts.keys() - self.doubts.keys()
 
     def lacks_challenges(self, chunk: int) -> bool:
-        """Return whether a result is here to be checked, and its random words are not known."""
+        """Return whether a chunk's check still waits for the members' challenges, the random seeds of its checksums."""
         return chunk in self.pending and chunk not in self._exchange.signers
 
     def is_judged(self, run: int) -> bool:
@@ -77,11 +78,11 @@ class Rulings:
         return finding == Finding(Verdict.PASSED, is_consistent=True) and chunk in self.holdings.results.unchecked
 
     def results_of(self, chunk: int) -> list[Statement]:
-        """Return all signed results of a chunk that this peer knows, whether they count or not."""
-        held = self.context.statements.signed(Result, self.enrolled.id).get(chunk)
+        """Return all signed results of a chunk: the one in use, the other signer's spare one, and refuted ones."""
+        in_use = self.context.statements.signed(Result, self.enrolled.id).get(chunk)
         spare = self.holdings.choice.spare.get(chunk)
         refuted = self.evidence.get(chunk, [])
-        return [each for each in (held, spare, *refuted) if each is not None]
+        return [each for each in (in_use, spare, *refuted) if each is not None]
 
     def has_refuted(self, statement: Statement) -> bool:
         """Return whether this very result was refuted or contradicted."""
@@ -91,28 +92,27 @@ class Rulings:
 
     def close(self, chunk: int, verdict: Verdict) -> None:
         """Record the verdict on a chunk, and hand its result on to be decoded."""
-        holdings = self.holdings
+        results = self.holdings.results
         doubt = self.doubts.pop(chunk, None)
-        if holdings.results.is_lost(chunk) and verdict is not Verdict.SETTLED:
+        if results.is_lost(chunk) and verdict is not Verdict.SETTLED:
             return  # The sum may be right, but `lengths.py` has found an update in it that exceeds the allowed norm.
         if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
-            holdings.results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
-        holdings.results.verdicts[chunk] = verdict
-        holdings.forget(chunk)
+            results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
+        results.verdicts[chunk] = verdict
+        self.holdings.forget(chunk)  # Its uploads are no longer needed.
         # If members prove the norms of their updates, `lengths.py` hands the results on after that check.
-        awaits_lengths = holdings.results.are_held_back and chunk not in holdings.choice.settled
-        if chunk in holdings.results.unchecked and not awaits_lengths:
-            holdings.results.arrived[chunk] = Hashed(
-                holdings.results.unchecked.pop(chunk), holdings.results.digests()[chunk]
-            )
+        awaits_norm_check = results.are_held_back and chunk not in self.holdings.choice.settled
+        if chunk in results.unchecked and not awaits_norm_check:
+            payload = results.unchecked.pop(chunk)
+            results.arrived[chunk] = Hashed(payload, results.digests()[chunk])
 
     def doubt(self, chunk: int, signer: int) -> None:
         """Leave a result to the recount."""
         self.doubts[chunk] = Doubt(signer, self._exchange.run)
 
     def give_up(self, chunk: int) -> None:
-        """End the recount of a result that too few found right. It is made again if its signer may be to blame."""
+        """End a recount that has not confirmed the result. If the signer may be to blame, the chunk is summed anew."""
         is_signer_suspect = chunk in self.contradicted or chunk in self.withheld
         is_replacement = chunk in self.holdings.results.refuted
         if not is_signer_suspect or is_replacement:
@@ -147,7 +147,7 @@ class Rulings:
             self._exchange.chunks.discard(chunk)
 
     def _drop_result(self, chunk: int, signer: int, *, rival: int | None = None, is_unchecked: bool = False) -> None:
-        """Record the stored result of a chunk as refuted, and forget it. The arguments are those of `Refuted`."""
+        """Record a chunk's result as refuted, and remove it from all stores. `Refuted` describes the arguments."""
         context = self.context
         holdings = self.holdings
         signed = context.statements.signed(Result, self.enrolled.id)[chunk]
@@ -159,39 +159,44 @@ class Rulings:
         holdings.summing.discard(chunk)
 
     def _await_replacement(self, chunk: int, signer: int) -> None:
-        """Have a chunk summed by its other holder, as if this signer were gone. If nobody can, the chunk is lost."""
+        """Wait for the deputy to replace the aggregator's result, or the reverse. If nobody can, the chunk is lost."""
         context = self.context
         aggregator, deputy = self.enrolled.holders(chunk)
-        can_other_sum = signer == aggregator or (context.is_recounted and aggregator in context.linked)
-        if not can_other_sum or aggregator == deputy:
+        # A deputy always steps in. The aggregator replaces its deputy's result only if the charter has recounts.
+        can_be_replaced = signer == aggregator or (context.is_recounted and aggregator in context.linked)
+        if not can_be_replaced or aggregator == deputy:
             self.close(chunk, Verdict.LOST)
             return
         context.deadlines.restart(Wait.DEPUTY)
         self._await_results_anew()
 
     def _await_results_anew(self) -> None:
-        """Ask for missing results at once, and give them the whole time again."""
+        """Ask for missing results at once, and restart the deadlines after which they would count as lost."""
         self.context.deadlines.restart(Wait.REPEAT)
         self.context.deadlines.cancel(Wait.RESULTS, Wait.HOPELESS)
         self.context.await_results(self.enrolled)
 
     def settle(self, chunk: int, digest: bytes) -> None:
         """Adopt the result with this digest, which enough others have checked, whatever this peer found."""
-        context = self.context
-        holdings = self.holdings
-        session = self.enrolled.id
-        holdings.choice.settled[chunk] = digest
-        stored = context.statements.of(Result, session).get(chunk)
-        if stored is not None and chunk in self.doubts and chunk in self.contradicted:
-            holdings.results.refuted.setdefault(chunk, Refuted(self.doubts[chunk].signer, stored.digest))
-        if stored is None or stored.digest != digest:  # Drop it, and store the settled result if it is known.
-            context.statements.forget(Result, session, chunk)
-            holdings.results.unchecked.pop(chunk, None)
-            holdings.results.arrived.pop(chunk, None)
-            with_digest = (each for each in self.results_of(chunk) if content_as(Result, each).digest == digest)
-            for each in with_digest:
-                context.statements.add(each)
-        is_here = chunk in holdings.results.unchecked
+        results = self.holdings.results
+        self.holdings.choice.settled[chunk] = digest
+        stored = self.context.statements.of(Result, self.enrolled.id).get(chunk)
+        if stored is not None and chunk in self.doubts and chunk in self.contradicted:  # Somebody lied, as in `close`.
+            results.refuted.setdefault(chunk, Refuted(self.doubts[chunk].signer, stored.digest))
+        if stored is None or stored.digest != digest:
+            self._switch_result(chunk, digest)
+        has_payload = chunk in results.unchecked
         self.close(chunk, Verdict.SETTLED)
-        if not is_here:  # Only then: waiting longer than the others for lost chunks would cost the next round.
+        # Extend the deadlines only if the payload must be fetched. A needless wait would make this peer miss a round.
+        if not has_payload:
             self._await_results_anew()
+
+    def _switch_result(self, chunk: int, digest: bytes) -> None:
+        """Drop a chunk's result and its payload, and use the signed result with this digest, if this peer has it."""
+        statements = self.context.statements
+        statements.forget(Result, self.enrolled.id, chunk)
+        self.holdings.results.unchecked.pop(chunk, None)
+        self.holdings.results.arrived.pop(chunk, None)
+        for signed in self.results_of(chunk):
+            if content_as(Result, signed).digest == digest:
+                statements.add(signed)

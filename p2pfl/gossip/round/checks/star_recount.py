@@ -14,7 +14,7 @@ Nothing here does I/O. The session calls `advance` again and again, and carries 
 Deadlines are counted in *stages*; a stage is the time that one step of the protocol may take.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from functools import partial
 
@@ -29,12 +29,13 @@ from p2pfl.gossip.round.blame.conviction import witnesses_needed
 from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN
 from p2pfl.gossip.round.checks.rulings import Rulings
+from p2pfl.gossip.round.chunks import Hashed
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
-from p2pfl.gossip.round.secure_sum import is_sum
+from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.steps import Step
 from p2pfl.gossip.round.traffic import usual_seconds
 
@@ -111,30 +112,36 @@ class StarRecount:
             return self._request(missing[0])
         committed = context.statements.of(Commitments, enrolled.id)
         has_all_commitments = committed.keys() >= set(self.certificate.survivors)
-        if context.masks is None or not has_all_commitments:
+        mask_terms = context.masks
+        if mask_terms is None or not has_all_commitments:
             return []
         self._has_seen_uploads = True
-        shown = holdings.recounts.shown  # By uploader, its upload and the hash of that.
+        shown = holdings.recounts.shown  # by uploader
         holdings.recounts.shown = {}
-        # The center could show invented uploads that add up to its false sum. But a leaf could also have signed two
-        # commitments. So this peer signs nothing, and sends the center the commitments that it has.
-        if any(committed[who].digests != (commitment,) for who, (_, commitment) in shown.items()):
+        # If an upload differs from its commitment, either the center has invented it, or its uploader has signed two
+        # commitments. This peer cannot tell which, so it accuses nobody, and sends the center its commitments.
+        if any(committed[who].digests != (upload.commitment,) for who, upload in shown.items()):
             return context.show((Commitments,), enrolled.id, [self._center])
-        terms = context.masks.of(enrolled.base)
-        own_commitment = committed[context.terms.me].digests[CHUNK]
+        return [self._comparison(mask_terms.of(enrolled.base), masks, shown.values())]
+
+    def _comparison(self, terms: MaskTerms, masks: tuple[Mask, ...], shown: Iterable[Hashed]) -> Compute:
+        """Return the computation that tells whether the result is the sum of the `shown` uploads and this peer's."""
+        context = self.context
+        enrolled = self.enrolled
+        own_commitment = context.statements.of(Commitments, enrolled.id)[context.terms.me].digests[CHUNK]
         ring = terms.ring(len(enrolled.members))
         chunk_count = 1
         layout = Layout(context.terms.parameters, chunk_count, terms.bits)
-        result = np.asarray(holdings.results.unchecked[CHUNK], np.uint8)
-        uploads = [np.asarray(upload, np.uint8) for upload, _ in shown.values()]
+        result = np.asarray(self.holdings.results.unchecked[CHUNK], np.uint8)
+        uploads = [np.asarray(upload.payload, np.uint8) for upload in shown]
         # The own upload is not shown. The result less the others must match this peer's commitment to it.
         task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own_commitment)
         input_bytes = (len(uploads) + 1) * result.nbytes
-        return [Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, input_bytes)]
+        return Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, input_bytes)
 
     def _request(self, uploader: int) -> list[Effect]:
         """Request one member's upload from the center, unless it has come, is under way, or was just requested."""
-        number = self.enrolled.members.index(uploader)
+        number = self.enrolled.members.index(uploader)  # A request names the uploader by this position.
         context = self.context
         terms = self.context.terms
         deadlines = self.context.deadlines
@@ -142,6 +149,7 @@ class StarRecount:
         is_center_sending = center in context.traffic.coming
         if is_center_sending or (number, center) in self.holdings.recounts.answered:
             return []
+        # `may_answer` is a rate limit. Here it spaces out this peer's own requests.
         may_ask_again = context.traffic.may_answer((center, "ask", number), deadlines.now, deadlines.patience.seconds)
         if not may_ask_again:
             return []
@@ -194,7 +202,7 @@ class StarRecount:
             rulings.give_up(CHUNK)
             return
         agreeing = self._agreeing()
-        if self._are_enough(agreeing):
+        if self._is_quorum(agreeing):
             self._accept(agreeing)
             return
         if CHUNK not in rulings.contradicted and rulings.passes_late(CHUNK):
@@ -207,8 +215,8 @@ class StarRecount:
 
     def _accept(self, agreeing: set[int]) -> None:
         """Let the result count, which the `agreeing` members have found right. The center may have to wait first."""
-        # Accepting frees the uploads. But a liar may have sent its signature only to the center, so that honest leaves
-        # still need the uploads. Once enough members have adopted the result, `adopt.py` ends this wait.
+        # The center forgets the uploads when it accepts. But honest leaves may still need them, if a liar has sent its
+        # signature only to the center. Once enough members have adopted the result, `adopt.py` ends this wait.
         if self._is_center and self._awaits_leaves(agreeing):
             return
         overrules_checksums = CHUNK in self._rulings.contradicted
@@ -228,11 +236,11 @@ class StarRecount:
         have_adopted = {each.signer for each in adopters(statements, session, results_digest(digests))}
         return have_compared | have_adopted
 
-    def _are_enough(self, leaves: set[int]) -> bool:
-        """Return whether these leaves and the center are so many that no other result can have as many.
+    def _is_quorum(self, leaves: set[int]) -> bool:
+        """Return whether these leaves and the center are a quorum: so many that no other result can have as many.
 
-        Then an honest one of them also had the center's commitment before the masks came off, so that the center could
-        not choose its own upload after it had seen the sum; see `stages/unmask.py`.
+        A quorum also shows that the center did not choose its own upload after seeing the sum. It includes an honest
+        leaf, which has kept its masks secret until the center had signed its commitment.
         """
         survivors = self.certificate.survivors
         backers = len({*leaves, self._center}.intersection(survivors))
@@ -248,16 +256,18 @@ class StarRecount:
         # before they begin their recount.
         stages = VERDICT_STAGES + RECOUNT_STAGES
         deadlines.set(Wait.RECOUNTED, stages * deadlines.stage + usual_seconds(shown_bytes))
+        # A leaf is undecided until it has signed which result it adopts.
         undecided = set(self._others) - context.statements.of(Adopted, self.enrolled.id).keys()
         if deadlines.is_due(Wait.RECOUNTED) or context.are_gone(undecided - agreeing, Wait.RECOUNTERS_GONE):
             return False
         is_honest_leaf_undecided = len(undecided) > context.terms.colluders
-        could_undecided_make_quorum = not self._are_enough(agreeing) and self._are_enough(agreeing | undecided)
+        could_undecided_make_quorum = not self._is_quorum(agreeing) and self._is_quorum(agreeing | undecided)
         return is_honest_leaf_undecided or could_undecided_make_quorum
 
     def _awaits_center(self) -> bool:
         """Return whether this peer, a leaf, still waits for the center's uploads or the other leaves' signatures."""
         context = self.context
         deadlines = self.context.deadlines
-        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, RECOUNT_STAGES * deadlines.stage, len(self._others))
+        seconds = RECOUNT_STAGES * deadlines.stage
+        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, seconds, vectors=len(self._others))
         return not deadlines.is_over(Wait.RECOUNTED) and not context.are_gone([self._center], Wait.RECOUNTERS_GONE)

@@ -14,8 +14,8 @@ Each method returns a computation or a write to disk. When that is done, the rou
 Under masks a chunk is masked when it is sent, and may then be forgotten to save memory. A chunk that is masked again
 leaves only if it matches its commitment: other values under the same masks would show the difference.
 
-The *base* is this peer's last average, from which its training started. `Holdings` is the store of a session's chunks,
-which all stages share. Its *certificate*, once there, fixes the *survivors*: the members whose vectors are in the sum.
+A session sums whole models, or their changes from the *base*: the last average, from which training started. `Holdings`
+stores a session's chunks for all stages. Its *certificate* fixes the *survivors*, the members whose vectors are summed.
 """
 
 import numpy as np
@@ -50,7 +50,7 @@ class Upload:
         is_change: whether it is the change from the base.
         is_spent: whether any of it may have left this peer in this round, so that the update must not be used again.
         is_sent: whether all chunks have left.
-        longest: the largest L2 norm of the own update, where members prove that; else 0.
+        longest: the L2 norm to which the update is clipped, if members must prove that limit; else 0.
         masked: the vector under its masks, while chunks may still have to be masked, or their sums checked.
     """
 
@@ -60,8 +60,8 @@ class Upload:
         Args:
             context: what the round's stages share.
             weight: this peer's weight, in units of 1 / WEIGHT_ONE.
-            public_base: float32 [parameters], what everybody knows of this peer's vector, so that noise need not hide
-                it; None without noise.
+            public_base: float32 [parameters]. Noise for differential privacy hides only the vector's difference from
+                this one, which everybody knows. None without noise.
         """
         self.context = context
         self.vector: Vector | None = None
@@ -112,37 +112,42 @@ class Upload:
         enrolled = began.enrolled
         vector = self.vector
         is_late = context.deadlines.is_over(Wait.COLLECT) or holdings.certificate is not None
-        # Differencing: if an update were in two sums of different members, their difference could show it.
+        # An update is sent once. If it were in two sums of different members, their difference could show it.
         if self.is_spent or vector is None or is_late:
             return []
         self.is_spent = True
         self.is_change = bool(enrolled.base)  # The session names a base only if it sums changes.
         if secrets is None:
             return [self._persist(enrolled.id)]
-        base = context.base if enrolled.base else self._public_base
-        chunks = len(enrolled.aggregators)
+        return [self._masking(vector, enrolled, secrets)]
+
+    def _masking(self, vector: Vector, enrolled: Enrolled, secrets: Secrets) -> Compute:
+        """Return the computation that clips and masks the vector. Its result goes to `hide`."""
+        context = self.context
         last_average = context.last_average
-        longest = self.longest
-        if context.terms.may_stop and last_average is not None and not self._is_hidden(enrolled):
+        if context.terms.may_stop and last_average is not None and not self._do_enough_share_base(enrolled):
             # The sum would not hide the update, so this peer uploads its untrained base instead.
             vector = last_average.copy()
             self._metrics = Metrics()
+        # The change from `origin` is what gets summed, or what gets noise.
+        origin = context.base if self.is_change else self._public_base
+        chunks = len(enrolled.aggregators)
+        max_norm = self.longest
 
         def mask() -> MaskedVector:
-            sent = shortened(vector, last_average, longest) if longest and last_average is not None else vector
-            return secrets.mask(sent, self._weight, self._metrics, chunks, enrolled.base, base)
+            sent = shortened(vector, last_average, max_norm) if max_norm and last_average is not None else vector
+            return secrets.mask(sent, self._weight, self._metrics, chunks, base_digest=enrolled.base, base=origin)
 
-        return [Compute(context.key(Step.MASK), mask, vector.nbytes)]
+        return Compute(context.key(Step.MASK), mask, vector.nbytes)
 
-    def _is_hidden(self, enrolled: Enrolled) -> bool:
-        """Return whether enough members have this peer's base to hide its update in a sum.
+    def _do_enough_share_base(self, enrolled: Enrolled) -> bool:
+        """Return whether enough members have announced the same base as this peer to hide its update in a sum.
 
-        That matters where members may stop training. One with another base may have stopped, and upload a model that
-        is already known. `AnonymitySets` later checks that enough members with this base are really in the sum.
+        A member with another base may have stopped training. It then uploads a known model, which an attacker can
+        subtract from the sum. `AnonymitySets` later checks that enough members with this base are really in the sum.
         """
         adverts = self.context.statements.of(Advert, enrolled.attempt)
         with_same_base = [who for who in enrolled.members if adverts[who].base == self.context.base_digest]
-        # Known summands: the others may upload models that the attacker knows, and subtracts.
         return len(with_same_base) >= self.context.terms.min_survivors
 
     def hide(self, masked: MaskedVector, session: bytes) -> list[Effect]:
@@ -203,13 +208,19 @@ class Upload:
         self.is_sent = True
         if not context.is_checked:
             self.masked = None
+        return effects + self._sign_commitments(holdings)
+
+    def _sign_commitments(self, holdings: Holdings) -> list[Effect]:
+        """Sign the hashes of all chunks, and their headers if the charter has these checked."""
+        context = self.context
         round = context.terms.round
-        chunks = holdings.chunks
+        session = holdings.enrolled.id
+        effects: list[Effect] = []
         if context.are_headers_signed:
-            effects += context.publish(Headers(round, enrolled.id, tuple(self._headers[chunk] for chunk in chunks)))
-        return effects + context.publish(
-            Commitments(round, enrolled.id, tuple(self._commitments[chunk] for chunk in chunks))
-        )
+            headers = tuple(self._headers[chunk] for chunk in holdings.chunks)
+            effects += context.publish(Headers(round, session, headers))
+        digests = tuple(self._commitments[chunk] for chunk in holdings.chunks)
+        return effects + context.publish(Commitments(round, session, digests))
 
     # Chunks that are needed again
 
@@ -219,10 +230,9 @@ class Upload:
 
     def _can_mask_again(self, holdings: Holdings, chunk: int) -> bool:
         """Return whether this part of the vector is intact. Once its sum is here, the average may overwrite it."""
-        is_settled = any(
-            chunk in each for each in (holdings.results.decoded, holdings.results.decoding, holdings.results.verdicts)
-        )
-        return self.context.is_checked and self.masked is not None and chunk in self._commitments and not is_settled
+        results = holdings.results
+        has_sum = chunk in results.decoded or chunk in results.decoding or chunk in results.verdicts
+        return self.context.is_checked and self.masked is not None and chunk in self._commitments and not has_sum
 
     def send_again(self, holdings: Holdings, chunk: int, receiver: int) -> list[Effect]:
         """Send a chunk again to a member that asks for it."""
@@ -258,7 +268,7 @@ class Upload:
     def masked_again(self, holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> list[Effect]:
         """Send or keep a chunk that was masked again, if it is exactly what was sent before."""
         receivers = self._masking_again_for.pop(chunk, None)
-        # Mask reuse: two different chunks under the same masks would show their difference.
+        # Two different chunks under the same masks would show their difference.
         if receivers is None or commitment != self._commitments.get(chunk) or chunk in holdings.results.decoded:
             return []
         # Keep it if this peer sums that chunk, or repeats its sum to check the aggregator.
