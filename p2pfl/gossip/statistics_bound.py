@@ -16,12 +16,13 @@ from numpy.typing import NDArray
 
 from p2pfl.core.machine import Vector
 
-SIZES = 4.0
-"""By how many times its size a statistic may move in a round. Members whose variances differ by a factor of a thousand
-agree within five rounds."""
+MAX_RELATIVE_STEP = 4.0
+"""How far a statistic may move in a round, as a multiple of its own magnitude. Members whose variances differ by a
+factor of a thousand then agree within five rounds."""
 FADING = 0.5
-"""A jump *fades* if the average's distance falls below this share of what it was a round before. That marks a false
-value which some member has adopted: each further average dilutes it, as it counts only with that member's weight."""
+"""A distance that falls below this share of what it was a round before is fading; see `Jumps`."""
+_MAX_FIRST_STEP = 1.001
+"""How far an honest first average can move a table's moments, which are scaled to 1, with room for rounding."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,13 +54,13 @@ class Statistics:
             last: what this peer had before, float32 [parameters].
             own: the statistics after this peer's own steps, float64 [statistics]. Only their power of two counts, so
                 the result tells little about them.
-            rounds: for how many rounds the bound counts.
+            rounds: how many rounds' worth of movement is allowed.
             floor: a distance that is allowed in any case.
         """
         larger = np.maximum(np.maximum(np.abs(self.of(last)), np.abs(own)), 2.0**-60)
         _, exponents = np.frexp(larger)
         next_power_of_two = np.ldexp(1.0, exponents)
-        return np.asarray(floor + rounds * SIZES * next_power_of_two)
+        return np.asarray(floor + rounds * MAX_RELATIVE_STEP * next_power_of_two)
 
     def distances(self, average: Vector, last: Vector) -> NDArray[np.float64]:
         """Return how far each statistic of one vector is from that of the other, float64 [statistics]."""
@@ -79,10 +80,10 @@ class Statistics:
     def first(self, average: Vector, initial: Vector) -> Vector:
         """Return the initial model with the statistics of the first average, unless these are implausible.
 
-        A table's moments are sent only once, so they are kept even from an average that is otherwise dropped. They are
-        plausible if none is more than 1 from its initial value, with a margin for rounding.
+        A peer calls this when it rejects the first average as false. A table's moments are sent only in that round, so
+        it would otherwise never get them.
         """
-        if (np.abs(self.of(average) - self.of(initial)) > 1.001).any():
+        if (self.distances(average, initial) > _MAX_FIRST_STEP).any():
             return initial
         return self.replaced(initial, average)
 
@@ -90,8 +91,9 @@ class Statistics:
 class Jumps:
     """Decides whether to follow a statistic whose average is beyond the bound.
 
-    In the first such round it is a *jump*, and is not followed. If the jump then fades, it was a false value. If the
-    average stays far away, as it does when another member's data differ, the peer follows it within the bound.
+    In the first such round, this is a *jump*, and the statistic is *frozen*: the peer keeps its old value. A false
+    value that another member has adopted is diluted by each further average, so its distance *fades*, and the statistic
+    stays frozen. If the average stays far away, as when members' data differ, the peer follows it within the bound.
 
     Following at once would do harm, because the bound grows with the statistic. After a few rounds the peer would be
     thousands of times its size away, and the momentum of batch norm would need fifty rounds to undo that.
@@ -99,7 +101,7 @@ class Jumps:
 
     def __init__(self, statistics: int) -> None:
         self._distances = np.zeros(statistics)
-        """How far the last average was, for each statistic that this peer has not taken whole; else 0."""
+        """By statistic, the last average's distance if it was frozen or beyond the bound then; else 0."""
 
     def allowed(self, distances: NDArray[np.float64], limits: NDArray[np.float64]) -> NDArray[np.float64]:
         """Note an average, and return `limits` with 0 for each statistic that has just jumped, or whose jump fades.
@@ -113,6 +115,7 @@ class Jumps:
         is_fading = distances < FADING * self._distances
         # A statistic is frozen while an earlier jump fades, and in the round of a new jump.
         is_frozen = np.where(was_far, is_fading, is_beyond)
+        remembered = np.where(is_frozen | is_beyond, distances, 0.0)
         is_averaged = distances > 0  # A round may average only a part of the vector.
-        self._distances[is_averaged] = np.where(is_frozen | is_beyond, distances, 0.0)[is_averaged]
+        self._distances[is_averaged] = remembered[is_averaged]
         return np.where(is_frozen, 0.0, limits)

@@ -54,7 +54,7 @@ class RunningRound:
         self._training = training
         self._giving_up = giving_up
         self._announcements = announcements
-        self._behind = FallingBehind()
+        self._falling_behind = FallingBehind()
         self._member_wait = MemberWait(state)
         self._committee_deadline: float | None = None
         """Until when this peer waits for the committee; None if it waits for none."""
@@ -65,7 +65,7 @@ class RunningRound:
         """Return the times at which to call `advance`, even without an input. None stands for no deadline."""
         return [
             self.session.wakes_at,
-            self._behind.leave_at,
+            self._falling_behind.leave_at,
             self._committee_deadline,
             self._training.advert_at,
             self._state.links.gone_at,
@@ -74,40 +74,40 @@ class RunningRound:
         ]
 
     def advance(self, now: Seconds) -> list[Effect]:
-        """Let the session do what it can, or give it up if nothing can come of it. Set `outcome` once all is over."""
+        """Do what can be done now, and set `outcome` once the round is over."""
         state = self._state
-        plan = state.plan
         session = self.session
+        # `status` says which members of the group are linked, and how far they have come.
         status, has_status_changed = state.presence.status(session.terms, state.round)
         session.may_skip = status.may_skip
         session.linked = status.linked
-        is_outside_committee = plan.has_committee(state.round) and len(session.terms.group) == 1
-        if is_outside_committee:
+        is_alone_in_group = len(session.terms.group) == 1
+        if state.plan.has_committee(state.round) and is_alone_in_group:  # This peer is not in the committee.
             return self._await_committee(now, may_skip=status.may_skip)
 
-        self._giving_up.consider(session, now, began=self.began)
-        if session.training_ends is None:
-            session.training_ends = self._training.latest_end(now)
-        effects = self._run_session(status, now)
+        effects = self._advance_session(status, now)
         if session.is_short:  # Too few members have offered to take part.
-            effects += self._member_wait.wait(events.waits(plan, session, status.expected), now)
-            if state.phase is State.FAILED:
+            effects += self._member_wait.wait(events.waits(state.plan, session, status.expected), now)
+            if state.phase is State.FAILED:  # The wait took too long, which ends the whole run.
                 return effects
         if has_status_changed:
-            changed = state.members.changed(state.round)
-            effects += [Emit(MemberChanged(plan.names[who], standing)) for who, standing in changed.items()]
-        self._behind.consider(session, status, now, state.stage)
+            effects += self._report_changed_members()
+        # This gives the session up if the others have gone on to later rounds.
+        self._falling_behind.consider(session, status, now, state.stage)
 
-        if session.outcome is not None and plan.collects(state.round):
+        if session.outcome is not None and state.plan.collects(state.round):
             effects += self._collect_averages(now)
             if not state.median.is_over:
                 return effects
         self.outcome = session.outcome
         return effects
 
-    def _run_session(self, status: GroupStatus, now: Seconds) -> list[Effect]:
-        """Let the session take its next steps, and exclude the members that it has proven to lie."""
+    def _advance_session(self, status: GroupStatus, now: Seconds) -> list[Effect]:
+        """Give the session up if it cannot succeed, let it take its next steps, and exclude proven liars."""
         session = self.session
+        self._giving_up.consider(session, now, began=self.began)
+        if session.training_ends is None:
+            session.training_ends = self._training.latest_end(now)
         # On a fixed graph a group is a *star*: a member and its neighbors. A peer skips the round if it is in no star,
         # or in one that needs a suspended member. Then it must not offer to take part, or the others would wait for it.
         is_in_no_star = self._state.plan.graph is not None and len(session.terms.group) <= 1
@@ -117,6 +117,12 @@ class RunningRound:
         for conviction in [*session.convictions.values()]:
             effects += self._state.convict(conviction)
         return effects
+
+    def _report_changed_members(self) -> list[Effect]:
+        """Write into the trace which members have arrived, fallen behind or left since the last report."""
+        state = self._state
+        changed = state.members.changed(state.round)
+        return [Emit(MemberChanged(state.plan.names[who], standing)) for who, standing in changed.items()]
 
     def _collect_averages(self, now: Seconds) -> list[Effect]:
         """Announce this group's average, and collect those of the other groups."""
@@ -134,11 +140,11 @@ class RunningRound:
         `may_skip` says whether enough others have reached this round, so that this peer may leave it without a sum.
         """
         state = self._state
-        absent = state.ending.absent_from(state.round)
+        absent = state.ending.absent_from(state.round)  # members of the committee
         self._committee_deadline = self._deadline_for_committee(now, lacks_members=bool(absent))
         is_overdue = now >= self._committee_deadline
-        is_decided = state.ending.holders.settled is not None
-        is_wait_pointless = is_decided or state.stop_asked or state.is_deserted(now)
+        is_last_average_proven = state.ending.holders.settled is not None
+        is_wait_pointless = is_last_average_proven or state.stop_asked or state.is_deserted(now)
         if is_wait_pointless or (is_overdue and may_skip):
             self.session.give_up()
         self.outcome = self.session.outcome
@@ -150,9 +156,10 @@ class RunningRound:
         """Return until when to wait for the committee: long if it is at work, and briefly if it lacks members."""
         state = self._state
         round_seconds = state.plan.deadlines.round
-        latest = self.began + LONGEST_HOLD * round_seconds
+        long_deadline = self.began + LONGEST_HOLD * round_seconds
         if not lacks_members:
-            return latest
+            return long_deadline
         have_others_gone_on = state.front > state.round
         short_wait = state.stage if have_others_gone_on else round_seconds
-        return min(self._committee_deadline or latest, now + short_wait)
+        deadline_so_far = self._committee_deadline or long_deadline  # Further calls must not extend the short wait.
+        return min(deadline_so_far, now + short_wait)

@@ -26,7 +26,7 @@ class Sessions:
         weight: this peer's weight in a sum, in units of 1 / WEIGHT_ONE.
 
     Attributes:
-        session_type: the class of the sessions.
+        session_type: the class of the sessions. Simulations replace it by one that lies.
         elimination: finds a member that lies about the length of its update.
     """
 
@@ -48,10 +48,12 @@ class Sessions:
         plan = state.plan
         masks = plan.masks_in(state.round, state.masks)
         terms = plan.terms(state.round)
+        # The base is the last average. A round may sum only a part of the vector, and then needs only that part of it.
         base = plan.part(state.round).of(state.carried.base)
         for conviction in state.excluded.convictions:
             self.elimination.exclude(conviction.who)
-        suspended = self._suspensions.suspended(terms, self.elimination.suspended(state.round))
+        suspects_of_norm_check = self.elimination.suspended(state.round)
+        suspended = self._suspensions.suspended(terms, suspects_of_norm_check)
         session = self.session_type(terms, state.keyring, state.patience, now, masks, self._weight, base, suspended)
         session.heard_at = lambda who: state.presence.heard_in_round_at(who, state.round)
         for conviction in state.excluded.convictions:
@@ -79,20 +81,25 @@ class Sessions:
         """
         round = self._state.round
         effects: list[Effect] = [Emit(events.unmeasured(round))] if session.findings.is_unmeasured else []
-        # If the average was released, some members found the lengths right. They count no mismatch, so nobody may.
-        self.elimination.note(round, {} if session.is_released else session.findings.mismatches)
-        if session.terms.max_update and (proof := self.elimination.proof()):
-            effects += self._state.convict(convict((session.terms,), self._state.keyring, None, proof))
+        # All members must count the same mismatches. If the sum gave an average, the check has passed for some of
+        # them, so everybody ignores this round's mismatches.
+        mismatches = {} if session.is_released else session.findings.mismatches
+        self.elimination.note(round, mismatches)
+        has_norm_check = bool(session.terms.max_update)
+        if has_norm_check and (proof := self.elimination.proof()):
+            conviction = convict((session.terms,), self._state.keyring, None, proof)
+            effects += self._state.convict(conviction)
         return effects
 
     def _note_attendance(self, session: Session, *, has_sat_out: bool) -> None:
         """Note which members of the group have missed the round, so that later rounds wait less for them."""
         state = self._state
         me = state.plan.me
-        # Absent members are not to blame if the round ended without a sum before this peer itself was ready, or if
-        # this peer sat it out. The first excuse holds only for groups whose level of protection has `forwards`.
+        # Absent members are not to blame if this peer sat the round out, or if the round ended without a sum before
+        # this peer itself was ready. The second rule holds only in groups, from level 4 of `averaging.protection` on.
+        has_second_rule = session.terms.forwards
         has_no_sum = session.survivors is None
-        is_cut_short = session.terms.forwards and has_no_sum and not session.took_part(me)
+        is_cut_short = has_second_rule and has_no_sum and not session.took_part(me)
         is_absence_excused = is_cut_short or has_sat_out
         for who in session.terms.group:
             if who == me:

@@ -6,6 +6,9 @@ have a newer base by then; `move` carries their result over to it.
 
 Shortly before the steps are expected to end, the peer *advertises*: it tells its group that it will take part in the
 round's sum. The charter may limit the steps of a round to a number of seconds, the *window*.
+
+Training can *stop early* when the loss no longer falls (`training.patience`). A member whose own data disagree can
+*veto* the stop, by a signal in its vector that reaches the others through the averages.
 """
 
 import math
@@ -19,7 +22,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 SLACK = 2.0
 """The others wait for a round's local steps up to this multiple of the time that the last ones took. A guess."""
 VETO_ROUNDS = 2
-"""Training can stop early (`training.patience`). In so many rounds after that, a member can veto the stop."""
+"""For how many rounds after an early stop a member can veto it."""
 AFTER_END = 5
 """How many rounds run after an early stop: the `VETO_ROUNDS`, and some more in which a veto reaches all members."""
 
@@ -55,9 +58,7 @@ class LocalTraining:
         return self._base_of_steps is not None
 
     def is_over(self, round: Round, released: Round) -> bool:
-        """Return whether training has stopped early for good, so that its remaining rounds can be skipped.
-
-        The answer depends on the round's number, so that members that have missed an average skip with the others.
+        """Return whether training has stopped early and no veto can come, so that the remaining rounds are skipped.
 
         Args:
             round: the round that this peer would enter next.
@@ -65,15 +66,16 @@ class LocalTraining:
         """
         if self._stopped_in is None or not self._do_all_adopt_one_average():
             return False
-        has_seen_vetoes = released >= self._stopped_in + VETO_ROUNDS  # Vetoes travel in the averages.
-        return round >= self._stopped_in + AFTER_END and has_seen_vetoes
+        would_have_seen_veto = released >= self._stopped_in + VETO_ROUNDS
+        # The end is a fixed round, so that a member that has missed a later average still ends with the others.
+        return round >= self._stopped_in + AFTER_END and would_have_seen_veto
 
     def _do_all_adopt_one_average(self) -> bool:
         """Return whether all members get the same average in each round, and so learn of a stop together."""
         plan = self._plan
         if plan.graph is not None:  # On a fixed graph, each peer averages only with its neighbors.
             return False
-        is_one_group = 2 * plan.group_size > len(plan.roster)
+        is_one_group = len(plan.roster) < 2 * plan.group_size  # The members are too few for a second group.
         combines_groups_in_each_round = plan.combines and plan.stops_together
         return is_one_group or combines_groups_in_each_round
 
@@ -89,11 +91,12 @@ class LocalTraining:
 
         Args:
             round: the round's number.
-            start: what the steps begin from.
+            start: the model that the steps begin from, with its base.
             now: the time.
             lead: how many seconds before the expected end this peer advertises.
         """
-        self.advert_at = max(now, now + min(self._plan.window, self._expected_seconds) - lead)
+        expected_end = now + min(self._plan.window, self._expected_seconds)
+        self.advert_at = max(now, expected_end - lead)
         if self.is_under_way:
             return []
         self._base_of_steps = start.base

@@ -1,7 +1,7 @@
 """The model of a peer on a fixed graph: local steps and averages replace it, and checkpoints save it.
 
 `rounds.py` calls `take_trained`, `averaging` and `adopt` in each round, in this order. An *update* is a neighbor's
-model for the round.
+model for the round. After the rounds with training come *settling* rounds, in which the peers only average.
 """
 
 from p2pfl.core.errors import (
@@ -37,9 +37,10 @@ class OwnModel:
     Attributes:
         vector: the model, float32 [parameters].
         weight: this peer's weight in averages, in units of 1 / WEIGHT_ONE.
-        mixed: whether the last round was one of training in which `vector` was averaged with at least one neighbor.
-        last_average: the last vector of this run that was mixed with a neighbor's. Any other may be its steps alone.
-        bounds: computes each average, and limits how far the neighbors can move the model with it.
+        mixed: whether the last round had local steps, and their result was averaged with at least one neighbor's.
+        last_average: the latest model into which a neighbor's was averaged; None if there was none since the start.
+        bounds: computes each average, and limits how far the neighbors can move the model with it. The limit grows
+            with `bounds.missed`, the number of rounds without any neighbor's update, in which the models drift apart.
     """
 
     def __init__(self, state: PeerState, initial: Vector, resume: Resume | None, weight: int) -> None:
@@ -57,9 +58,8 @@ class OwnModel:
         """Continue with the model that was saved before a restart."""
         self.vector = checkpoint.base
         self.mixed = checkpoint.mixed
-        # Only peers that sum in groups set `released`, to the round of their last average (`group/model_state.py`).
-        # This machine's checkpoints leave it at -1. So after a restart, every training round so far counts as missed,
-        # which widens the bounds that depend on `missed`.
+        # Count the rounds since `released`, the last average that the checkpoint records, as missed. Peers on a fixed
+        # graph record none (-1), so these are all training rounds so far.
         last_trained = min(checkpoint.round, self._state.plan.rounds) - 1
         self.bounds.missed = max(0, last_trained - checkpoint.released)
         self.bounds.steps.resume(initial, checkpoint)
@@ -92,10 +92,11 @@ class OwnModel:
         """Replace the model by the round's average, hand it to the node, and save it if that is due."""
         round = self._state.round
         self.vector = average.vector
-        self.mixed = bool(average.heard) and not self._state.is_settling
-        if average.heard:
+        includes_neighbor = bool(average.heard)
+        self.mixed = includes_neighbor and not self._state.is_settling
+        if includes_neighbor:
             self.last_average = LastAverage(round + 1, self.vector)
-        checkpoint = Checkpoint(Round(round + 1), self.vector, None, mixed=self.mixed)
+        checkpoint = Checkpoint(Round(round + 1), self.vector, update=None, mixed=self.mixed)
         return [Adopt(round, self.vector, self.mixed), *self.checkpoints.save_if_due(checkpoint, now)]
 
 
