@@ -26,7 +26,7 @@ _FrozenRow = tuple[tuple[int, int], ...]
 class Equations:
     """All sums of a round as linear equations, by who reads them.
 
-    A class of twins is named by its first member.
+    Peers that are twins of each other form a *class*. Its first member *represents* it, and is its key in dicts.
 
     Attributes:
         sums: the different sums, each with all its readers. The methods name a sum by its index here.
@@ -34,12 +34,7 @@ class Equations:
     """
 
     def __init__(self, sums: Sequence[Sum]) -> None:
-        # Sums with equal weights become one, with the readers of all. It is published if any of them is.
-        merged: dict[tuple[tuple[int, Fraction], ...], frozenset[int] | None] = {}
-        for each in sums:
-            before = merged.get(each.weights, frozenset())
-            merged[each.weights] = None if before is None or each.readers is None else before | each.readers
-        self.sums = [Sum(weights, readers) for weights, readers in merged.items() if weights]
+        self.sums = _merged(sums)
         self._rows = [row_of(each) for each in self.sums]
         self._public = {number for number, each in enumerate(self.sums) if each.readers is None}
         self._read_by: dict[int, set[int]] = {}
@@ -47,8 +42,8 @@ class Equations:
         for number, each in enumerate(self.sums):
             for reader in each.readers or ():
                 self._read_by.setdefault(reader, set()).add(number)
-        columns = {peer for each in self.sums for peer, _ in each.weights}
-        self.peers = sorted(columns | set(self._read_by))
+        summands = {peer for each in self.sums for peer, _ in each.weights}
+        self.peers = sorted(summands | set(self._read_by))
         self._twins = self._find_twins()
         self._class_of = {peer: twins[0] for peer, twins in self._twins.items()}
         self._reach = self._find_reach()
@@ -77,26 +72,29 @@ class Equations:
         if not columns:
             return None, 0.0
         matrix = np.array([[row.get(peer, 0.0) for peer in columns] for row in rows])
-        _, scales, directions = np.linalg.svd(matrix, full_matrices=False)
-        # `kept` is an orthonormal basis of the rows' span, so `squares` is the diagonal of the projector on it.
-        kept = directions[scales > 1e-9 * max(1.0, scales[0])]
-        squares = np.square(kept).sum(axis=0)
-        place = int(np.argmax(squares.round(12)))
-        return columns[place], float(np.sqrt(min(1.0, squares[place])))
+        _, singular_values, directions = np.linalg.svd(matrix, full_matrices=False)
+        span = directions[singular_values > 1e-9 * max(1.0, singular_values[0])]  # orthonormal, [rank, columns]
+        # The best estimate of a peer's update is the projection of its unit vector on the span of the rows. The length
+        # of that projection is the cosine.
+        squared_cosines = np.square(span).sum(axis=0)
+        best = int(np.argmax(squared_cosines.round(12)))
+        return columns[best], float(np.sqrt(min(1.0, squared_cosines[best])))
 
     def grown(self, colluders: frozenset[int]) -> list[frozenset[int]]:
-        """Return the sets with one more colluder who reads a sum that shares a summand with one of theirs.
+        """Return the useful ways to add one colluder: the new one's rows must share a summand with the others' rows.
 
-        Of each class of twins the first members are chosen first, so equivalent sets occur only once.
+        Twins are added in their order, so equivalent sets occur only once.
         """
-        counts = Counter(self._class_of[peer] for peer in colluders)
-        reached = {other for name in counts for other in self._reach[name]}
-        classes = reached if colluders else set(self._reach)  # Anybody can be the first colluder.
+        colluders_in_class = Counter(self._class_of[peer] for peer in colluders)
+        if colluders:
+            candidates = {other for each in colluders_in_class for other in self._reach[each]}
+        else:  # Anybody can be the first colluder.
+            candidates = set(self._reach)
         larger = []
-        for name in sorted(classes):
-            unused = self._twins[name][counts[name] :]
-            if unused:
-                larger.append(colluders | {unused[0]})
+        for representative in sorted(candidates):
+            honest_twins = self._twins[representative][colluders_in_class[representative] :]
+            if honest_twins:
+                larger.append(colluders | {honest_twins[0]})
         return larger
 
     def _find_twins(self) -> dict[int, list[int]]:
@@ -110,22 +108,25 @@ class Equations:
         for row, readers in readers_of_row.items():
             for peer in {peer for peer, _ in row} | (readers or frozenset()):
                 rows_of_peer[peer].add(row)
-        classes: dict[int, list[list[int]]] = {}  # by their members' number of rows, which is the same for twins
+        # Twins occur in equally many rows, so a peer is compared only with the classes that have its number.
+        classes_by_row_count: dict[int, list[list[int]]] = {}
         twins: dict[int, list[int]] = {}
         for peer in self.peers:
-            alike = classes.setdefault(len(rows_of_peer[peer]), [])
-            for group in alike:
-                if _swappable(group[0], peer, rows_of_peer[peer] | rows_of_peer[group[0]], readers_of_row):
-                    group.append(peer)
-                    twins[peer] = group
+            candidates = classes_by_row_count.setdefault(len(rows_of_peer[peer]), [])
+            for members in candidates:
+                representative = members[0]
+                affected_rows = rows_of_peer[peer] | rows_of_peer[representative]
+                if _swappable(representative, peer, affected_rows, readers_of_row):
+                    members.append(peer)
+                    twins[peer] = members
                     break
-            else:
+            else:  # The peer begins a new class.
                 twins[peer] = [peer]
-                alike.append(twins[peer])
+                candidates.append(twins[peer])
         return twins
 
     def _find_reach(self) -> dict[int, set[int]]:
-        """Return for each class of twins, by its first member, the classes whose rows share a summand with its rows.
+        """Return for each class of twins the classes whose rows share a summand with its rows.
 
         Rows are also connected through published sums.
         """
@@ -147,10 +148,22 @@ class Equations:
                 classes_that_see.setdefault(component, set()).add(self._class_of[peer])
 
         # Two classes reach each other if they have information on the same component.
-        reach: dict[int, set[int]] = {name: set() for name in self._class_of.values()}
+        reach: dict[int, set[int]] = {representative: set() for representative in self._class_of.values()}
         for peer, components in seen_by.items():
             reach[self._class_of[peer]].update(*(classes_that_see[component] for component in components))
         return reach
+
+
+def _merged(sums: Sequence[Sum]) -> list[Sum]:
+    """Merge sums with equal weights into one, with the readers of all. It is published if any of them is."""
+    readers_of: dict[tuple[tuple[int, Fraction], ...], frozenset[int] | None] = {}
+    for each in sums:
+        earlier = readers_of.get(each.weights, frozenset())
+        if earlier is None or each.readers is None:
+            readers_of[each.weights] = None
+        else:
+            readers_of[each.weights] = earlier | each.readers
+    return [Sum(weights, readers) for weights, readers in readers_of.items() if weights]
 
 
 def _swappable(

@@ -43,7 +43,7 @@ from p2pfl.simulation.lies.messages import spoiled
 FAR_OFF = 1e6
 """What the lie `overwrite` writes into the last average: far beyond any parameter, but a valid value."""
 _COUNT = slice(4, 8)
-"""The bytes of a header's second word, from whose sum everybody sees whether all masks are off."""
+"""The bytes of a header's second word. In a sum it must count the members, which shows that all masks are off."""
 
 _UPLOAD_STEPS = (Step.CUT, Step.AGAIN)
 """The computations that make an upload: for the first time, and again if it is needed later."""
@@ -86,11 +86,12 @@ def _change_computed(
 
 
 def _without(effects: list[Effect], chunk: int | None, part: Part = Part.UPLOAD) -> list[Effect]:
-    """Drop the payloads of a chunk: its uploads, including those that are passed on for a check, or its result."""
+    """Drop the messages that carry a chunk's uploads, or with `Part.RESULT` its result."""
+    # `Part.SUMMANDS` are uploads too, which are passed on for a check.
+    parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         message = effect.message
-        parts = (part, Part.SUMMANDS) if part is Part.UPLOAD else (part,)
         is_dropped = isinstance(message, Chunk) and message.part in parts and message.chunk == chunk
         return [] if is_dropped else [effect]
 
@@ -195,21 +196,15 @@ def abandon(liar: Liar, effects: list[Effect]) -> list[Effect]:
     return _without(withhold(liar, effects), _summed_chunk(liar))
 
 
-def _with_wrong_word(payload: Payload) -> Payload:
-    """Return a copy of a sum, with a wrong last word if it is masked."""
-    wrong = payload.copy()
-    if _is_masked(payload):
-        wrong[-1:] += 1  # The highest byte of a word: far from the right sum, but valid.
-    return wrong
-
-
 def _falsifier(liar: Liar) -> Change:
-    """Return how to falsify a sum. One in the clear stays as it is where nobody would check it."""
+    """Return a function that falsifies the last value of a sum. It spares unmasked sums that nobody would check."""
     is_checked = liar.session is not None and liar.session.terms.checks_all
 
     def change(payload: Payload) -> Payload:
-        wrong = _with_wrong_word(payload)
-        if payload.dtype == np.float32 and is_checked:
+        wrong = payload.copy()
+        if _is_masked(payload):
+            wrong[-1:] += 1  # The highest byte of a word: far from the right sum, but valid.
+        elif payload.dtype == np.float32 and is_checked:
             wrong[-1:] += 1 + np.abs(wrong[-1:])
         return wrong
 
@@ -217,17 +212,17 @@ def _falsifier(liar: Liar) -> Change:
 
 
 def falsify(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum."""
+    """Sign a wrong sum."""
     return _change_computed(liar, effects, _SUM_STEPS, _falsifier(liar))
 
 
 def sign_only(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and send it to nobody, so that nobody can refute it."""
+    """Sign a wrong sum, and send it to nobody, so that nobody can refute it."""
     return _without(falsify(liar, effects), _summed_chunk(liar), Part.RESULT)
 
 
 def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum with a false hash of its summands, so that no real uploads can prove it false."""
+    """Sign a wrong sum with a false hash of its summands, so that no real uploads can prove it false."""
 
     def change(content: Content) -> Content:
         return replace(content, summands=bytes(len(content.summands))) if isinstance(content, Result) else content
@@ -236,7 +231,7 @@ def falsify_and_misname(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def falsify_and_cover(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and add the same error to the checksum of the liar's upload, so that the two agree."""
+    """Sign a wrong sum, and add the same error to the checksum of the liar's upload, so that the two agree."""
 
     def changed(effect: Effect) -> Effect:
         if isinstance(effect, Compute) and isinstance(effect.key, WorkKey) and effect.key.step in _CHECKSUM_STEPS:
@@ -268,7 +263,7 @@ def _checksums_with_error(liar: Liar, work: Any) -> object:
 
 
 def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and take no part in the check of the sums."""
+    """Sign a wrong sum, and take no part in the check of the sums."""
 
     def change(effect: Send | SendBulk) -> list[Effect]:
         content = effect.message.statement.content if isinstance(effect.message, StatementMessage) else None
@@ -278,7 +273,7 @@ def falsify_and_hush(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def falsify_and_hoard(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Sign a wrong masked sum, and keep the liar's upload of that chunk from the deputy, who could refute it."""
+    """Sign a wrong sum, and keep the liar's upload of that chunk from the deputy, who could refute it."""
     own_chunk = _summed_chunk(liar)
     falsified = _change_computed(liar, effects, _SUM_STEPS, _falsifier(liar), chunk=own_chunk)
     return _without(falsified, own_chunk)
@@ -299,6 +294,7 @@ def contradict(liar: Liar, effects: list[Effect]) -> list[Effect]:
             return [effect]
         chunk = (liar.members.index(liar.place) - 1) % len(liar.members)
         made_up_digest = bytes([9] * DIGEST_BYTES)
+        # The challenge may be another member's, which the liar only passes on. So the signer is set, too.
         other = resigned(liar, message, Result(content.round, content.session, chunk, made_up_digest))
         other = replace(other, statement=replace(other.statement, signer=liar.place))
         return [Send(effect.peer, other), effect]
@@ -312,7 +308,7 @@ def wreck(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def overwrite(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Fill the liar's result with large values if it is in the clear. In a masked run, only the last average is."""
+    """Fill the liar's result with large values if it is unmasked, as the last average of a masked run is."""
 
     def change(payload: Payload) -> Payload:
         wrong = payload.copy()
@@ -340,7 +336,7 @@ def tell_other_checksums(liar: Liar, effects: list[Effect]) -> list[Effect]:
 
 
 def accuse(liar: Liar, effects: list[Effect]) -> list[Effect]:
-    """Tell false checksums of the aggregator whose deputy the peer is, so that its right sum seems wrong."""
+    """As a deputy, publish false checksums of the aggregator's upload, so that its correct sum seems wrong."""
 
     def change(content: Content) -> Content:
         return replace(content, witnessed=_flipped(content.witnessed)) if isinstance(content, Products) else content
@@ -394,7 +390,8 @@ def frame(liar: Liar, effects: list[Effect]) -> list[Effect]:
         if not is_liars_checksums or not session.terms.guards.proves_false_sums:
             return [effect]
         signed_results = session._context.statements.signed(Result, session.id)  # by chunk
-        result = signed_results.get(_deputized_chunk(liar) or STAR_CHUNK)
+        chunk = _deputized_chunk(liar)
+        result = signed_results.get(STAR_CHUNK if chunk is None else chunk)
         if result is None:
             return [effect]
         accusation = FalseSum(message.round, session.id, result.digest())
