@@ -130,7 +130,7 @@ def answer(side: Side, ids: Sequence[bytes], holder_ids: int, pair_keys: Sequenc
 # Both sides
 
 
-def _pieces(count: int, size: int = PIECE) -> Iterator[slice]:
+def _pieces(count: int, size: int) -> Iterator[slice]:
     return (slice(start, start + size) for start in range(0, count, size))
 
 
@@ -205,7 +205,7 @@ class _Asker:
     def shares_in(self, table: Array) -> Array:
         """Return the partner's share of each id, uint64 [ids]. It is random if the partner lacks the id."""
         shares = np.empty((len(self._tags), 1), WORD)
-        for piece in _pieces(len(shares)):
+        for piece in _pieces(len(shares), PIECE):
             tags = self._tags[piece]
             # A tag selects some cells of the table. Their XOR is the share, hidden by one word of the tag, its pad.
             shares[piece] = tags[:, PAD_WORD] ^ xor_of_cells(table, cells_of(tags, len(table)))
@@ -281,7 +281,7 @@ class _Entries:
         """Add the entries of the `ids`, by index, that have a bin in this block, whose rows are `u`."""
         coding = self._coding
         q = self._matrix.rows(block) ^ (u & self._secret)
-        for piece in _pieces(len(ids)):
+        for piece in _pieces(len(ids), PIECE):
             digests = self._digests.take(ids[piece], axis=0)
             bins = coding.bins(digests, third)
             rows = q.take(bins - block.start, axis=0) ^ (coding.codes(digests) & self._secret)

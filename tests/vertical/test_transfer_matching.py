@@ -12,6 +12,7 @@ from p2pfl.core.errors import InvalidConfig, Malformed, RoundFailed
 from p2pfl.core.settings import validate
 from p2pfl.crypto import cuckoo
 from p2pfl.crypto.suite import suite
+from p2pfl.crypto.tag_table import cells_of
 from p2pfl.crypto.transfer_tags import Coding, Matrix
 from p2pfl.gossip.vertical.script import Read, Write
 from p2pfl.vertical import matching, summary, transfer_matching
@@ -188,6 +189,13 @@ def test_many_blocks_give_the_same_and_few_of_them_wait_at_the_label_holder(monk
     monkeypatch.setattr(transfer_matching, "PIECE", 100)
     monkeypatch.setattr(transfer_matching, "TABLE_PIECE", 5000)
     unread_blocks = [0]
+    tags_at_once = []
+
+    def recorded_cells_of(tags, cells):
+        tags_at_once.append(len(tags))
+        return cells_of(tags, cells)
+
+    monkeypatch.setattr(transfer_matching, "cells_of", recorded_cells_of)
 
     def counted(steps):
         value = None
@@ -206,6 +214,7 @@ def test_many_blocks_give_the_same_and_few_of_them_wait_at_the_label_holder(monk
     places = play({**scripts, "bank": counted(scripts["bank"])})
     assert (places["bank"].tolist(), places["shop"].tolist()) == (list(range(1000, 3000)), list(range(2000)))
     assert max(unread_blocks) == transfer_matching.BLOCKS_AHEAD
+    assert max(tags_at_once) == 100  # Both sides have worked in pieces.
 
 
 def test_each_id_gets_one_of_its_own_bins():
