@@ -14,6 +14,7 @@ from p2pfl.crypto.suite import suite
 from p2pfl.crypto.tag_table import table_cells
 from p2pfl.node.jobs.vertical.answerer import Answerer, lookups_today
 from p2pfl.node.jobs.vertical.lookups import Data, Fetch, Open, Ready, receive, send
+from p2pfl.node.jobs.vertical.stored_table import StoredTable
 from p2pfl.vertical.models import Part
 from p2pfl.vertical.scoring import ScoringTable
 from tests.trio_tools import trio_test
@@ -31,7 +32,7 @@ def answerer(tmp_path, monkeypatch):
         security=SimpleNamespace(suite="aes"),
         members=[SimpleNamespace(name="bank", peer_id="bank")],
     )
-    monkeypatch.setattr(Answerer, "_current_table", lambda _: TABLE)
+    monkeypatch.setattr(StoredTable, "current", lambda _: TABLE)
     part = Part(run=RUN.hex(), id=("id",), columns={})
     return Answerer(SimpleNamespace(charter=charter, folder=tmp_path), part, tmp_path)
 

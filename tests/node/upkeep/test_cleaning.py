@@ -14,7 +14,7 @@ from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive, is_held
 from p2pfl.node.jobs import study, study_history
-from p2pfl.node.jobs.vertical import answerer, files, score_limits
+from p2pfl.node.jobs.vertical import answerer, files, score_limits, stored_table
 from p2pfl.node.upkeep import caretaker, cleaning
 from p2pfl.node.upkeep.caretaker import Caretaker
 from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers, remove
@@ -25,7 +25,7 @@ from tests.vertical.test_jobs import write_tables
 
 GOES = {
     f"{study.ANSWER_FOLDER}/answer.json", f"{study.ENDINGS_FOLDER}/0", study.CHAIN_FILE, "run/model.safetensors",
-    "run/state/round-3.checkpoint", files.COMMON, files.MODEL, files.REPORT, answerer.TABLE, "table-of-shop.bin",
+    "run/state/round-3.checkpoint", files.COMMON, files.MODEL, files.REPORT, stored_table.TABLE, "table-of-shop.bin",
     "problem.txt", "files/model.safetensors", ".common.csv.tmp", "result.json", "cause.txt", ".lock",
 }  # fmt: skip
 STAYS = {
