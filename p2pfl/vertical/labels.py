@@ -1,7 +1,8 @@
 """Reads the label holder's columns that are no inputs: the target, the sample weights, and the dates of a time split.
 
 In a vertical job, members have different columns about the same people, and the *label holder* is the one with the
-target. With `--held-out-from COLUMN=DATE`, it trains on the rows before that date, and measures on the others.
+target. With `--held-out-from COLUMN=DATE`, it trains on the rows before that date, and measures on the others. A job
+may also compute only the *information value* of each column: how well it separates the target's two classes.
 
 `people.read_people` reads these columns with the inputs, and calls `labels_of`. Messages quote cells, so only the owner
 of the file may see them.
@@ -32,8 +33,11 @@ LARGEST = 1e30
 STRAY_ROWS, STRAY_SHARE = 10, 0.01
 """A target's values other than its two commonest look like typing errors if they are in fewer than this number, or
 this share, of the rows. A guess."""
+
+# How the table's reader is to read these columns.
 _WEIGHTS = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 _DATES = ColumnTerms(kind="number", low=1000.0, high=10_000.0, missing="zero", notation="date")
+"""The reader gives a date as a year with a fraction, such as 2024.5."""
 _MONTHS = ColumnTerms(kind="number", low=FIRST_YEAR * 100.0, high=LAST_YEAR * 100.0, missing="zero", notation="plain")
 """Months that are written like 202407, which the reader does not take for dates."""
 
@@ -116,9 +120,13 @@ def labels_of(path: Path, table: Table, terms: VerticalTerms, options: ReadOptio
         if is_lacking.any():
             notes.append(f"{is_lacking.sum():,} rows have {what}, and are left out")
             y = np.where(is_lacking, np.nan, y)
-    if terms.action == "value":
+    if _is_for_information_values(terms):
         _verify_class_sizes(path, y, classes)
     return Labels(y, classes, weights, is_late, tuple(notes))
+
+
+def _is_for_information_values(terms: VerticalTerms) -> bool:
+    return terms.action == "value"
 
 
 def _checked_target(
@@ -127,7 +135,7 @@ def _checked_target(
     """Return `Labels.y` and `Labels.classes` with the class of `--positive` second, and notes for the owner."""
     target = str(terms.target)
     y, classes = _target(path, target, table[target], is_number=options.of(target).kind == "number")
-    if terms.action == "value" and not classes:
+    if _is_for_information_values(terms) and not classes:
         raise InvalidConfig(
             f"{path}: the target {target!r} is a number, and information values need two classes; add a column that "
             "says whether it exceeds a limit, and name that with --target"
@@ -135,10 +143,11 @@ def _checked_target(
     notes = []
     if not classes and len(np.unique(y)) <= MAX_CLASSES:
         notes.append(f"{target}: has few values, and the model predicts it as a number")
-    if terms.positive is not None and _place_of_positive(path, terms, classes) == 0:  # It must be the second.
-        y = 1 - y
-        classes = classes[::-1]
-    if classes and terms.positive is None and folded(classes[1]) not in YES | {"1"}:  # The event is not obvious.
+    if terms.positive is not None:
+        if _place_of_positive(path, terms, classes) == 0:  # The predicted class must be the second, so swap them.
+            y = 1 - y
+            classes = classes[::-1]
+    elif classes and folded(classes[1]) not in YES | {"1"}:  # The predicted class is not an obvious one, like "yes".
         notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
     return y, classes, notes
 
@@ -169,16 +178,16 @@ def _is_late(dates: Column, day: date) -> Array:
     if dates.terms == _MONTHS:
         first_days = dates.values * 100 + 1  # 202407 becomes 20240701.
         return np.asarray(first_days >= int(day.strftime("%Y%m%d")))
-    # The reader gives a date as a year with a fraction, such as 2024.5. Let it convert `day` in the same way.
-    (first_late,) = read_dates([day.isoformat()]).day_first
-    return np.asarray(dates.values >= first_late)
+    # Convert `day` to a year with a fraction, as the column's dates were. The order does not matter for ISO dates.
+    (day_as_year,) = read_dates([day.isoformat()]).years(order="day-first")
+    return np.asarray(dates.values >= day_as_year)
 
 
 def _target(path: Path, name: str, column: Column, *, is_number: bool) -> tuple[Array, tuple[str, ...]]:
     """Return each row's target, NaN if it has none, and the two classes, or none if the target is a number.
 
-    The reader gives the column either as a category, whose distinct texts are its `levels`, or as numbers. Two distinct
-    values are taken for classes, unless they are read as numbers and the owner has declared that (`is_number`).
+    The reader gives the column either as numbers, or as a category: then `levels` has its distinct texts, and `values`
+    each row's index among them. Two distinct values are classes, unless the owner has declared a number (`is_number`).
     """
     if len(column.levels) == 2:
         return np.where(column.missing, np.nan, column.values), column.levels
@@ -194,10 +203,11 @@ def _target(path: Path, name: str, column: Column, *, is_number: bool) -> tuple[
 
 
 def _numbers_of_levels(path: Path, name: str, column: Column) -> Array:
-    """Return the numbers for which the levels of a target with more than two stand, NaN where it is missing."""
+    """Convert a target that was read as a category, with levels such as "1", "2", "3", to numbers; NaN if missing."""
     are_numerals = all(level.removeprefix("-").replace(".", "", 1).isdecimal() for level in column.levels)
     if not are_numerals:
-        rarest = column.levels[np.bincount(column.values[~column.missing], minlength=len(column.levels)).argmin()]
+        rows_of_level = np.bincount(column.values[~column.missing], minlength=len(column.levels))
+        rarest = column.levels[rows_of_level.argmin()]
         raise InvalidConfig(
             f"{path}: the target {name!r} has {len(column.levels)} classes ({listed(column.levels)}); it needs two, or "
             f"numbers. Merge some, or leave rows out with {setting(name, 'missing', f'[{rarest!r}]')}"

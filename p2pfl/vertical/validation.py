@@ -1,10 +1,13 @@
 """Measures the label holder's model on rows with known targets: its predictions, and how much it needs each column.
 
-The rows are the job's held-out ones, or those of a later file. Each comes with the partners' scores or answers for
-its person, so nothing here asks a partner. `models.py` explains these, margins, and the three kinds of joint model.
+In a vertical model, the *label holder* has the target and some columns, and its *partners* have further columns about
+the same people. The rows are the job's held-out ones, or those of a later file. Each comes with what the partners have
+contributed to its prediction, so nothing here asks a partner.
 
 A column's importance is measured by permutation: shuffle its cells among the rows, predict again, and see how far the
 metric falls. `shuffled_columns` gives the function for that, for each column.
+
+A *margin* is a prediction before the logistic function. Where it is a sum, only the shuffled *term* of it changes.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,13 +17,14 @@ from functools import partial
 import numpy as np
 
 from p2pfl.crypto.draws import Array
+from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.models import Model, joint_margins
 from p2pfl.vertical.partner_scores import column_effects
 from p2pfl.vertical.report import Metrics, metrics_of
 from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 MAX_KEPT_CELLS = 20_000_000
-"""Of the held-out rows that a label holder keeps: 160 MB. Of more rows, it keeps a sample."""
+"""The most numbers that a label holder stores of its held-out rows: 160 MB. If they have more, it stores a sample."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +33,8 @@ class KnownRows:
 
     Attributes:
         x: the label holder's columns, [columns, rows].
-        given: by partner, its scores or its answers to the trees' splits, [scores or splits, rows]; empty if none.
+        given: what each partner has contributed, by its name: a term of the margin, [1, rows], or its yes or no at each
+            split of the trees that uses its columns, [splits, rows]. Empty for a model without partners.
         y: the targets, [rows]: numbers, or 1 for the predicted class and else 0.
         weights: the sample weights, [rows].
     """
@@ -63,34 +68,50 @@ Shuffled = Callable[[Array], Array]
 
 def shuffled_columns(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
     """Yield the name of each column of the label holder, then of each partner, with its `Shuffled` function."""
-    part = model.together or model.alone
-    if isinstance(part, SharedTrees):
-        yield from _shuffled_under_shared_leaves(model, rows)
-        return
-    if isinstance(part, Trees):
-        for place, name in enumerate(model.columns):
-            yield name, partial(_with_shuffled_column, model, rows, place)
-    else:  # A linear model needs no new pass over all columns: only the shuffled term of its sum changes.
-        margins = joint_margins(part, rows.x, list(rows.given.values()))
-        for name, effects in zip(model.columns, column_effects(part, rows.x), strict=True):
-            yield name, partial(_with_shuffled_effects, model, margins, effects)
+    predictor = model.together or model.alone  # the joint model if there is one, else that of the own columns
+    if isinstance(predictor, SharedTrees):
+        return _for_shared_trees(model, rows)
+    if isinstance(predictor, Trees):
+        return _for_trees(model, rows)
+    return _for_linear_model(model, predictor, rows)
+
+
+def _for_linear_model(model: Model, linear: Linear, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
+    margins = joint_margins(linear, rows.x, list(rows.given.values()))
+    for name, term in zip(model.columns, column_effects(linear, rows.x), strict=True):
+        yield name, partial(_with_shuffled_term, model, margins, term)
+    yield from _for_partners(model, rows)
+
+
+def _for_trees(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
+    for place, name in enumerate(model.columns):
+        yield name, partial(_with_shuffled_column, model, rows, place)
+    yield from _for_partners(model, rows)
+
+
+def _for_partners(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
+    """Shuffle each partner's contribution as a whole, since the label holder does not see its single columns."""
     for partner in rows.given:
         yield f"{partner} (all its columns)", partial(_with_shuffled_partner, model, rows, partner)
 
 
-def _shuffled_under_shared_leaves(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
-    """Shuffle a column only in the trees that were grown alone: the joint ones would need the partners."""
-    additions = model.additions(rows.x, rows.given)
-    of_joint_trees = np.sum(list(additions.values()), axis=0)
+def _for_shared_trees(model: Model, rows: KnownRows) -> Iterator[tuple[str, Shuffled]]:
+    """Handle joint trees whose leaves are secret-shared, so that the label holder cannot evaluate them by itself.
+
+    The margin is that of its own trees (`model.alone`), plus one term for the joint trees with each partner. So a
+    column is shuffled only in the own trees, and each of the other terms is shuffled as a whole.
+    """
+    term_by_partner = model.additions(rows.x, rows.given)
+    joint_terms = np.sum(list(term_by_partner.values()), axis=0)
 
     def with_shuffled_column(place: int, order: Array) -> Array:
-        return model.from_margins(model.alone.of(_shuffled(rows.x, place, order)) + of_joint_trees)
+        return model.from_margins(model.alone.of(_shuffled(rows.x, place, order)) + joint_terms)
 
     for place, name in enumerate(model.columns):
         yield name, partial(with_shuffled_column, place)
-    margins = model.alone.of(rows.x) + of_joint_trees
-    for partner, addition in additions.items():
-        yield model.name_of_score(partner), partial(_with_shuffled_effects, model, margins, addition)
+    margins = model.alone.of(rows.x) + joint_terms
+    for partner, term in term_by_partner.items():
+        yield model.name_of_score(partner), partial(_with_shuffled_term, model, margins, term)
 
 
 def _shuffled(x: Array, place: int, order: Array) -> Array:
@@ -103,8 +124,8 @@ def _with_shuffled_column(model: Model, rows: KnownRows, place: int, order: Arra
     return model.predict(_shuffled(rows.x, place, order), rows.given)
 
 
-def _with_shuffled_effects(model: Model, margins: Array, effects: Array, order: Array) -> Array:
-    return model.from_margins(margins + (effects[order] - effects))
+def _with_shuffled_term(model: Model, margins: Array, term: Array, order: Array) -> Array:
+    return model.from_margins(margins + (term[order] - term))
 
 
 def _with_shuffled_partner(model: Model, rows: KnownRows, partner: str, order: Array) -> Array:
