@@ -3,7 +3,9 @@
 All seeds run side by side in one computation: the n peers of each seed follow those of the seed before, and exchange
 nothing with them. The engine calls them *variants*. The results of a seed do not depend on the others.
 
-`DenseRun` turns the scenario into the engine's `Experiment`, runs the rounds, and adds each to the curves of the seeds.
+`DenseRun` turns the scenario into the engine's `Experiment`, runs the rounds, and records them. Each seed has a
+*curve*, a table with a row of measurements for each round. The *exchange* is the step in which peers average, and a
+*schedule* gives each round's mixing matrix, the weights of that averaging. P is the number of a model's parameters.
 """
 
 import math
@@ -46,24 +48,32 @@ class _Seed:
 
     def __init__(self, scenario: Scenario, seed: int, setup: Setup) -> None:
         faults = scenario.faults
-        terms = scenario.averaging
         self.curve = Curve(seed, StoppingRule(scenario.stopping, setup.task.lower_is_better))
         self.presence = Presence(
             scenario.peers, seed, participation=scenario.participation, missed=faults.missed, leave=faults.leave,
             rejoin=faults.rejoin, parts=faults.parts, split=faults.split, heal=faults.heal,
         )  # fmt: skip
-        grouped = terms.topology in GROUPED
-        schedule = setup.schedule(derived(seed, "topology", terms.topology_seed) % 2**31)
-        is_column_stochastic = "column" in (schedule.kind, setup.algorithm.needs)
-        # The schedule has each round's mixing matrix. Move attackers to their places in it, and drop absent peers.
-        placed = Relabeled(schedule, setup.places(seed)) if setup.attackers else schedule
-        self.schedule = Present(placed, self.presence, grouped, is_column_stochastic, terms.gossip_steps)
+        self.schedule = _schedule_of(scenario, seed, setup, self.presence)
         self.sampler = sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))
 
     @property
     def has_ended(self) -> bool:
         """Whether this seed has ended early: by its stopping rule, or because its models diverged."""
         return bool(self.curve.outcome)
+
+    def observer(self, observe: Observe | None, setup: Setup, device: torch.device) -> Observer:
+        """Return what calls the user's function `observe` after each round of this seed."""
+        return Observer(observe, self.curve.seed, setup, lambda: self.sampler, device)
+
+
+def _schedule_of(scenario: Scenario, seed: int, setup: Setup, presence: Presence) -> Present:
+    """Return a seed's mixing matrices: those of its topology, with attackers at their places, without absent peers."""
+    terms = scenario.averaging
+    topology = setup.schedule(derived(seed, "topology", terms.topology_seed) % 2**31)
+    with_attackers = Relabeled(topology, setup.places(seed)) if setup.attackers else topology
+    # Usually the rows of a matrix must still sum to 1 without the absent peers. Some setups need that of the columns.
+    is_column_stochastic = topology.kind == "column" or setup.algorithm.needs == "column"
+    return Present(with_attackers, presence, terms.topology in GROUPED, is_column_stochastic, terms.gossip_steps)
 
 
 class DenseRun:
@@ -93,12 +103,12 @@ class DenseRun:
         self._seeds = [_Seed(scenario, seed, setup) for seed in scenario.seeds]
 
         start = torch.from_numpy(np.stack([initial(setup.task, seed) for seed in scenario.seeds]))
-        exchange = ScenarioExchange(scenario, setup, [seed.schedule for seed in self._seeds])
-        self._exchange = exchange.exchange(start.numpy())
-        self._memories = exchange.memories
-        """The parts of the exchange that keep vectors between rounds."""
-        self._bills = [exchange.bill(seed.schedule) for seed in self._seeds]
-        """For each seed, the modelled bytes and seconds so far."""
+        builder = ScenarioExchange(scenario, setup, [seed.schedule for seed in self._seeds])
+        self._exchange = builder.exchange(start.numpy())
+        self._stateful_parts = builder.memories
+        """The parts of the exchange that keep vectors between rounds, each in its list `kept`."""
+        self._costs = [builder.bill(seed.schedule) for seed in self._seeds]
+        """For each seed, the bytes and seconds that its rounds so far would have taken on a real network."""
 
         self._seconds = 0.0
         """The real time that the run had taken when its state was last written."""
@@ -110,10 +120,9 @@ class DenseRun:
             self._restore(state)
 
         self._backdoor = backdoor_of(setup, self._engine.space.blocks, self._engine.space.device)
+        """Measures how well the attackers have planted a backdoor in the models; None if they plant none."""
         self._observed = observe is not None
-        self._observers = [
-            Observer(observe, seed.curve.seed, setup, partial(getattr, seed, "sampler"), device) for seed in self._seeds
-        ]
+        self._observers = [seed.observer(observe, setup, device) for seed in self._seeds]
 
     def _experiment(self, start: torch.Tensor) -> Experiment:
         """Return what the engine runs, given the initial model of each seed, [seeds, P]."""
@@ -180,10 +189,10 @@ class DenseRun:
             if stop:
                 raise KeyboardInterrupt(f"after {engine.round} of {rounds} rounds")
         seconds = time.perf_counter() - began
-        words = {"engine": "dense", "tier": engine.tier, "device": str(self._device)}
+        engine_info = {"engine": "dense", "tier": engine.tier, "device": str(self._device)}
         curves = [seed.curve for seed in self._seeds]
         return summarize(
-            self._scenario, self._setup, curves, words, engine.space.size, seconds, observed=self._observed
+            self._scenario, self._setup, curves, engine_info, engine.space.size, seconds, observed=self._observed
         )
 
     def state(self) -> dict[str, object]:
@@ -191,21 +200,20 @@ class DenseRun:
         return {
             "round": self._engine.round,
             "engine": self._engine.save(),
-            "exchange": [[torch.from_numpy(rows) for rows in part.kept] for part in self._memories],
-            "bills": [(bill.bytes, bill.seconds) for bill in self._bills],
+            "exchange": [[torch.from_numpy(rows) for rows in part.kept] for part in self._stateful_parts],
+            "bills": [(cost.bytes, cost.seconds) for cost in self._costs],
             "curves": packed([seed.curve for seed in self._seeds]),
             "seconds": self._seconds,
             "threads": torch.get_num_threads(),
         }
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        # Parts are matched from the end, because older states lack the first one: the last averages of the norm bound.
-        # That bound then begins at the peers' own models.
-        for part, kept in zip(reversed(self._memories), reversed(state["exchange"]), strict=False):
+        # A state from an earlier release lacks the first part, which then starts afresh. So match them from the end.
+        for part, kept in zip(reversed(self._stateful_parts), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
-        for bill, (size, seconds) in zip(self._bills, state["bills"], strict=True):
-            bill.bytes = size
-            bill.seconds = seconds
+        for cost, (size, seconds) in zip(self._costs, state["bills"], strict=True):
+            cost.bytes = size
+            cost.seconds = seconds
         unpack(state["curves"], [seed.curve for seed in self._seeds])
         self._seconds = state["seconds"]
 
@@ -219,48 +227,64 @@ class DenseRun:
     def _record_seed(self, place: int, metrics: RoundMetrics, losses: NDArray[np.float64]) -> None:
         """Add a round to the curve of the seed at `place`, whose peers had these losses, [n]."""
         seed = self._seeds[place]
-        curve = seed.curve
-        bill = self._bills[place]
         has_trained = metrics.round != BEFORE_TRAINING
         if has_trained:
-            bill.add(metrics.round, self._exchange.size)
+            self._costs[place].add(metrics.round, self._exchange.size)
+        row = self._training_columns(place, metrics.round, losses)
+        if metrics.evaluations:  # Only some rounds are evaluated on the test data.
+            evaluation = metrics.evaluations[place]
+            row |= self._evaluation_columns(place, evaluation)
+            peer_table = self._peer_table(seed.curve.seed, metrics.round + 1, losses, evaluation)
+            seed.curve.peers.append(peer_table)
+        else:
+            row["consensus"] = self._consensus_distance(place)
+
+        honest = self._honest_peers(place)
+        get_honest_models = partial(self._engine.space.rows, self._all_models, honest)
+        self._observers[place].add_to(row, get_honest_models, metrics.loss[honest])
+        seed.curve.add(row)
+        if has_trained and not all(map(math.isfinite, _values_to_check(row))):
+            seed.curve.outcome = "diverged"
+
+    def _training_columns(self, place: int, round: int, losses: NDArray[np.float64]) -> dict[str, float]:
+        """Return the values that every row of a curve has. The loss of a peer that has not trained is NaN."""
+        seed = self._seeds[place]
         honest_losses = losses[: self._honest]
         reported = honest_losses[~np.isnan(honest_losses)]
-        row: dict[str, float] = {
-            "seed": curve.seed,
-            "round": metrics.round + 1,
+        return {
+            "seed": seed.curve.seed,
+            "round": round + 1,
             "train_loss": float(reported.mean()) if len(reported) else math.nan,
-            "working": int(seed.presence.working(metrics.round).sum()) if has_trained else len(losses),
-            "modelled_bytes": bill.bytes,
-            "modelled_seconds": bill.seconds,
+            "working": len(losses) if round == BEFORE_TRAINING else int(seed.presence.working(round).sum()),
+            "modelled_bytes": self._costs[place].bytes,
+            "modelled_seconds": self._costs[place].seconds,
         }
-        if metrics.evaluations:
-            evaluation = metrics.evaluations[place]
-            row |= {"consensus": evaluation.consensus} | evaluation.mean
-            row |= {f"peer_{name}": float(values.mean()) for name, values in evaluation.peers.items()}
-            if self._backdoor is not None:
-                row |= self._backdoor.measure(*self._models(place))
-            curve.peers.append(self._peer_table(curve.seed, metrics.round + 1, losses, evaluation))
-        else:
-            row["consensus"] = self._consensus(place)
-        honest = self._engine.parts[place]  # the slice of this seed's honest peers among all stacked ones
-        honest_models = partial(self._engine.space.rows, self._engine.state["x"], honest)
-        self._observers[place].add_to(row, honest_models, metrics.loss[honest])
-        curve.add(row)
-        if has_trained and not all(map(math.isfinite, _values_to_check(row))):
-            curve.outcome = "diverged"
 
-    def _consensus(self, place: int) -> float:
+    def _evaluation_columns(self, place: int, evaluation: Evaluation) -> dict[str, float]:
+        """Return the metrics of a seed's mean model, and the mean metrics of a sample of its peers' own models."""
+        columns = {"consensus": evaluation.consensus} | evaluation.mean
+        columns |= {f"peer_{name}": float(values.mean()) for name, values in evaluation.peers.items()}
+        if self._backdoor is not None:
+            space = self._engine.space
+            honest = self._honest_peers(place)
+            sampled = honest.start + self._engine.sample  # The sample counts from the seed's first peer.
+            mean_model = space.mean(self._all_models, honest)
+            columns |= self._backdoor.measure(mean_model, space.rows(self._all_models, sampled))
+        return columns
+
+    def _consensus_distance(self, place: int) -> float:
+        """Return how far the models of a seed's honest peers are from their mean."""
         with one_thread_each():
-            return self._engine.space.consensus_distance(self._engine.state["x"], self._engine.parts[place])
+            return self._engine.space.consensus_distance(self._all_models, self._honest_peers(place))
 
-    def _models(self, place: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the mean model of the seed at `place`, [P], and the models of its evaluated peers, [m, P]."""
-        engine = self._engine
-        space = engine.space
-        x = engine.state["x"]
-        part = engine.parts[place]
-        return space.mean(x, part), space.rows(x, engine.sample + part.start)
+    @property
+    def _all_models(self) -> torch.Tensor:
+        """The models of all seeds' peers in one tensor. The engine's `space` knows its layout, and reads from it."""
+        return self._engine.state["x"]
+
+    def _honest_peers(self, place: int) -> slice:
+        """Return which of all seeds' peers are the honest ones of the seed at `place`."""
+        return self._engine.parts[place]
 
     def _peer_table(
         self, seed: int, round: int, losses: NDArray[np.float64], evaluation: Evaluation

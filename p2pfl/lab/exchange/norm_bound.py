@@ -43,7 +43,8 @@ class Bounded:
     Args:
         exchange: makes the averages.
         total_bounds: the bound for the whole run, in each seed.
-        graph: the mixing matrices, if peers see their neighbors' vectors and take the mean; else None.
+        graph: each round's neighbors and their weights, if peers take the plain mean of their neighbors' vectors.
+            None if a peer gets only the finished average, as in groups or with masks.
 
     Attributes:
         kept: the state that the engine saves in a checkpoint. It is empty at first, and then has two arrays: the last
@@ -62,14 +63,17 @@ class Bounded:
         reply = self._exchange(round, request, space, spare)
         averages = space.rows(reply.vectors[0]).cpu().numpy()
         last, ages = self._last_averages(round, sent)
+        seeds = list(zip(seed_slices(len(sent), len(self._total_bounds)), self._total_bounds, strict=True))
+        parameters = averages.shape[1]
+
+        # Apply the bound for a round, and then the bound for the run.
+        radii = np.concatenate([ages[rows] * _radius_per_round(bound, parameters) for rows, bound in seeds])
+        distances = np.linalg.norm(averages - last, axis=1)
         limited = averages.copy()
-        for peers, bound in zip(seed_slices(len(sent), len(self._total_bounds)), self._total_bounds, strict=True):
-            radii = ages * _radius_per_round(bound, parameters=averages.shape[1])
-            from_last = np.linalg.norm(averages[peers] - last[peers], axis=1)
-            beyond_radius = peers.start + np.flatnonzero(from_last > radii[peers])  # `peers` is a slice of the rows.
-            for peer in beyond_radius:
-                limited[peer] = self._adopted(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
-            _limit_for_run(limited[peers], bound, Round(round))
+        for peer in np.flatnonzero(distances > radii):
+            limited[peer] = self._pulled_back(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
+        for rows, bound in seeds:
+            _limit_for_run(limited[rows], bound, Round(round))
 
         # A peer that got back what it sent has averaged with nobody, so its last average grows older.
         is_alone = (averages == sent).all(axis=1)
@@ -86,20 +90,23 @@ class Bounded:
             last, ages = self.kept
         else:  # There was no average yet, so each peer measures from what it sent.
             last, ages = sent, np.ones(len(sent), np.float32)
-        if round == 0 and self._graph is None:  # The members of a group measure from the same model.
+        if round == 0 and self._graph is None:  # Without a graph, all first measure from the initial model.
             initial = [bound.initial for bound in self._total_bounds]
             last = np.repeat(initial, len(sent) // len(initial), axis=0)
         return last, ages
 
-    def _adopted(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
-        """Return what a peer adopts of an average beyond its limit, given what all peers sent, [seeds * peers, P]."""
-        adopted, distance = step_toward(average, last, radius)
-        if distance <= FAR or self._graph is None:  # `distance` is in multiples of the radius.
-            return adopted
+    def _pulled_back(self, peer: int, average: Vector, last: Vector, radius: float, sent: Vector, round: int) -> Vector:
+        """Return what a peer adopts if its average is beyond the `radius` around `last`. `sent` has all peers' rows."""
+        on_the_ball, radii_away = step_toward(average, last, radius)
+        if radii_away <= FAR or self._graph is None:
+            return on_the_ball
         # The average is far off, and the peer sees its neighbors' vectors: it limits each of them, and averages again.
         matrix = self._graph.at(round)
-        near = [step_toward(sent[other], last, radius)[0] for other in matrix.indices[peer]]
-        return weighted_sum(near, matrix.weights[peer].tolist())
+        limited_vectors = []
+        for neighbor in matrix.indices[peer]:
+            limited, _ = step_toward(sent[neighbor], last, radius)
+            limited_vectors.append(limited)
+        return weighted_sum(limited_vectors, matrix.weights[peer].tolist())
 
 
 def _radius_per_round(bound: TotalBound, parameters: int) -> float:
@@ -129,7 +136,8 @@ def total_bounds_of(
     """
     terms = scenario.averaging
     noise = noise_of_scenario(scenario)
-    # The fewest members that a sum can have. There one member has the largest share, and the most noise remains.
+    # The bound must hold for the smallest average, in which one update weighs most and the least noise cancels. An
+    # average needs two honest members beside those that may collude.
     min_summands = min(terms.colluders + 2, scenario.peers)
     rounding = 0.0
     clip = np.inf
@@ -137,11 +145,12 @@ def total_bounds_of(
         min_summands = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
         rounding = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step
         clip = terms.clip
+    # How many updates' worth all peers together can move an average in a round, if each is in such a small group.
+    shares = scenario.peers / min_summands if grouped else 1.0
+    deviation_in_average = 0.0 if noise is None else noise.deviation / min_summands**0.5
     return [
         TotalBound(
-            model, scenario.training.clip_norm, scenario.training.rounds,
-            shares=scenario.peers / min_summands if grouped else 1.0,
-            noise=0.0 if noise is None else noise.deviation / min_summands**0.5,
+            model, scenario.training.clip_norm, scenario.training.rounds, shares=shares, noise=deviation_in_average,
             rounding=rounding, clip=clip, has_median=median,
         )
         for model in initial
