@@ -1,4 +1,9 @@
-"""What `p2pfl evaluate` and `p2pfl importance` print: metrics, confusion matrix, calibration, gains and columns."""
+"""What `p2pfl evaluate` and `p2pfl importance` print: metrics, confusion matrix, calibration, gains and columns.
+
+The *common* model is the one that the members have trained together. A *vertical* model is split among members that
+have different columns, and only one of them has the labels. With two classes, the second is the *positive* one, and a
+*score* is the predicted probability of it.
+"""
 
 from collections.abc import Iterator, Mapping
 
@@ -19,20 +24,21 @@ NORMAL_95 = 1.96
 
 def render_quality(measured: Measured) -> Group:
     """Return the figures, and for a classifier the confusion matrix, for a terminal."""
-    if measured.lines:
-        return Group(*(Text(printable(line)) for line in measured.lines), *_bands(measured))
+    if measured.lines:  # The figures of a vertical model come as finished lines.
+        return Group(*(Text(printable(line)) for line in measured.lines), *_calibration_and_gains(measured))
     values = measured.evaluation
-    title = f"{measured.member}'s model on {measured.examples or 'its'} {printable(measured.source or '')}:"
+    how_many = measured.examples or "its"  # The number is 0 if it is not known.
+    title = f"{measured.member}'s model on {how_many} {printable(measured.source or '')}:"
     parts: list[RenderableType] = [Text(title), Text(_figures(values)), *_comparison(measured)]
-    if isinstance(values, Evaluation):
+    if isinstance(values, Evaluation):  # a classifier; other models have only metrics by name
         parts += _confusion_matrix(measured.classes, values)
-        parts += _bands(measured)
+        parts += _calibration_and_gains(measured)
     return Group(*parts)
 
 
 def render_importances(importances: Importances) -> Group:
     """Return the importance of each column, for a terminal."""
-    if importances.value is None:
+    if importances.value is None:  # This member of a vertical model has no labels, and so no value of the metric.
         return _render_without_labels(importances)
     table = _table("column", f"{importances.metric} lost", "+-", has_row_names=True)
     for column in importances.columns:
@@ -65,33 +71,36 @@ def _figures(values: Evaluation | Mapping[str, float]) -> str:
 
 
 def _comparison(measured: Measured) -> Iterator[Text]:
-    """Compare with the model that the member trained alone."""
+    """Yield the figures of the model that the member trained alone, and how much AUC the common one gains on it."""
     if measured.alone is None:
         return
     yield Text(f"{_figures(measured.alone.evaluation)}  trained alone")
-    common, alone = measured.model.scores, measured.alone.scores
-    positive = measured.positive
-    if common is None or alone is None or positive is None or positive.all() or not positive.any():
+    common_scores, alone_scores = measured.model.scores, measured.alone.scores
+    is_positive = measured.positive
+    if common_scores is None or alone_scores is None or is_positive is None:  # Only two classes give scores.
         return
-    gap, error = auc_difference(common, alone, positive)
+    has_both_classes = is_positive.any() and not is_positive.all()
+    if not has_both_classes:
+        return
+    gap, error = auc_difference(common_scores, alone_scores, is_positive)
     low, high = gap - NORMAL_95 * error, gap + NORMAL_95 * error
     yield Text(f"AUC gained with the others: {gap:+.4f} (95% interval {low:+.4f} to {high:+.4f})")
 
 
-def _bands(measured: Measured) -> Iterator[RenderableType]:
-    """Show calibration and gains in one table: both are about groups of examples with similar probabilities."""
-    scores, positive = measured.model.scores, measured.positive
-    if scores is None or positive is None or not positive.any():
+def _calibration_and_gains(measured: Measured) -> Iterator[RenderableType]:
+    """Yield a table with a row for each *band*, a group of examples with similar scores; only for two classes."""
+    scores = measured.model.scores
+    is_positive = measured.positive
+    if scores is None or is_positive is None or not is_positive.any():
         return
-    name = printable(measured.classes[1])
+    positive_class = printable(measured.classes[1])
+    brier_score = brier(scores, is_positive, measured.weights)
     yield Text()
-    yield Text(
-        f"p({name}), from the highest to the lowest; Brier score {brier(scores, positive, measured.weights):.4f}:"
-    )
+    yield Text(f"p({positive_class}), from the highest to the lowest; Brier score {brier_score:.4f}:")
     table = _table("examples", "predicted", "observed", "found so far", "lift")
-    if measured.to_points is not None:
+    if measured.to_points is not None:  # The model is a credit scorecard, which also states its scores as points.
         table.add_column("points up to", justify="right")
-    for band in bands(scores, positive, weights=measured.weights):
+    for band in bands(scores, is_positive, weights=measured.weights):
         shares = (f"{100 * share:.1f}%" for share in (band.predicted, band.observed, band.found))
         cells = [str(band.examples), *shares, f"{band.lift:.2f}"]
         if measured.to_points is not None:

@@ -12,12 +12,17 @@ from typing import NamedTuple
 
 from p2pfl.studies.plots import MAX_NAMES, Plot
 
+LEFT, RIGHT = 0, 100
 HEIGHT = 220
-"""Of a plot with curves."""
+"""The height of a plot with curves. SVG counts downward, so this is also the place of the lowest value."""
 TOP = 10
-"""The room above the highest value, for its label."""
+"""The place of the highest value. The room above it is for its label."""
 MAX_POINTS = 1000
 """A longer curve is thinned out."""
+_LARGEST = 1e150
+"""Values are clipped to this size, so that the arithmetic of an axis cannot overflow."""
+
+_Point = tuple[float, float]
 
 
 @dataclass(frozen=True)
@@ -32,16 +37,19 @@ class Axis:
 
     @classmethod
     def over(cls, values: Iterable[float | None], start: float, end: float, *, is_tight: bool = False) -> "Axis":
-        """Return an axis that holds these values. It ends at a round value, or if it `is_tight` at the largest."""
-        bounded = [max(-1e150, min(each, 1e150)) for each in values if each is not None] or [0.0]
-        low, high = min(bounded), max(bounded)
-        rough = max(high - low, abs(high) * 1e-3, 1e-9) / 5  # about five steps, also if all values are equal
-        unit = 10.0 ** math.floor(math.log10(rough))
-        step = next(unit * factor for factor in (1, 2, 5, 10, 20) if unit * factor >= rough)
+        """Return an axis that holds these values, from its first tick to its last.
+
+        If it `is_tight`, and the last tick would leave a visible gap, it ends at the largest value instead.
+        """
+        clipped = [max(-_LARGEST, min(each, _LARGEST)) for each in values if each is not None] or [0.0]
+        low, high = min(clipped), max(clipped)
+        step = _step_between_ticks(low, high)
         first = math.floor(low / step + 1e-9)  # the margin keeps a rounding error from adding a tick
         last = max(first + 1, math.ceil(high / step - 1e-9))
         ticks = [step * number for number in range(first, last + 1)]
-        if is_tight and len(ticks) > 2 and high < ticks[-1] - step / 10:
+        has_gap = high < ticks[-1] - step / 10
+        can_spare_a_tick = len(ticks) > 2
+        if is_tight and has_gap and can_spare_a_tick:
             return cls(ticks[0], high, start, end, ticks[:-1])
         return cls(ticks[0], ticks[-1], start, end, ticks)
 
@@ -49,6 +57,14 @@ class Axis:
         """Return the place of a value."""
         share = (max(self.low, min(value, self.high)) - self.low) / (self.high - self.low)
         return round(self.start + (self.end - self.start) * share, 2)
+
+
+def _step_between_ticks(low: float, high: float) -> float:
+    """Return the smallest round step, such as 0.2 or 50, of which five cover the range."""
+    span = max(high - low, abs(high) * 1e-3, 1e-9)  # not 0, even if all values are equal
+    least_step = span / 5
+    power_of_ten = 10.0 ** math.floor(math.log10(least_step))
+    return next(power_of_ten * factor for factor in (1, 2, 5, 10, 20) if power_of_ten * factor >= least_step)
 
 
 class Row(NamedTuple):
@@ -91,8 +107,7 @@ def layout(plot: Plot) -> RowsLayout | CurvesLayout:
     return _rows_layout(plot) if plot.kind in ("forest", "bars") else _curves_layout(plot)
 
 
-def _bounds(plot: Plot) -> list[float | None]:
-    """Return both ends of all intervals."""
+def _interval_ends(plot: Plot) -> list[float | None]:
     return [value for series in plot.series for value in (*series.low, *series.high)]
 
 
@@ -101,30 +116,40 @@ def _rows_layout(plot: Plot) -> RowsLayout:
     for series in plot.series:
         for at, name in enumerate(series.names):
             label = f"{series.label}: {name}" if series.label else name
-            low, high = (series.low[at], series.high[at]) if at < len(series.low) else (None, None)
+            has_interval = at < len(series.low)  # `low` is empty in a series without intervals.
+            low, high = (series.low[at], series.high[at]) if has_interval else (None, None)
             rows.append(Row(label, series.x[at], low, high))
     values = [value for series in plot.series for value in series.x]
-    return RowsLayout(Axis.over([0, *values, *_bounds(plot)], 0, 100), rows[:MAX_NAMES])
+    x = Axis.over([0, *values, *_interval_ends(plot)], LEFT, RIGHT)  # The axis always includes 0, where bars begin.
+    return RowsLayout(x, rows[:MAX_NAMES])
 
 
 def _curves_layout(plot: Plot) -> CurvesLayout:
-    x = Axis.over((value for series in plot.series for value in series.x), 0, 100, is_tight=True)
-    y = Axis.over([*(value for series in plot.series for value in series.y), *_bounds(plot)], HEIGHT, TOP)
+    x_values = [value for series in plot.series for value in series.x]
+    y_values = [value for series in plot.series for value in series.y]
+    x = Axis.over(x_values, LEFT, RIGHT, is_tight=True)
+    y = Axis.over([*y_values, *_interval_ends(plot)], HEIGHT, TOP)
 
-    def places(xs: Sequence[float | None], ys: Sequence[float | None]) -> list[tuple[float, float]]:
-        points = [(x(a), y(b)) for a, b in zip(xs, ys, strict=False) if a is not None and b is not None]
-        stride = 1 + len(points) // MAX_POINTS
-        points = points[:-1:stride] + points[-1:]
+    def line_through(xs: Sequence[float | None], ys: Sequence[float | None]) -> list[_Point]:
+        points = _thinned([(x(a), y(b)) for a, b in zip(xs, ys, strict=False) if a is not None and b is not None])
         return _as_steps(points) if plot.kind == "steps" else points
 
     curves = []
     for series in plot.series:
-        band = places(series.x, series.low) + places(series.x, series.high)[::-1]
-        curves.append(Curve(series.label, _svg_points(places(series.x, series.y)), _svg_points(band)))
+        line = line_through(series.x, series.y)
+        # The band is a polygon: along the intervals' lower ends, and back along the upper ones.
+        band = line_through(series.x, series.low) + line_through(series.x, series.high)[::-1]
+        curves.append(Curve(series.label, _svg_points(line), _svg_points(band)))
     return CurvesLayout(x, y, curves)
 
 
-def _as_steps(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
+def _thinned(points: list[_Point]) -> list[_Point]:
+    """Return about `MAX_POINTS` evenly spaced points at most, and always the last one."""
+    stride = 1 + len(points) // MAX_POINTS
+    return points[:-1:stride] + points[-1:]
+
+
+def _as_steps(points: list[_Point]) -> list[_Point]:
     """Return a line that keeps each height until the next point."""
     steps = points[:1]
     for (_, before), (x, y) in pairwise(points):
@@ -132,5 +157,5 @@ def _as_steps(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
     return steps
 
 
-def _svg_points(points: list[tuple[float, float]]) -> str:
+def _svg_points(points: list[_Point]) -> str:
     return " ".join(f"{x},{y}" for x, y in points)

@@ -6,11 +6,14 @@ that out without learning the count, and small counts are hidden. That happens i
 1. If a whole level of a column is small, all its cells are hidden, also the empty ones. Otherwise, in a table of jobs
    against defaults, a 0 under "no" beside a hidden "yes" would show that the few judges have all defaulted.
 2. Among the cells of the remaining, *large* levels, each small one is hidden.
+
+The levels of the first column go *down* the table, and those of the second go *across*. Every member runs `compute`.
+At each `yield from`, the members compute something together, without showing each other their own counts.
 """
 
 import itertools
-from collections.abc import Mapping
-from typing import Annotated
+from collections.abc import Mapping, Sequence
+from typing import Annotated, NamedTuple
 
 import numpy as np
 from pydantic import Field
@@ -28,6 +31,25 @@ from p2pfl.studies.study import Study
 MAX_CELLS = 10_000
 LEAST_EXPECTED = 5
 """The usual rule of thumb: with fewer expected rows in a cell, the chi-squared distribution fits badly."""
+
+
+class _Grid(NamedTuple):
+    """The levels of both columns, and their counts [down, across], with `HIDDEN_COUNT` for each hidden one."""
+
+    down: Sequence[str]
+    across: Sequence[str]
+    counts: Array
+
+    @property
+    def has_hidden_cells(self) -> bool:
+        """Whether any count is hidden."""
+        return bool((self.counts == HIDDEN_COUNT).any())
+
+    def only(self, is_kept_down: Array, is_kept_across: Array) -> "_Grid":
+        """Return the part of the grid with these levels."""
+        down = list(itertools.compress(self.down, is_kept_down))
+        across = list(itertools.compress(self.across, is_kept_across))
+        return _Grid(down, across, self.counts[is_kept_down][:, is_kept_across])
 
 
 class Crosstab(Study):
@@ -63,52 +85,43 @@ class Crosstab(Study):
         own_counts = _own_counts(down, across)
         is_small_down, is_small_across = yield from small_cells_of(member, [own_counts.sum(1), own_counts.sum(0)])
         is_in_small_level = is_small_down[:, None] | is_small_across
-        # The pooled counts, without the rows of small levels. A small cell has `HIDDEN_COUNT`, which is negative.
-        large_level_counts = yield from counts_shown(member, np.where(is_in_small_level, 0, own_counts))
-        if not (large_level_counts > 0).any():
+        # All members' counts added up: 0 throughout a small level, and `HIDDEN_COUNT` in any other small cell.
+        pooled = yield from counts_shown(member, np.where(is_in_small_level, 0, own_counts))
+        if not (pooled > 0).any():
             raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; {LOWER_MIN_ROWS}")
 
-        counts = np.where(is_in_small_level, HIDDEN_COUNT, large_level_counts)
-        # The answer lists each level that has a count, hidden or not, and leaves out the empty ones.
-        is_listed_down = large_level_counts.any(1) | is_small_down
-        is_listed_across = large_level_counts.any(0) | is_small_across
-        counts = counts[is_listed_down][:, is_listed_across]
-        down_levels = list(itertools.compress(down.levels, is_listed_down))
-        across_levels = list(itertools.compress(across.levels, is_listed_across))
-        tables = [_counts_table(f"{down.name} \\ {across.name}", down_levels, across_levels, counts)]
+        # The test takes only the large levels. The answer also lists the small ones, hidden. Neither has empty levels.
+        is_large_down, is_large_across = pooled.any(1), pooled.any(0)
+        tested = _Grid(down.levels, across.levels, pooled).only(is_large_down, is_large_across)
+        all_levels = _Grid(down.levels, across.levels, np.where(is_in_small_level, HIDDEN_COUNT, pooled))
+        listed = all_levels.only(is_large_down | is_small_down, is_large_across | is_small_across)
+
+        counts_table = _counts_table(f"{down.name} \\ {across.name}", listed)
         notes = []
-        if (counts == HIDDEN_COUNT).any():
+        if listed.has_hidden_cells:
             notes.append(
                 f"Hidden: cells and values with fewer than {member.min_rows} rows of others, and so all totals."
             )
-        test_tables, test_notes = _independence_test(counts, large_level_counts)
-        return Answer([*tables, *test_tables], [*notes, *test_notes])
+        test_tables, test_notes = _independence_test(tested, listed)
+        return Answer([counts_table, *test_tables], [*notes, *test_notes])
 
 
-def _independence_test(listed_counts: Array, large_level_counts: Array) -> tuple[list[Table], list[str]]:
-    """Return the table of the test, if there is one, and the notes about it.
-
-    Args:
-        listed_counts: the cells as the answer lists them, with `HIDDEN_COUNT` for each hidden one.
-        large_level_counts: the cells of all levels, with 0 throughout a small level, and `HIDDEN_COUNT` for other
-            small cells.
-    """
-    height, width = listed_counts.shape
+def _independence_test(tested: _Grid, listed: _Grid) -> tuple[list[Table], list[str]]:
+    """Return the table of the test, if there is one, and the notes about it. `tested` is a part of `listed`."""
+    height, width = listed.counts.shape
     if min(height, width) < 2:
         return [], ["There is no test: it needs two values of each column."]
-    # The test leaves out small and empty levels. With a hidden cell among the rest, it would give that cell away.
-    is_tested_down, is_tested_across = large_level_counts.any(1), large_level_counts.any(0)
-    tested = large_level_counts[is_tested_down][:, is_tested_across]
-    if (tested == HIDDEN_COUNT).any() or min(tested.shape) < 2:
-        hidden_test = _test_table(HIDDEN, (height - 1) * (width - 1), HIDDEN)
+    observed = tested.counts
+    if tested.has_hidden_cells or min(observed.shape) < 2:
+        hidden_test = _test_table(statistic=HIDDEN, df=(height - 1) * (width - 1), p=HIDDEN)
         return [hidden_test], ["The test is hidden: it would give a hidden cell away."]
-    expected = np.multiply.outer(tested.sum(1) / tested.sum(), tested.sum(0))
+    expected = np.multiply.outer(observed.sum(1) / observed.sum(), observed.sum(0))
     notes = []
-    if tested.shape != listed_counts.shape:
+    if observed.shape != listed.counts.shape:
         notes.append("The test leaves out the values that are hidden.")
     if expected.min() < LEAST_EXPECTED:
         notes.append(f"The p-value is rough, because some cells expect fewer than {LEAST_EXPECTED} rows.")
-    return [_pearson_test(tested, expected)], notes
+    return [_pearson_test(observed, expected)], notes
 
 
 def _own_counts(down: Column, across: Column) -> Array:
@@ -118,9 +131,10 @@ def _own_counts(down: Column, across: Column) -> Array:
     return np.bincount(cell_of_row, minlength=height * width).reshape(height, width)
 
 
-def _counts_table(corner: str, down: list[str], across: list[str], counts: Array) -> Table:
+def _counts_table(corner: str, grid: _Grid) -> Table:
     """Return the counts, with margins only if no cell is hidden: one could subtract the others from a margin."""
-    if (counts != HIDDEN_COUNT).all():
+    down, across, counts = grid
+    if not grid.has_hidden_cells:
         counts = np.c_[counts, counts.sum(1)]
         counts = np.r_[counts, counts.sum(0)[None]]
         down, across = [*down, "all"], [*across, "all"]

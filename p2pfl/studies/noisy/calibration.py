@@ -1,9 +1,9 @@
 """Measures with noise how well predicted probabilities match the observed rates, and the Brier score.
 
-This is the last step of `evaluate.py`. By then the rows of all members are counted by class in `Bands` of scores.
-Neighboring bands are joined into deciles here, so the observed rates cost nothing more. One further sum gives the mean
-prediction of each decile, and the squared errors. It goes through the `Gate`, which adds the noise, and it takes the
-rest of the privacy budget.
+This is the last step of `evaluate.py`, a study with differential privacy. By then the members have sorted their rows
+into *bands*, narrow ranges of the predicted probability. They have counted, with noise, the rows in each band and the
+*events*, the rows whose label is 1. Neighboring bands are joined into deciles here, so the observed rates cost no more
+of the privacy budget. One further noisy sum gives the mean prediction of each decile, and the squared errors.
 """
 
 import math
@@ -16,9 +16,7 @@ from p2pfl.studies.answer import Table, table_of_columns
 from p2pfl.studies.metrics import DECILES
 from p2pfl.studies.noisy.errors import Estimate
 from p2pfl.studies.noisy.gate import Gate
-from p2pfl.studies.noisy.score_bands import (
-    Bands,
-)
+from p2pfl.studies.noisy.score_bands import Bands
 from p2pfl.studies.plots import Plot, Series
 
 
@@ -54,21 +52,22 @@ def calibration_of(gate: Gate, labels: Array, probabilities: Array, bands: Bands
     """Return the Brier score, and the predicted and observed rates by decile.
 
     Args:
-        gate: this member's. The generator pauses once, for the sum over all members.
+        gate: makes noisy sums over all members' rows, and keeps the budget. This generator pauses for one such sum.
         labels: 1 for an event, else 0, [rows].
         probabilities: the predictions, [rows].
-        bands: with their noisy counts.
+        bands: the band of each of this member's rows, and the noisy counts over all members.
         edges: the probabilities at which the bands begin and end, [bands + 1].
     """
     deciles = _deciles(bands, edges)
-    # Within its decile a probability varies little. Scaled to -1 ... 1 there, it gets hardly any noise.
+    # The noise suits values from -1 to 1. Stretching each decile to that range shrinks the noise in its mean.
     decile_of_row = deciles.of_band[bands.band_of_row]
     scaled = (probabilities - deciles.centers[decile_of_row]) / deciles.half_widths[decile_of_row]
     squared_errors = (probabilities - labels) ** 2
-    # One sum has two tables: the scaled probabilities by decile, and the squared errors in a single cell.
+    # The gate adds each row's value to the row's cell, in two tables at once. The first has a cell for each decile,
+    # and sums the scaled probabilities. The second has only the cell 0, and sums the squared errors.
     total = yield from gate.counts(
         "calibration",
-        gate.left,
+        share=gate.left,  # all that is left of the budget
         cells=[decile_of_row, np.zeros(len(decile_of_row))],
         sizes=[len(deciles.rows), 1],
         values=[scaled[:, None], squared_errors[:, None]],
@@ -80,9 +79,11 @@ def calibration_of(gate: Gate, labels: Array, probabilities: Array, bands: Bands
 
 def _deciles(bands: Bands, edges: Array) -> _Deciles:
     """Put each band into the decile in which its middle row lies."""
-    band_sizes = bands.counts.sum(0).clip(1)
-    middles = (band_sizes.cumsum() - band_sizes / 2) / math.fsum(band_sizes)
-    _, first_bands, decile_of_band = np.unique(np.floor(middles * DECILES), return_index=True, return_inverse=True)
+    band_sizes = bands.counts.sum(0).clip(min=1)  # `counts` is [2 classes, bands], and noise can make it negative.
+    quantile_of_middle = (band_sizes.cumsum() - band_sizes / 2) / math.fsum(band_sizes)
+    tenth_of_band = np.floor(quantile_of_middle * DECILES)
+    # Some tenths may get no band. Number the others 0, 1, 2, ..., and find the first band of each.
+    _, first_bands, decile_of_band = np.unique(tenth_of_band, return_index=True, return_inverse=True)
     lows = edges[first_bands]
     highs = np.append(lows[1:], edges[-1])
     return _Deciles(
