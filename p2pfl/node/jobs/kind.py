@@ -86,7 +86,8 @@ class Kind(ABC, Generic[AnyCharter]):
         Args:
             values: the terms, and the keys of `BaseCharter` from the consortium.
             proposer: the proposer's name.
-            conditions: `Checked.conditions` of the members that take part, by name, unchecked; before the start, none.
+            conditions: by member, what it has attached to its approval (`Checked.conditions`). These values come from
+                other members, so validate them. Empty before the start.
         """
         return validate(self.charter_type, dict(values), "the job's terms")
 
@@ -95,15 +96,18 @@ class Kind(ABC, Generic[AnyCharter]):
         """Return the name in `KINDS` that these terms have. A proposal under another name is not valid."""
 
     def judge(self, charter: AnyCharter, min_members: int) -> Judgment:  # noqa: ARG002
-        """Return what these terms can show of one person. Reads no file, and never runs a proposer's code."""
+        """Return how much such a job can reveal about one person. Reads no file, and never runs a proposer's code."""
         return Judgment(Verdict.PEOPLE, "Nobody has judged what this kind of job reveals.")
 
     @abstractmethod
     def summary(self, job: Job[AnyCharter]) -> Summary:
-        """Return the six lines, for the worst case of `job.min_members` members. Never runs a proposer's code."""
+        """Return what a person reads before approving, such as what the job reads and sends and what others learn.
+
+        It describes the worst case, in which only `job.min_members` take part. Never runs a proposer's code.
+        """
 
     def scope(self, job: Job[AnyCharter]) -> Scope:  # noqa: ARG002
-        """Return what a policy must list to approve the job."""
+        """Return the columns, code and sizes that the job uses. A policy approves only if it allows all of them."""
         return Scope(needs_person="no policy approves this kind of job")
 
     def cost(self, charter: AnyCharter) -> Mapping[str, float]:  # noqa: ARG002
@@ -128,8 +132,8 @@ class Kind(ABC, Generic[AnyCharter]):
     def check_terms(self, job: OwnJob[AnyCharter]) -> Checked:  # noqa: ARG002
         """Check all that needs no data: the terms, the proposal's files, the options and the earlier jobs.
 
-        A policy's answer follows from it, and the proposer sees that answer and its time. So it must never open the
-        data set, or run a task's code on it.
+        A policy approves or refuses by this check. The proposer sees that decision and how long it took, and must not
+        learn anything about the data from either. So never open the data set here, or run a task's code on it.
         """
         return Checked(warnings=("this kind of job cannot be checked without reading rows",))
 
@@ -138,7 +142,7 @@ class Kind(ABC, Generic[AnyCharter]):
         """Check what `check_terms` does, and this member's data. A person reads the result."""
 
     def verify_rows(self, job: OwnJob[AnyCharter]) -> None:
-        """Apply the guards that need the rows, to a job that a policy has approved. Called before each `run`.
+        """Make the privacy checks that need the data, and that a policy therefore left out. Called before each `run`.
 
         If this raises `InvalidConfig`, the job fails. No policy then approves a job on this data set, until a person
         has approved one.
@@ -171,7 +175,10 @@ class Kind(ABC, Generic[AnyCharter]):
         """
 
     def answerer(self, job: OwnJob[AnyCharter], runtime: Runtime) -> StreamHandler:  # noqa: ARG002
-        """Return what serves the streams of `OwnJob.ask` from the job's members. Its process ends when it is idle."""
+        """Return the handler for requests that other members make after the job's end, as to score with its model.
+
+        They connect with `OwnJob.ask`. The handler runs in a process that ends when it is idle.
+        """
         raise InvalidConfig(f"a job of the kind {job.kind} answers no requests")
 
     @property
@@ -180,18 +187,25 @@ class Kind(ABC, Generic[AnyCharter]):
         return type(self).answerer is not Kind.answerer
 
     def colluders(self, charter: AnyCharter) -> int:  # noqa: ARG002
-        """Return how many members may lie together. `shared_result` is fetched only if more report its digest."""
+        """Return how many members may lie together. A fetched `shared_result` needs more than so many to confirm it."""
         return 1
 
     def fetched(
         self, job: OwnJob[AnyCharter], result: Result, signer: Signer | None = None, *, reads_data: bool = True
     ) -> Result | None:
-        """Complete the job's folder after the standing peer has fetched `shared_result` from another member.
+        """Finish a job that this member has missed, once `shared_result` was fetched from another member.
 
-        Return `result` with additions, such as this member's own figures, or None to leave it as it is.
+        The job's process calls this in place of `run`. If that process fails, the member's data may be broken, and the
+        standing peer calls this once more itself.
 
-        A process of the job calls this, with the member's keys. If that fails, the standing peer calls it again without
-        `reads_data`, and then it must load neither data nor torch.
+        Args:
+            job: the job, whose folder has the fetched file.
+            result: the result that the other members have reported.
+            signer: the member's keys; None in the standing peer's call.
+            reads_data: False in the standing peer's call, which must load neither data nor torch.
+
+        Returns:
+            `result` with additions, such as this member's own figures; None to leave it as it is.
         """
 
     def digest_of(self, path: Path) -> str:

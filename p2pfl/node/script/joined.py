@@ -102,7 +102,7 @@ class Joined:
         self._loss: float | None = None
         self._has_warned_of_no_change = False
         self._has_warned_of_training_alone = False
-        self._progress = ProgressWatch()
+        self._progress = ProgressWatch()  # compares the models of successive rounds, to warn of lost training
         self._read_charter()
 
     @property
@@ -152,6 +152,7 @@ class Joined:
             self.disconnect()
         last_model = self._link.load_last_average(self._load)
         if last_model and self._progress.has_fallen_back(self._link.initial_model(), last_model):
+            # The last model is nearly the initial one again, as when most members do not train.
             warnings.warn(FALLEN_BACK, stacklevel=2)  # the user's `for`
 
     def _answer_requests(self) -> Iterator[int]:
@@ -170,7 +171,7 @@ class Joined:
                     yield request["round"]
                 message = self._trained(frozen_before)
                 self._warn_if_unchanged(request, message)
-                self._warn_if_alone(request, message)
+                self._warn_if_averages_are_ignored(request, message)
             else:
                 message = {"metrics": self._metrics()}
 
@@ -226,14 +227,17 @@ class Joined:
         return {"tensors": self._read(names), "loss": self._loss, "kept": self._weights.kept_state()}
 
     def _warn_if_unchanged(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+        """Warn once if the script returns the tensors as it got them, and so has not trained this model."""
         if self._has_warned_of_no_change:
             return
         if is_unchanged(request["tensors"], answer["tensors"], self._terms.buffers):
             self._has_warned_of_no_change = True
             warnings.warn(UnchangedModel(request["round"]), stacklevel=4)  # the user's `for`
 
-    def _warn_if_alone(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+    def _warn_if_averages_are_ignored(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
+        """Warn once if the script seems to train alone: it goes on from its own weights, and not from the averages."""
         self._progress.note_round(request["round"], request["tensors"], answer["tensors"], self._terms.buffers)
+        # `Weights.watch_round` looks for the same fault during a round, and may have been first.
         has_warned = self._has_warned_of_training_alone or self._weights.has_warned
         if self._progress.trains_alone and not has_warned:
             self._has_warned_of_training_alone = True

@@ -1,8 +1,8 @@
 """Writes the files with a peer's last average, which it may hand to other members, and checks those of others.
 
 When a training goes on under a new charter, a member that lacks the last average fetches it from another one. That
-member must not send its `model.safetensors`, which can contain local steps that no sum has hidden, and tensors that are
-never shared. So each peer also writes two files:
+member must not send its `model.safetensors`: it can contain local training that was never averaged, and tensors that
+are never shared, and both tell about its data. So each peer also writes two files:
 
 * `AVERAGE_FILE`: the last average that it has adopted, with only the tensors that members share.
 * `PROOF_FILE`: the average with signed statements which show that a group has computed it. So the receiver need not
@@ -84,10 +84,11 @@ def _average_in(checkpoint: Checkpoint, charter: Charter) -> LastAverage | None:
         return LastAverage(checkpoint.released + 1, checkpoint.base)
     if charter.averaging.topology == "groups":  # No group has computed an average yet.
         return None
-    # Peers on a fixed graph do not record that round. Their model is an average if the last averaging with the
-    # neighbors succeeded (`mixed`), or if a training with masked sums has ended.
+    # The other topologies are fixed graphs, on which peers average with their neighbors and do not set `released`.
+    was_last_update_averaged = checkpoint.mixed
+    # A training with masked sums is followed by further rounds, in which peers only average.
     is_after_masked_training = charter.averaging.masks == "on" and checkpoint.round > charter.rounds
-    if checkpoint.mixed or is_after_masked_training:
+    if was_last_update_averaged or is_after_masked_training:
         return LastAverage(checkpoint.round, checkpoint.base)
     return None
 
@@ -108,7 +109,7 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
     if not isinstance(plan, GroupPlan):
         raise Malformed("sent the proof of an average, but this charter has none")
     round, average = verify_average(plan, Keyring(peer.signer, peer.federation.charter), masks, content)
-    # A proof is not enough: an average that a false update has spoiled has a valid one, too.
+    # The proof shows only that a group has computed the average. A member of that group may have sent a false update.
     if _is_beyond_norm_bound(peer, plan, masks, average, round):
         raise Malformed("sent an average that is farther from this member's last one than the norm bound allows")
     _write(peer, round + 1, average, path)
@@ -116,17 +117,21 @@ def write_proven(peer: Peer, content: bytes, path: Path) -> int:
 
 
 def _is_beyond_norm_bound(peer: Peer, plan: GroupPlan, masks: MaskTerms | None, average: Vector, round: Round) -> bool:
-    """Return whether an average is farther from this member's last one than its run would have accepted."""
+    """Return whether an average is farther from this member's last one than honest updates can have moved it.
+
+    That limit is the *norm bound*. This restores the `Bounds` with which the member's run checked each average, and
+    lets them measure this one.
+    """
     initial = peer.initial.take()
-    checkpoint = next(_checkpoints(peer), None)
     bounds = Bounds(plan, initial, masks, peer.weight)
-    if checkpoint is None:
+    newest = next(_checkpoints(peer), None)
+    if newest is None:
         own_model = Carried(initial)
     else:
-        bounds.steps.resume(initial, checkpoint)
-        own_model = Carried.from_checkpoint(checkpoint)
-    _, multiple_of_bound = bounds.step(average, round, own_model)
-    return multiple_of_bound > 1
+        own_model = Carried.from_checkpoint(newest)
+        bounds.steps.resume(initial, newest)  # Unless the charter sets the bound, it follows from the training so far.
+    _limited_average, distance_over_bound = bounds.step(average, round, own_model)
+    return distance_over_bound > 1
 
 
 def write_median(initial: Path, averages: Sequence[Path], path: Path) -> None:
@@ -160,6 +165,6 @@ def _write(peer: Peer, rounds: int, vector: Vector, path: Path) -> None:
     charter = peer.federation.charter
     task = peer.federation.task.task
     model = make_model(task)
-    # With `mixed` set, an algorithm would add this peer's private state, such as its momentum, to the average.
+    # Some algorithms correct an average by this peer's private state, such as its momentum. `mixed=False` stops that.
     assign(model, peer.trainer.model_after(vector, mixed=False))
     save_model(path, model, {"charter": peer.started.charter, "rounds": str(rounds)}, only=shared_names(charter, task))
