@@ -2,7 +2,8 @@
 
 The curves come from a *life table*, which has the events and the rows at risk over time (`life_tables.py`). It is
 either *exact*, with a point at each event, or it has *intervals*, each with so many events that no single one shows.
-The *given times* are those at which the study asks for the estimates, such as 180 and 365 days.
+The *given times* are those at which the study asks for the estimates, such as 180 and 365 days. A curve's
+*share* is its value: the fraction of rows that have survived, or for an *incidence*, that have had a kind of event.
 
 Each member runs this code on its own rows, a `FollowUp` for each group. A `yield from` computes sums over all members.
 """
@@ -17,21 +18,25 @@ from p2pfl.studies.answer import HIDDEN, Cell, shown
 from p2pfl.studies.disclosure import counts_shown
 from p2pfl.studies.time_to_event.curves import Curve, incidence_curve, survival_curve
 from p2pfl.studies.time_to_event.follow_up import COMPETING, EVENT, FollowUp
-from p2pfl.studies.time_to_event.intervals import interval_ends, times_far_apart
+from p2pfl.studies.time_to_event.given_times import times_far_apart
+from p2pfl.studies.time_to_event.intervals import interval_ends
 from p2pfl.studies.time_to_event.life_tables import LifeTable, event_times, exact_table, has_rough_end, interval_table
 from p2pfl.studies.time_to_event.medians import exact_medians, interval_medians
 
 CELLS_AT_A_TIME = 5
-"""The rows at risk, the share, its error, and the two ends of its interval."""
+"""The cells of a curve at a given time: the rows at risk, the share, its error, and the two ends of its interval."""
+_SURVIVAL_AT_START = (1.0, 0.0, 1.0, 1.0)
+_INCIDENCE_AT_START = (0.0, 0.0, 0.0, 0.0)
+"""The share, its error and its interval before the first event."""
 
 
 class Estimate(NamedTuple):
     """The estimates of a group.
 
     Attributes:
-        incidences: of the event and of the competing ones; empty without these.
+        incidences: two curves, of the event and of the competing events. Empty if the study has no competing events.
         medians: the median time, and the ends of its 95 % interval.
-        is_time_shown: for each given time, whether the curves may be read there.
+        is_time_shown: for each given time, whether the answer may show the curves' values there.
         rows_at_risk: at each given time, unweighted; `HIDDEN_COUNT` if they are few.
     """
 
@@ -53,10 +58,10 @@ class Estimate(NamedTuple):
             return [[HIDDEN] * CELLS_AT_A_TIME for _ in curves]
         at_risk = shown(self.rows_at_risk[index])
         point = self.survival.times.searchsorted(time, "right") - 1  # the curves' last point up to this time
-        if point < 0:  # Before the first event, survival is 1 and incidence 0, without any error.
-            return [[at_risk, 1.0, 0.0, 1.0, 1.0], *([at_risk, 0.0, 0.0, 0.0, 0.0] for _ in self.incidences)]
+        if point < 0:  # There has been no event yet.
+            return [[at_risk, *_SURVIVAL_AT_START], *([at_risk, *_INCIDENCE_AT_START] for _ in self.incidences)]
         is_beyond_follow_up = at_risk == 0 and time > self.survival.times[-1]
-        if is_beyond_follow_up and self.survival.share[-1] > 0:  # A curve that has reached 0 stays there.
+        if is_beyond_follow_up and self.survival.share[-1] > 0:  # Unknown, unless survival has reached 0.
             return [[0, None, None, None, None] for _ in curves]
         return [[at_risk, each.share[point], each.error[point], each.low[point], each.high[point]] for each in curves]
 
@@ -71,7 +76,7 @@ def exact_estimates(
         groups: its rows.
         counts: the pooled rows and events of each group, int64 [groups, 2].
         times: the given times, ascending.
-        has_competing: whether the terms name competing events.
+        has_competing: whether the study has competing events, which rule out the event of interest.
     """
     is_shown = np.ones((len(groups), len(times)), bool)
     at_risk = yield from _rows_at_risk(member, groups, times, is_shown)
@@ -93,11 +98,13 @@ def interval_estimates(
     A group is left out if it has too few events for one interval.
     """
     groups = [group.by_time() for group in groups]
-    # A given time becomes the end of an interval, if enough events lie before and after it. Both are [groups, times].
-    is_usable = yield from times_far_apart(member, groups, times, causes=2 if has_competing else 1)
-    at_risk = yield from _rows_at_risk(member, groups, times, is_usable)
-    # A time at which nobody is at risk ends no interval: it would draw the curve out beyond the follow-up.
-    given_ends = [times[has_rows_at_risk] for has_rows_at_risk in at_risk != 0]
+    kinds_of_event = 2 if has_competing else 1
+    # These three arrays are [groups, times]. A given time is allowed if its estimate would not reveal a few events.
+    is_allowed = yield from times_far_apart(member, groups, times, kinds_of_event)
+    at_risk = yield from _rows_at_risk(member, groups, times, is_allowed)
+    # An allowed time ends an interval, unless nobody is at risk then: that would draw the curve beyond the follow-up.
+    ends_an_interval = is_allowed & (at_risk != 0)
+    given_ends = [times[of_group] for of_group in ends_an_interval]
     ends = yield from interval_ends(member, groups, counts, given_ends)
 
     fits: dict[int, _Fit] = {}  # by the group's position
@@ -117,7 +124,14 @@ def interval_estimates(
     )
     estimates = {}
     for (at, fit), median in zip(fits.items(), medians, strict=True):
-        estimates[at] = yield from _interval_estimate(fit, median, times, is_usable[at], at_risk[at])
+        # A curve is known at a given time if an interval ends there, or if no event is left to change it.
+        is_past_all_events = fit.table.is_complete & (times >= fit.table.times[-1])
+        is_shown = ends_an_interval[at] | (is_allowed[at] & is_past_all_events)
+        estimate = Estimate(fit.survival, fit.incidences, median, is_shown, at_risk[at])
+        # If most rows are censored within the last interval, the curves' last point is too inexact to show.
+        if (yield from has_rough_end(fit.group, fit.table)):
+            estimate = _without_last_interval(estimate, times, last_end=fit.table.times[-1])
+        estimates[at] = estimate
     return estimates
 
 
@@ -130,20 +144,13 @@ class _Fit(NamedTuple):
     incidences: list[Curve]
 
 
-def _interval_estimate(fit: _Fit, median: list[Cell], times: Array, is_usable: Array, at_risk: Array) -> Sums[Estimate]:
-    """Return a group's estimate, without what its intervals cannot tell. The arrays are [given times]."""
-    last_end = fit.table.times[-1]
-    # A curve is known at a given time if an interval ends there, or if no event is left to change it.
-    ends_an_interval = at_risk != 0
-    is_past_all_events = fit.table.is_complete & (times >= last_end)
-    is_shown = is_usable & (ends_an_interval | is_past_all_events)
-    survival, incidences = fit.survival, fit.incidences
-    # If most rows are censored within the last interval, the curves' last point is too inexact to show.
-    if (yield from has_rough_end(fit.group, fit.table)):
-        is_shown &= times < last_end
-        survival = _without_last_point(survival)
-        incidences = [_without_last_point(curve) for curve in incidences]
-    return Estimate(survival, incidences, median, is_shown, at_risk)
+def _without_last_interval(estimate: Estimate, times: Array, last_end: float) -> Estimate:
+    """Return an estimate without its curves' last point, and without values at the given times from there on."""
+    return estimate._replace(
+        survival=_without_last_point(estimate.survival),
+        incidences=[_without_last_point(curve) for curve in estimate.incidences],
+        is_time_shown=estimate.is_time_shown & (times < last_end),
+    )
 
 
 def _without_last_point(curve: Curve) -> Curve:
