@@ -26,7 +26,8 @@ from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from p2pfl.vertical.people import People, levels_of, read_people
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
-from p2pfl.vertical.value import bins_of, value_columns
+from p2pfl.vertical.value import value_columns
+from p2pfl.vertical.value_inputs import bins_of
 
 NAMES = ("caravan", "cards", "thyroid", "diabetes", "juice")
 TERMS = VerticalTerms(action="value", holder="bank", most_ids=MAX_IDS, target="y")

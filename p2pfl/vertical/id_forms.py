@@ -1,11 +1,11 @@
-"""Notices ids that cannot match because they are written in another form, and ids that are mere placeholders.
+"""Notices ids that cannot match because they are written in different ways.
 
 A vertical job matches the members' rows by an id, such as a phone number. If one member writes it with a country code
 and another without, nothing matches. The checks here warn of that, on ids that are already cleaned (normalized).
 
-An id's *form* is its length and its kind of characters: "11 digits". A member's *shape* is a text with its two most
-frequent forms, such as "11 digits: 80 %, 13 digits: 15 %". That is all that other members are *told* about its ids.
-Notes may quote an id, so they are for its owner only.
+An id's *form* is its length and its kind of characters: "11 digits". The others are told of a member's forms only by
+its *shape*, a text with the two most frequent ones: "11 digits: 80 %, 13 digits: 15 %". The *notes* that warn a
+member may quote one of its ids, so they never leave it.
 """
 
 import re
@@ -13,38 +13,23 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from p2pfl.tables.compact_list import CompactList
 from p2pfl.vertical.id_hashes import HASHES, one_of
 
 SAMPLE = 10_000
-"""About the most ids whose forms are counted. They give a share to within a percent."""
-MIN_TOLD_SHARE = 0.1
-"""A shape names only forms with this share of the ids. A rare one could tell others that we have a certain person."""
-TOLD_FORMS = 2
+"""Forms are counted in a sample of this many ids, which gives their shares to within a percent."""
+MIN_LISTED_SHARE = 0.1
+"""A shape lists only forms with this share of the ids. A rare form could reveal that a member has a certain person."""
+MAX_LISTED_FORMS = 2
 MIN_NOTED_SHARE = 0.02
 """A form with a smaller share of the ids gets no note."""
 MIN_NOTED_IDS = 10
 """Nor does a form with fewer ids."""
 UNMATCHED_FACTOR = 2
-"""A form is unmatched if one member's share of it is so many times another's, plus `MIN_NOTED_SHARE`."""
-MAX_COUNTER_DIGITS = 6
+"""A form is *unmatched* if one member's share of it is this many times another's, plus `MIN_NOTED_SHARE`."""
+MAX_RUNNING_DIGITS = 6
 """Numbers up to this length are taken for running numbers, whose lengths differ without any fault."""
-MAX_PLACEHOLDERS = 8
-"""Only so many of the most frequent ids can be placeholders."""
-PLACEHOLDER_FACTOR = 20
-"""A placeholder has so many times the rows of a busy person. This and the next two are guesses."""
-GAP_FACTOR = 10
-"""It also has so many times the rows of the first id after the `MAX_PLACEHOLDERS`."""
-SUSPECT_FACTOR = 2
-"""An id such as 0 or 999999 needs only more than so many times the rows of a busy person."""
-BUSY_QUANTILE = 0.95
-"""A busy person has at least as many rows as this share of the people."""
 
-_TOLD_FORM = re.compile(r"(\d{1,4} (?:digits|letters and digits|characters)): (\d{1,3}) %")
-_PLACEHOLDER = re.compile(
-    r"0 | -1 | 1?(\w)\1{4,} | 12345(6(7(8(90?)?)?)?)? | unknown | unbekannt | none | guest | test | 未知 | 无",
-    re.VERBOSE | re.IGNORECASE,
-)
+_LISTED_FORM = re.compile(r"(\d{1,4} (?:digits|letters and digits|characters)): (\d{1,3}) %")
 
 
 def form_of(text: str) -> str:
@@ -72,45 +57,45 @@ def form_shares(ids: Sequence[str]) -> dict[str, float]:
 
 
 def shape_of(shares: Mapping[str, float]) -> str:
-    """Return what other members are told about a column, such as "11 digits: 98 %"; never a character of an id."""
-    frequent = [f"{form}: {share * 100:.0f} %" for form, share in shares.items() if share >= MIN_TOLD_SHARE]
-    return ", ".join(frequent[:TOLD_FORMS]) or "of many lengths"
+    """Return the shape of a column with these shares, such as "11 digits: 98 %"; never a character of an id."""
+    frequent = [f"{form}: {share * 100:.0f} %" for form, share in shares.items() if share >= MIN_LISTED_SHARE]
+    return ", ".join(frequent[:MAX_LISTED_FORMS]) or "of many lengths"
 
 
 def shares_in(shape: str) -> list[dict[str, float]]:
-    """Return the forms and shares that a member's shape tells, for each column of its ids."""
+    """Parse a shape into forms and shares. An id may consist of several columns, and each gets its own dict."""
     # " and " joins the columns, but is also in "letters and digits". So split only where a column's shape ends.
     columns = re.split(r"(?:(?<=%)|(?<=lengths)) and ", shape)
-    return [{form: int(percent) / 100 for form, percent in _TOLD_FORM.findall(column)} for column in columns]
+    return [{form: int(percent) / 100 for form, percent in _LISTED_FORM.findall(column)} for column in columns]
 
 
-def unmatched_forms(shares: Mapping[str, float], told: Mapping[str, float]) -> dict[str, float]:
+def unmatched_forms(shares: Mapping[str, float], listed: Mapping[str, float]) -> dict[str, float]:
     """Return those of one member's `shares` whose forms another member has far more rarely.
 
-    `told` has the shares that the other's shape names. Of any other form it is taken to have as much as it can have.
+    `listed` is the other member's parsed shape. For a form that is not in it, we assume the largest possible share.
     """
-    untold_share = _largest_untold_share(told)
+    unlisted_share = _largest_unlisted_share(listed)
     unmatched = {}
     for form, share in shares.items():
-        other_share = told.get(form, untold_share)
+        other_share = listed.get(form, unlisted_share)
         is_far_more_frequent = share >= UNMATCHED_FACTOR * other_share + MIN_NOTED_SHARE
-        if is_far_more_frequent and not _are_counters(form, told):
+        if is_far_more_frequent and not _are_running_numbers(form, listed):
             unmatched[form] = share
     return unmatched
 
 
-def _largest_untold_share(told: Mapping[str, float]) -> float:
-    """Return the largest share that a form can have if a shape with the shares `told` does not name it."""
-    remaining_share = max(1 - sum(told.values()), 0)  # Rounded shares can add up to more than 1.
-    if len(told) == TOLD_FORMS:  # The shape is full, and names the most frequent forms.
-        return min(remaining_share, *told.values())
-    return min(remaining_share, MIN_TOLD_SHARE)  # The shape had room, so the form was too rare to be named.
+def _largest_unlisted_share(listed: Mapping[str, float]) -> float:
+    """Return the largest share that a form can have if it is not among the `listed` forms of a shape."""
+    remaining_share = max(1 - sum(listed.values()), 0)  # Rounded shares can add up to more than 1.
+    if len(listed) == MAX_LISTED_FORMS:  # The shape is full, so other forms are rarer than those in it.
+        return min(remaining_share, *listed.values())
+    return min(remaining_share, MIN_LISTED_SHARE)  # The shape had room, so the form was too rare to be listed.
 
 
-def _are_counters(form: str, other_forms: Mapping[str, float]) -> bool:
+def _are_running_numbers(form: str, other_forms: Mapping[str, float]) -> bool:
     """Return whether a form is that of a running number, and the other member has such numbers, too."""
-    counters = {f"{length} digits" for length in range(1, MAX_COUNTER_DIGITS + 1)}
-    return form in counters and not counters.isdisjoint(other_forms)
+    short_numbers = {f"{length} digits" for length in range(1, MAX_RUNNING_DIGITS + 1)}
+    return form in short_numbers and not short_numbers.isdisjoint(other_forms)
 
 
 def advice_for(forms: Sequence[str]) -> str:
@@ -125,7 +110,7 @@ def advice_for(forms: Sequence[str]) -> str:
 def two_notations_note(column: str, ids: Sequence[str]) -> str | None:
     """Return a note if some cleaned ids of a column are written like the others, but with a prefix, suffix or marks.
 
-    Comparing members does not show this if all have both notations, for different people.
+    `unmatched_forms` misses this if every member uses both notations.
     """
     by_form = _sample_by_form(ids)
     total = sum(map(len, by_form.values()))
@@ -150,44 +135,13 @@ def _is_decorated(ids: Sequence[str], plain: str) -> bool:
     added = len(ids[0]) - len(plain)
     if added <= 0:
         return False
-    if plain.isalnum() and all(form_of("".join(filter(str.isalnum, each))) == form_of(plain) for each in ids):
+    without_separators = ("".join(filter(str.isalnum, each)) for each in ids)
+    if plain.isalnum() and all(form_of(each) == form_of(plain) for each in without_separators):
         return True
     if not plain.isdecimal():  # Names and email addresses vary in length and often end alike, without any suffix.
         return False
     have_one_prefix = len({each[:added] for each in ids}) == 1
     have_one_suffix = len({each[-added:] for each in ids}) == 1
     # The longer of some running numbers, such as 1000 to 1999 beside 999, begin alike without having a prefix.
-    is_running_number = ids[0].isdecimal() and (added == 1 or len(plain) <= MAX_COUNTER_DIGITS)
+    is_running_number = ids[0].isdecimal() and (added == 1 or len(plain) <= MAX_RUNNING_DIGITS)
     return (have_one_prefix or have_one_suffix) and not is_running_number
-
-
-def placeholders(ids: CompactList[str], *, is_whole_id: bool) -> list[str]:
-    """Return the cleaned ids of a column that stand for "not known", because far too many rows have them.
-
-    One part of an id, such as a branch, may be frequent for good reasons. So there, only those that look like a
-    placeholder count.
-    """
-    distinct = ids.distinct()
-    is_id = ids.sizes()[distinct.rows] > 0
-    examples = distinct.rows[is_id]  # a row of each id
-    rows_of_id = np.bincount(distinct.place_of_row)[is_id]
-    if len(examples) < 2:
-        return []
-    busy = int(np.quantile(rows_of_id, BUSY_QUANTILE, method="lower"))
-    most_frequent = np.argsort(-rows_of_id, kind="stable")[: MAX_PLACEHOLDERS + 1]
-    ranking = list(zip(ids.take(examples[most_frequent]), rows_of_id[most_frequent], strict=True))
-    candidates = ranking[:-1]
-    _, rows_of_next = ranking[-1]  # The last id is no candidate, and only serves for comparison.
-    # Among transactions, some real people have many rows. But then others come close to them.
-    too_many = max(PLACEHOLDER_FACTOR * busy, GAP_FACTOR * rows_of_next)
-    texts = []
-    for text, rows in candidates:
-        is_far_too_frequent = is_whole_id and rows >= too_many
-        is_suspect = _looks_like_placeholder(text) and rows > SUSPECT_FACTOR * busy
-        if is_far_too_frequent or is_suspect:
-            texts.append(text)
-    return texts
-
-
-def _looks_like_placeholder(text: str) -> bool:
-    return _PLACEHOLDER.fullmatch(text) is not None

@@ -2,7 +2,7 @@
 
 Each cell is checked for damage, rewritten by the job's rules (`id_rules.py`), and then cleaned or hashed. `table_ids`
 does that for the table that a member brings to a job, and also looks for placeholders and for mixed notations
-(`id_forms.py`). `row_ids` does it for rows that are scored.
+(`id_placeholders.py`, `id_forms.py`). `row_ids` does it for rows that are scored.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -16,7 +16,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.draws import Array
 from p2pfl.tables.compact_list import CompactList, compact_bytes, compact_texts
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.vertical.id_forms import form_shares, placeholders, shape_of, two_notations_note
+from p2pfl.vertical.id_forms import form_shares, shape_of, two_notations_note
+from p2pfl.vertical.id_placeholders import placeholders
 from p2pfl.vertical.id_rules import ColumnRules, hashed, iso_dates, national_number, rules_of
 from p2pfl.vertical.ids import ADVICE, ALREADY_CLEAN, checked, joined, simplified
 from p2pfl.vertical.terms import VerticalTerms

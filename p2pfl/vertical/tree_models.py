@@ -1,11 +1,12 @@
 """The stored forms of trees in vertical learning, in which members have different columns about the same people.
 
-The *label holder* has the target, and each other member is a *partner*. `models.py` puts these classes together:
+The *label holder* has the target, and each other member is a *partner*. A model (`models.py`) has one of two forms:
 
-- `Trees` are ordinary boosted trees at the label holder. A partner's splits enter them as columns of *answers*, left or
-  right, one for each of that partner's `Question`s.
-- Under *shared leaves*, the leaves' values stay split into secret shares between the label holder and a partner. Each
-  of the two keeps a `Turn`, and the label holder's turns with all partners are its `SharedTrees`.
+- `Trees` are ordinary boosted trees at the label holder. Each split on a partner's column is a `Question`, which that
+  partner keeps. Its yes-or-no answers enter the trees as one more column.
+- With *shared leaves*, the label holder grows trees with one partner after the other, and each such period is a *turn*.
+  Neither of the two learns the leaves' values: each keeps a secret share of them in its `Turn`. The label holder's
+  turns with all partners are its `SharedTrees`.
 
 `x` is always a member's own columns, [columns, rows]. A *margin* is a prediction before the logistic function, if there
 is one.
@@ -24,7 +25,7 @@ from p2pfl.crypto.homomorphic.entries import ENTRY_BITS
 from p2pfl.studies.boosting.forest import Forest
 
 LEAF_FRACTION = 18
-"""A shared leaf is a signed number of 32 bits, with so many of them behind the point."""
+"""The value of a shared leaf is a signed fixed-point number of 32 bits, of which this many are behind the point."""
 
 
 class Trees(Settings):
@@ -53,8 +54,9 @@ class Question(Settings):
     """A split of a tree on one member's column. It asks whether a row goes right.
 
     Attributes:
-        column: the column's place in that member's `x`.
-        at: a row goes right if its number is at least this; with `is_level`, if it has the level at this position.
+        column: the column's index in that member's `x`.
+        at: the threshold. A row goes right if its value is at least this, or with `is_level` if it equals this.
+        is_level: whether the column is categorical. Its values are then the indices of its levels.
         if_missing: the answer for a missing value.
     """
 
@@ -64,7 +66,7 @@ class Question(Settings):
     if_missing: bool
 
     def of(self, x: Array) -> Array:
-        """Return bool [rows]. Numbers count as float32, as they do in the bins."""
+        """Return whether each row goes right, bool [rows]. Values are compared as float32, as in training."""
         values = x[self.column].astype(np.float32)
         goes_right = values == self.at if self.is_level else values >= self.at
         return np.where(np.isnan(values), self.if_missing, goes_right)
@@ -73,11 +75,11 @@ class Question(Settings):
 class Turn(Settings):
     """One member's part of the trees that the label holder has grown with one partner. There may be no tree.
 
-    A tree asks one question at each level. A row's leaf has the number whose bit k is its answer at level k.
+    All nodes at one level of a tree ask the same question. Bit k of a row's leaf index is its answer at level k.
 
     Attributes:
         questions: [trees][levels]; None where the question is the other member's.
-        leaves: [trees][2 ** levels], this member's shares. The two members' add up to the leaves, modulo 2 ** 32.
+        leaves: [trees][2 ** levels], this member's shares. Both members' shares add up to the values, modulo 2 ** 32.
     """
 
     questions: tuple[tuple[Question | None, ...], ...] = ()
@@ -108,7 +110,10 @@ class Turn(Settings):
         return np.array(self.leaves, np.uint32) if self.leaves else np.zeros((0, 1), np.uint32)
 
     def entries(self, *, is_partner: bool) -> int:
-        """Return how many encrypted entries hold the partner's answers about a person; see `shared_scoring.py`."""
+        """Return how many integers the partner needs for one person's answers, if it packs `ENTRY_BITS` into each.
+
+        It sends these *entries* encrypted when rows are scored. `is_partner` says whether this is the partner's `Turn`.
+        """
         is_partners_question = self.is_own if is_partner else ~self.is_own
         return math.ceil(int(is_partners_question.sum()) / ENTRY_BITS)
 
@@ -116,11 +121,13 @@ class Turn(Settings):
 class SharedTrees(Settings):
     """The label holder's part of trees whose leaves stay shared.
 
-    A row's margin is that of `start`, plus one *score* for each partner: the sum of the row's leaves in its turn.
+    A row's margin is that of `start`, plus one *score* for each partner. The score is the sum of the leaves that the
+    row reaches in the trees grown with that partner.
 
     Attributes:
-        start: trees on the label holder's columns, which the joint ones continue.
-        unit: of the leaves, in margins: 1 for two classes, and for a number in the target's unit.
+        start: the trees that the label holder first grew alone, on its own columns.
+        unit: the factor that turns a leaf's value into a margin. It is 1 for two classes; a numeric target was divided
+            by it for training.
         turns: by partner, in the order in which they were grown.
     """
 
@@ -133,5 +140,5 @@ class SharedTrees(Settings):
         return self.start.of(x)
 
     def scores_of(self, sums: Array) -> Array:
-        """Return a partner's scores, float64 [1, rows], for the opened sums of leaves, int32 [rows]."""
+        """Return a partner's scores, float64 [1, rows], from the fixed-point sums of leaves, int32 [rows]."""
         return np.asarray(sums[None] * (self.unit / 2**LEAF_FRACTION))

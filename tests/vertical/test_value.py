@@ -19,7 +19,8 @@ from p2pfl.vertical.report import ColumnValue, Report
 from p2pfl.vertical.sample import sample_of
 from p2pfl.vertical.shares.information import STEPS, information_values, rounded
 from p2pfl.vertical.terms import Choices, with_picked_columns
-from p2pfl.vertical.value import bins_of, classes_of, value_columns
+from p2pfl.vertical.value import value_columns
+from p2pfl.vertical.value_inputs import bins_of, class_portions_of
 from tests.vertical.members import made_up, people_of, play, run, terms_of, write_csv
 from tests.vertical.pair import run_pair, run_pair_in_clear, watch_openings
 
@@ -58,7 +59,7 @@ def scripts_of(members, terms=TERMS):
 
 def classes_for(numbers, y, weights=None):
     bank = replace(people_of(numbers, y=y), weights=weights)
-    return classes_of(sample_of(bank, np.arange(len(bank.ids)), TERMS), bank.classes)
+    return class_portions_of(sample_of(bank, np.arange(len(bank.ids)), TERMS), bank.classes)
 
 
 @pytest.mark.parametrize(
@@ -132,13 +133,13 @@ def test_49_people_in_a_class_end_the_job_before_a_column_is_named(rarer):
     with pytest.raises(RoundFailed, match=f"only 49 of the common people have the class '{rarer}'.* need 50"):
         play(scripts_of(members), lambda _, data: sent.append(data) or data)
     assert not any(b"x0" in data for data in sent)
-    assert classes_for(range(400), (np.arange(400) < 50) == rarer).capped == 0
+    assert classes_for(range(400), (np.arange(400) < 50) == rarer).capped_persons == 0
 
 
 def test_one_job_can_show_a_rare_value_of_a_chosen_person_and_a_partner_reads_that_before_it_approves():
     numbers = np.arange(5000)
     bank = replace(people_of(numbers, y=numbers % 2), weights=np.where(numbers == 0, 1e6, 1.0))
-    portions = classes_of(sample_of(bank, numbers, TERMS), bank.classes).of_rows
+    portions = class_portions_of(sample_of(bank, numbers, TERMS), bank.classes).of_rows
 
     def value_if(has_rare_value):
         bins = np.where(numbers == 0, has_rare_value, numbers >= 4950).astype(int)
@@ -165,7 +166,7 @@ def test_no_weight_and_no_number_of_rows_lifts_a_person_above_a_fiftieth(heavy, 
     of_people = np.stack([np.bincount(np.sort(numbers), of_rows) for of_rows in classes.of_rows.T])
     assert of_people.sum(axis=1) == pytest.approx([1, 1])
     assert of_people.max() == pytest.approx(1 / 50)
-    assert classes.capped == min(heavy + 1, 49)
+    assert classes.capped_persons == min(heavy + 1, 49)
 
 
 def test_noise_exceeds_the_value_by_chance_in_one_column_of_twenty():

@@ -14,7 +14,7 @@ its bins of (p - q) ln(p / q) (Siddiqi 2006, "Credit Risk Scorecards", chapter 6
 3. A circuit on bits gives the logarithms, and `by_bits` multiplies them with p - q.
 4. `stair`, a step function on shares, rounds each column's sum to one of the `STEPS`. That step's number is opened.
 
-`vertical/value.py` prepares the inputs, and holds the limits that keep a value from showing one person.
+`vertical/value_inputs.py` prepares the inputs, and holds the limits that keep a value from showing one person.
 """
 
 import math
