@@ -8,7 +8,7 @@ import torch
 
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
-from p2pfl.learning.constants import hold
+from p2pfl.learning.constants import store_constants
 from p2pfl.learning.task import load_task, make_model, read_data
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import layout
@@ -24,7 +24,7 @@ def test_only_adapters_are_in_the_vector_and_they_learn():
     task = load_task("lora.py:Adapters", EXAMPLES).task
     torch.manual_seed(0)
     model = make_model(task)
-    hold(task, model, ())
+    store_constants(task, model, ())
     names = layout(make_model(task)).names
     assert names
     assert all("lora_" in name for name in names)

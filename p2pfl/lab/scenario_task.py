@@ -12,7 +12,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.settings.own_table import TARGET, table_of
 from p2pfl.lab.settings.plugins import attack_of
 from p2pfl.lab.settings.scenario import Scenario
-from p2pfl.learning.constants import float_buffers, hold
+from p2pfl.learning.constants import float_buffers, store_constants
 from p2pfl.learning.evaluation import score
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.loading.task_loader import copy_of, evaluate_in_batches
@@ -65,7 +65,7 @@ def _exclude_constants(task: Task, data: Data) -> None:
     """
     model = untrained(task, seed=0)
     unchanged_buffers = constant_buffers(task, data) if float_buffers(model) else ()
-    hold(task, model, unchanged_buffers)
+    store_constants(task, model, unchanged_buffers)
 
 
 def _verify_simulable(scenario: Scenario, task: Task) -> None:

@@ -3,9 +3,9 @@
 Peers exchange a model as one *vector* of its floating point tensors (`p2pfl.learning.vector`). Frozen parameters and
 constant buffers, the *constants*, are left out of it. Every model of a task must still have the same constants:
 
-1. Once, `hold` stores the constants of the initial model in the task.
-2. For each new model, `make_model` calls `mark`. The model then shares the memory of the stored constants, and carries
-   their names, so that its vector leaves them out.
+1. Once, `store_constants` stores the constants of the initial model in the task.
+2. For each new model, `make_model` calls `apply_constants`. The model then shares the memory of the stored constants,
+   and carries their names, so that its vector leaves them out.
 
 Integer tensors are in no vector either, and their initial values are stored and handed on in the same way.
 
@@ -24,8 +24,8 @@ _CONSTANTS = "_p2pfl_constants"
 """The attribute of a task with its constant tensors, by name."""
 _NOT_IN_VECTOR = "_p2pfl_not_in_vector"
 """The attribute of a model with the names of the floating point tensors that its vector leaves out."""
-_FIRST_INTEGERS = "_p2pfl_integers"
-"""The attribute of a task with the first values of its tensors that are not floating point, by name."""
+_INITIAL_INTEGERS = "_p2pfl_integers"
+"""The attribute of a task with the initial values of its tensors that are not floating point, by name."""
 OWN_SHAPES = "_p2pfl_own_shapes"
 """The attribute of a task and its models with the names of tensors whose shapes differ from member to member, such as
 a personal output layer. Loading a model does not insist on their shapes."""
@@ -33,7 +33,7 @@ _HUGE = 1e30
 """A buffer with a value of this size is a mask or the like, and no running statistic that should be averaged."""
 
 
-def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
+def store_constants(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
     """Store the constants and integer tensors of `model` in the task, for all models that are made from now on.
 
     Args:
@@ -44,43 +44,44 @@ def hold(task: Task, model: nn.Module, buffers: Iterable[str]) -> None:
     tensors = tensors_of(model)
     names = [*frozen_parameters(model), *(name for name in buffers if name in tensors)]
     setattr(task, _CONSTANTS, {name: tensors[name].detach() for name in names})
-    _hold_integers(task, model)
+    _store_integers(task, model)
 
 
-def _hold_integers(task: Task, model: nn.Module) -> None:
+def _store_integers(task: Task, model: nn.Module) -> None:
     """Store the tensors of `model` that are not floating point in the task, as the initial values of its models.
 
-    A task may draw them at random, for example a permutation. Members would then differ, as they are never averaged.
+    A task may draw them at random, as for a permutation. Each member would then keep a different draw forever, because
+    integers are never averaged. So all members copy those of the common initial model.
     """
-    vars(task)[_FIRST_INTEGERS] = {
+    vars(task)[_INITIAL_INTEGERS] = {
         name: tensor.detach().clone() for name, tensor in tensors_of(model).items() if not tensor.is_floating_point()
     }
 
 
-def hold_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
-    """Call `hold` for the initial model, with the constant buffers that the members have agreed on in `terms`."""
+def store_agreed_constants(task: Task, model: nn.Module, terms: ModelTerms) -> None:
+    """Call `store_constants` for the initial model, with the constant buffers that the members' `terms` name."""
     has_constants = terms.averaged is not None  # None means that every floating point tensor is averaged.
     if has_constants:
-        hold(task, model, terms.constant or ())
+        store_constants(task, model, terms.constant or ())
     else:
-        _hold_integers(task, model)
+        _store_integers(task, model)
 
 
-def mark(task: Task, model: nn.Module) -> None:
-    """Give a new model the constants of its task, and note which of its tensors no vector holds.
+def apply_constants(task: Task, model: nn.Module) -> None:
+    """Give a new model the constants of its task, and record in it which tensors its vector leaves out.
 
-    These are the task's constants, and buffers with infinite values, such as causal masks: nothing can average them.
+    The vector leaves out the constants, and buffers with infinite values, such as causal masks, which have no mean.
     """
     constants = constants_of(task)
-    first_integers = vars(task).get(_FIRST_INTEGERS, {})
+    initial_integers = vars(task).get(_INITIAL_INTEGERS, {})
     tensors = tensors_of(model)
     for name, value in constants.items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value
-    for name, value in first_integers.items():
+    for name, value in initial_integers.items():
         if name in tensors and tensors[name].shape == value.shape:
             tensors[name].data = value.clone()  # a copy, because a model may change it, as batch norm does its counter
-    # Not by setattr, which wrappers such as torch.compile pass on to the module in them.
+    # `vars` is used because a wrapper such as torch.compile would pass `setattr` on to the module inside it.
     vars(model)[OWN_SHAPES] = vars(task).get(OWN_SHAPES, frozenset())
     if left_out := frozenset([*constants, *_infinite_buffers(model)]):
         vars(model)[_NOT_IN_VECTOR] = left_out
@@ -93,7 +94,7 @@ def _infinite_buffers(model: nn.Module) -> list[str]:
 
 
 def constants_of(task: Task) -> Mapping[str, Tensor]:
-    """Return the values that `hold` stored in a task, by name."""
+    """Return the values that `store_constants` stored in a task, by name."""
     constants: Mapping[str, Tensor] = vars(task).get(_CONSTANTS, {})
     return constants
 
@@ -139,7 +140,7 @@ def huge_buffers(model: nn.Module) -> list[str]:
 
 
 def fingerprints(model: nn.Module, names: Iterable[str]) -> dict[str, int]:
-    """Return a checksum of each of these tensors, by name."""
+    """Return a checksum of each of these tensors, by name. Trainers compare them to see which tensors steps change."""
     tensors = tensors_of(model)
     return {name: checksum(tensors[name]) for name in names}
 

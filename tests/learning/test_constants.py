@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.core.errors import RoundFailed
-from p2pfl.learning.constants import float_buffers, hold, huge_buffers
+from p2pfl.learning.constants import float_buffers, huge_buffers, store_constants
 from p2pfl.learning.task import Data, Examples, Task, make_model
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.trainers.trial import constant_buffers
@@ -64,7 +64,7 @@ def held():
     """Return a task whose constants are bound, and the model that has them."""
     task = Mixed()
     model = make_model(task)
-    hold(task, model, {*constant_buffers(task, DATA), *huge_buffers(model)})
+    store_constants(task, model, {*constant_buffers(task, DATA), *huge_buffers(model)})
     return task, model
 
 
@@ -149,7 +149,7 @@ class Following(Parts):
 def test_a_frozen_parameter_that_changes_ends_the_round():
     task = Mixed()
     task.module = Following
-    hold(task, make_model(task), ())
+    store_constants(task, make_model(task), ())
     one = trainer(task)
     with pytest.raises(RoundFailed, match=r"round 0: training changes frozen.weight, which stays .* make it a buffer"):
         one.train(one.start(), 0)

@@ -1,4 +1,7 @@
-"""Momentum from the progress of all peers in a round, instead of from each peer's own gradients.
+"""Two algorithms that take their momentum from the progress of all peers in a round, not from a peer's own gradients.
+
+In each round, a peer calls `propose`, which makes the local steps and returns a `Request` with the model to average.
+`apply` then gets the average as the reply. If the averaging fails, the round is *missed*, and `missed` is called.
 
 In formulas, x are the peers' models, g their gradients, m the momentum, and W is the mixing matrix.
 """
@@ -33,7 +36,7 @@ class QuasiGlobalMomentum(Algorithm):
 
     name = "qg-dsgdm"
     source = "Lin et al. 2021, arXiv 2102.04761, algorithm 1, without Nesterov's variant"
-    plain = True
+    plain = True  # The formula for d holds only if the local steps are plain SGD.
 
     def __post_init__(self) -> None:
         fraction("beta", self.beta)
@@ -47,7 +50,7 @@ class QuasiGlobalMomentum(Algorithm):
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Make the local steps; request the mean of the models."""
         del space
-        self._verify(local, divides=True)
+        self._verify(local, divides=True)  # refuses a learning rate of 0, by which `apply` would divide
         x = local.steps(state["x"], correction=state["momentum"] * self.beta).x
         return state, Request((x,))
 
@@ -55,8 +58,9 @@ class QuasiGlobalMomentum(Algorithm):
         """Take the mean, and update the momentum."""
         del space
         x = reply.vectors[0]
-        share = (1.0 - self.mu) / (local.lr * local.count)
-        return {"x": x, "momentum": torch.add(state["momentum"] * self.mu, state["x"] - x, alpha=share)}
+        progress = state["x"] - x  # d times lr K
+        progress_weight = (1.0 - self.mu) / (local.lr * local.count)
+        return {"x": x, "momentum": torch.add(state["momentum"] * self.mu, progress, alpha=progress_weight)}
 
     def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:
         """Keep the local steps and the momentum."""
@@ -85,7 +89,7 @@ class DiLoCo(Algorithm):
 
     name = "diloco"
     source = "Douillard et al. 2023, arXiv 2311.08105"
-    outer = True
+    outer = True  # The next local steps start from the outer step's result, and not from the average.
 
     def __post_init__(self) -> None:
         fraction("beta", self.beta)

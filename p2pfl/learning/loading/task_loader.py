@@ -236,20 +236,20 @@ def open_loop(task: LoopTask, settings: Mapping[str, object]) -> tuple[LoopTask,
 
 
 def make_model(task: Task) -> Module:
-    """Return a new model of the task, with the constants that `p2pfl.learning.constants.hold` gave it.
+    """Return a new model of the task, with the constant tensors that `p2pfl.learning.constants` stored in the task.
 
     Raises:
         InvalidConfig: the task fails, or returns something other than a `torch.nn.Module`.
     """
     from torch import nn  # noqa: PLC0415 - importing this module must not load torch
 
-    from p2pfl.learning.constants import mark  # noqa: PLC0415 - loads torch
+    from p2pfl.learning.constants import apply_constants  # noqa: PLC0415 - loads torch
 
     with blame(task, "model"):
         model = task.model()
     if not isinstance(model, nn.Module):
         raise InvalidConfig(f"{type(task).__name__}.model returned {type(model).__name__}; return a torch.nn.Module")
-    mark(task, model)  # It gets the task's frozen tensors, and a note that these are not averaged.
+    apply_constants(task, model)
     # `CARRIED` has the metadata for the model's files, such as the tokenizer of a pretrained model. Both are written to
     # `vars`, because wrappers such as torch.compile would pass a setattr on to the module in them.
     vars(model).update({EVALUATION_BATCH: task.evaluation_batch, CARRIED: carried_by(task)})

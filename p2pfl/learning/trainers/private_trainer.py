@@ -13,7 +13,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
 
 import numpy as np
 import torch
@@ -28,11 +27,10 @@ from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.masking.session_keys import SEED_BYTES
 from p2pfl.crypto.suite import Suite, suite
 from p2pfl.learning.devices import CPU
-from p2pfl.learning.examples import classes_in
-from p2pfl.learning.nested import Nested, call, on_tensors
 from p2pfl.learning.task import Data, Task, blame
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.trainers.example_gradients import ExampleGradients, verify_layers
+from p2pfl.learning.trainers.loss_check import is_loss_a_mean
 from p2pfl.learning.trainers.noisy_sum import DEVIATION, verify_rounding, with_noise
 from p2pfl.learning.trainers.table_gradients import TableGradients
 from p2pfl.learning.trainers.trainer import Trained, Trainer
@@ -49,10 +47,8 @@ NO_MEAN = (
 NO_EXAMPLES = "this member has no usable training examples, so it sends only noise; check its data set"
 NOT_EVALUATED = "the model is not evaluated on this member's held-out data: {reason}"
 COUNTS_AS_ZERO = "some training examples add nothing to the model: {reason}"
-_LOSS_TESTS = 2
-"""In so many rounds after a start, the trainer tests whether the task's loss is a mean over examples. A guess."""
-_LOSS_TEST_EXAMPLES = 64
-"""On how many examples it is tested. A guess."""
+_LOSS_TEST_SEEDS = (1, 0)
+"""The first two rounds test whether the task's loss is a mean over examples, on samples with these seeds. A guess."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +60,7 @@ class ExampleNoise:
         suite: the cryptographic suite whose cipher generates the noise.
         entropy: returns the given number of unpredictable bytes, different ones each time.
         count: the member's number of examples plus noise; used only if `terms.rate` is set. The privacy budget covers
-            one such count. With None, each trainer draws a new one, so its updates must never be sent.
+            only one such count. None is for trial runs that send nothing: each trainer then draws a new count.
     """
 
     terms: ExampleTerms
@@ -92,7 +88,8 @@ class ExampleNoise:
     def sampling(self, examples: int, batch_size: int) -> tuple[float, float]:
         """Return the probability that an example is in a step, and what the step's sum is divided by.
 
-        The terms have either a `rate`, which keeps the number of examples secret, or a public `samples_min`.
+        The terms have either a `rate`, the highest allowed probability, and keep the number of examples secret. Or they
+        have `samples_min`, a public number of examples that each member must have.
 
         Raises:
             InvalidConfig: there are fewer examples than `terms.samples_min`.
@@ -102,7 +99,9 @@ class ExampleNoise:
             # Others can infer the divisor from the noise in an update, so it must not depend on the true count.
             count = self.count or self.draw_count(examples)
             rate = min(terms.rate, batch_size / count)
-            return rate, max(rate * count, min(MIN_DIVISOR, batch_size))
+            expected_batch_size = rate * count
+            least_divisor = min(MIN_DIVISOR, batch_size)
+            return rate, max(expected_batch_size, least_divisor)
         if examples < (terms.samples_min or 1):
             raise InvalidConfig(
                 f"{examples} training examples, and privacy.examples.samples_min is {terms.samples_min}: each would be "
@@ -161,31 +160,31 @@ class PrivateTrainer(Trainer):
         self._parameters = [each for each in self._model.parameters() if each.requires_grad and each in optimized]
         self._gradients: TableGradients | ExampleGradients
         clip = example_noise.terms.clip
-        expected_batch_size = math.ceil(self._divisor)
         # The built-in task for tables has a faster way. A subclass may have another model or loss, and cannot use it.
         if type(task) is Tabular3:
             self._gradients = TableGradients(self._model, data.train, clip)
-            self._loss_tests_left = 0
+            self._unused_loss_test_seeds: list[int] = []  # Its loss is known to be a mean.
         else:
+            expected_batch_size = math.ceil(self._divisor)
             self._gradients = ExampleGradients(
                 task, self._model, self._parameters, data.train, clip, expected_batch_size, example_noise.entropy
             )
-            self._loss_tests_left = _LOSS_TESTS
-        self.notes: dict[str, str] = {} if len(data.train) else {NO_EXAMPLES: NO_EXAMPLES}
-        """The notes for the operator. The key is a note's template, so that each kind is reported only once."""
-        self._reported_notes = 0
+            self._unused_loss_test_seeds = list(_LOSS_TEST_SEEDS)
+        self._noted_templates: set[str] = set()
+        self._unreported_notes: list[str] = []
+        if not len(data.train):
+            self._note(NO_EXAMPLES)
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
-        """See `Trainer.train`. The result's `note` joins the entries of `notes` that were not reported before."""
+        """See `Trainer.train`. The result's `note` joins the notes that were not reported before."""
         trained = super().train(vector, round, seconds, mixed)
         if self._gradients.fault:
             self._note(COUNTS_AS_ZERO, reason=self._gradients.fault)
-        if self._loss_tests_left > 0:
-            self._loss_tests_left -= 1
-            self._test_loss()
-        unreported = list(self.notes.values())[self._reported_notes :]
-        self._reported_notes = len(self.notes)
-        return replace(trained, note="; ".join(unreported))
+        if self._unused_loss_test_seeds:
+            self._test_loss(self._unused_loss_test_seeds.pop(0))
+        note = "; ".join(self._unreported_notes)
+        self._unreported_notes.clear()
+        return replace(trained, note=note)
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """See `Trainer.evaluate`. If there are no test examples, or the task fails on them, there are no metrics."""
@@ -200,48 +199,26 @@ class PrivateTrainer(Trainer):
             return {}
 
     def _note(self, template: str, **values: str) -> None:
-        self.notes.setdefault(template, template.format(**values))
+        """Keep a note for the operator, unless there has been one from the same template."""
+        if template not in self._noted_templates:
+            self._noted_templates.add(template)
+            self._unreported_notes.append(template.format(**values))
 
-    def _test_loss(self) -> None:
+    def _test_loss(self, seed: int) -> None:
         """Warn the operator if the task's loss is not a mean over examples, as gradients of single examples assume."""
         try:
-            is_a_mean = self._is_a_mean()
+            batch_size = max(2, math.ceil(self._divisor))
+            is_a_mean = is_loss_a_mean(self._task, self._model, self._data.train, self._device, batch_size, seed)
         except Exception:  # noqa: BLE001 - no example may end a training, and the steps note those that fail
             return
         if not is_a_mean:
             self._note(NO_MEAN, task=type(self._task).__name__)
 
-    def _is_a_mean(self) -> bool:
-        """Return whether the loss of some examples is the mean of their single losses, as far as it is finite."""
-        chosen = self._examples_for_loss_test()
-        self._model.eval()
-        for rows in chosen.split(max(2, math.ceil(self._divisor))):
-            with torch.no_grad():
-                batch = on_tensors(lambda tensor: tensor.to(self._device), self._data.train.take(rows))
-                singles = [on_tensors(itemgetter(slice(row, row + 1)), batch) for row in range(len(rows))]
-                of_batch = self._loss_of(batch)
-                mean = sum(map(self._loss_of, singles)) / len(singles)
-            if math.isfinite(of_batch) and not math.isclose(of_batch, mean, rel_tol=1e-3, abs_tol=1e-6):
-                return False
-        return True
-
-    def _examples_for_loss_test(self) -> torch.Tensor:
-        """Return the indices of one example of each class, since class weights are the usual fault, and random ones."""
-        examples = self._data.train
-        generator = torch.Generator().manual_seed(self._loss_tests_left)
-        at_random = torch.randperm(len(examples), generator=generator)[:_LOSS_TEST_EXAMPLES]
-        classes = classes_in(examples) if examples.is_plain else None
-        if classes is None:
-            return at_random
-        _, first_of_class = np.unique(classes.numpy(), return_index=True)
-        return torch.cat([torch.from_numpy(first_of_class[:_LOSS_TEST_EXAMPLES]), at_random])
-
-    def _loss_of(self, batch: tuple[Nested, Nested]) -> float:
-        inputs, targets = batch
-        return float(self._task.loss(call(self._model, inputs), targets))
-
     def _without_steps(self, number: int, vector: Vector) -> Trained:
-        """Raise an error. `Trainer` calls this instead of `_steps` if the task wrote statistics into the model."""
+        """Refuse a round in which the task's `measure` wrote statistics of the data into the model, without noise.
+
+        `Trainer` calls this instead of `_steps` in such a round.
+        """
         del vector
         raise RoundFailed(
             f"round {number}: {type(self._task).__name__}.measure took numbers from the data that no noise hides; "

@@ -15,7 +15,13 @@ from torch import nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.terms import SEEDS
-from p2pfl.learning.constants import float_buffers, frozen_parameters, hold_constants, huge_buffers, mark
+from p2pfl.learning.constants import (
+    apply_constants,
+    float_buffers,
+    frozen_parameters,
+    huge_buffers,
+    store_agreed_constants,
+)
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.seeded_weights import seeded_weights
 from p2pfl.learning.starting_point import start_of
@@ -62,8 +68,8 @@ def with_initial_model(
 
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
     # Record the tensors that are not averaged in the task, and mark them in the model. `layout` then leaves them out.
-    hold_constants(loaded.task, model, draft.model.model_copy(update=averaged_terms))
-    mark(loaded.task, model)
+    store_agreed_constants(loaded.task, model, draft.model.model_copy(update=averaged_terms))
+    apply_constants(loaded.task, model)
 
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / draft.model.file

@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import quoted
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.gossip.group.feasibility import topology_faults
-from p2pfl.learning.constants import hold_constants, mark
+from p2pfl.learning.constants import apply_constants, store_agreed_constants
 from p2pfl.learning.loading.members import task_of_member
 from p2pfl.learning.task import LoadedTask, Task, load_agreed_task, make_model
 from p2pfl.learning.trainers.make_trainer import verify_terms
@@ -104,8 +104,8 @@ def _check_model_fits(path: Path, charter: Charter, task: LoadedTask, model_path
         load_model(model_path, model)
         # Tensors that training never changes are not sent, and do not count as parameters. Store them in the task,
         # and mark them in the model, so that `layout` leaves them out.
-        hold_constants(task.task, model, charter.model)
-        mark(task.task, model)
+        store_agreed_constants(task.task, model, charter.model)
+        apply_constants(task.task, model)
     except InvalidConfig as error:
         file = quoted(path)
         raise InvalidConfig(f"{error} If its columns were edited, p2pfl charter model {file} draws it again") from error
