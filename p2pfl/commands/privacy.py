@@ -25,7 +25,8 @@ def privacy(
     as_json: AsJson = False,
 ) -> None:
     """Show the noise that a charter adds, and what this member's jobs and policies have spent of its budgets."""
-    from p2pfl.commands.text.privacy import NO_NOISE, describe_datasets, describe_noise, describe_spent, privacy_values
+    from p2pfl.commands.text.dataset_budgets import describe_datasets
+    from p2pfl.commands.text.privacy import NO_NOISE, describe_noise, describe_spent, privacy_values
     from p2pfl.core.charter import Charter
     from p2pfl.node.disk.charter_file import load_any_charter, load_charter
     from p2pfl.node.disk.home import CONFIG_FILE

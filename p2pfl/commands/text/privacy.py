@@ -4,25 +4,24 @@ A charter can have two kinds of noise, each with a budget of its own. Noise in s
 Noise in the gradients of local steps protects one *example*. Both give differential privacy, so a budget is an epsilon
 at some delta. For noise in sums, the cost of rounds is added up as *rho* (zero-concentrated DP), and then converted.
 
-A member that takes jobs also has a budget for each of its data sets, which `describe_datasets` prints. Each line begins
-with a label, in a column of ten characters.
+Each line begins with a label, in a column of ten characters. `dataset_budgets.py` has the lines on jobs.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import Budget, epsilon_of, noise_for
-from p2pfl.core.text import counted, rounded_up
+from p2pfl.core.text import counted
 from p2pfl.gossip.contribution import min_survivors, noise_of
 from p2pfl.gossip.group.grouping import group_sizes
 from p2pfl.node.disk.spending import Spending, Spendings
 
 NO_NOISE = "no [privacy] in the charter: sums have no noise, and other members can rebuild some rows from them"
-_NO_LABEL = " " * 10
+NO_LABEL = " " * 10
 """The start of a line that continues the one above."""
 
 
@@ -49,7 +48,7 @@ def _describe_member_noise(charter: Charter) -> Iterator[str]:
         f"{counted(budget.max_rounds, 'round')} of {agreed_rounds}"
     )
     if not budget.allows(agreed_rounds):
-        yield f"{_NO_LABEL}training stops then; all {agreed_rounds} rounds need {_settings_for(budget, agreed_rounds)}"
+        yield f"{NO_LABEL}training stops then; all {agreed_rounds} rounds need {_settings_for(budget, agreed_rounds)}"
     yield from _describe_accuracy(charter)
 
 
@@ -58,12 +57,13 @@ def _describe_example_noise(charter: Charter) -> Iterator[str]:
     budget, training = charter.example_budget, charter.training
     if terms is None or budget is None:
         return
+    sampling_rate, steps_per_round = budget.rate, budget.steps
     yield (
         f"examples  the gradient of each example is clipped to norm {terms.clip:g}, and each local step adds noise of "
         f"{terms.noise:g} times that"
     )
-    sampling = f"sampling  a step uses each example with a probability of at most {budget.rate:.3g}"
-    if budget.count_deviation is None:
+    sampling = f"sampling  a step uses each example with a probability of at most {sampling_rate:.3g}"
+    if budget.count_deviation is None:  # The charter states how many examples each member has at least.
         yield f"{sampling}: on average {training.batch_size} of at least {terms.samples_min} examples of a member"
     else:
         yield f"{sampling}, and on average at most about {training.batch_size} examples"
@@ -71,11 +71,12 @@ def _describe_example_noise(charter: Charter) -> Iterator[str]:
     yield "protects  against everybody who sees what the member sends, even without masks"
     yield (
         f"budget    epsilon {budget.epsilon:g} at delta {budget.delta:g} for one example: enough for "
-        f"{counted(budget.max_rounds, 'round')} of {training.rounds}, with {counted(budget.steps, 'step')} each"
+        f"{counted(budget.max_rounds, 'round')} of {training.rounds}, with {counted(steps_per_round, 'step')} each"
     )
-    if not budget.allows(training.rounds * budget.steps):
-        epsilon = budget.spent(training.rounds * budget.steps)
-        yield f"{_NO_LABEL}training stops then; all {training.rounds} rounds need epsilon = {epsilon:.4g}"
+    all_steps = training.rounds * steps_per_round
+    if not budget.allows(all_steps):
+        epsilon = budget.spent(all_steps)
+        yield f"{NO_LABEL}training stops then; all {training.rounds} rounds need epsilon = {epsilon:.4g}"
 
 
 def _settings_for(budget: Budget, rounds: int) -> str:
@@ -88,7 +89,7 @@ def _settings_for(budget: Budget, rounds: int) -> str:
 def _describe_accuracy(charter: Charter) -> Iterator[str]:
     """Yield a line for the smallest and the largest group: how much of the average is noise."""
     noise = noise_of(charter)
-    sizes = _sizes(charter)
+    sizes = _extreme_group_sizes(charter)
     if noise is None or sizes is None:
         return
     for members in dict.fromkeys(sizes):  # only one line if both sizes are equal
@@ -101,7 +102,7 @@ def _describe_accuracy(charter: Charter) -> Iterator[str]:
         )
 
 
-def _sizes(charter: Charter) -> tuple[int, int] | None:
+def _extreme_group_sizes(charter: Charter) -> tuple[int, int] | None:
     """Return the sizes of the smallest and the largest set of members that sum together; None if there is none.
 
     Such a set is a group. If the members form a graph instead, it is a member with its neighbors.
@@ -122,9 +123,10 @@ def _sizes(charter: Charter) -> tuple[int, int] | None:
 def describe_spent(spent: Spendings) -> Iterator[str]:
     """Yield lines: what a member has spent of its budgets, and what is left."""
     if (member := spent.member) is not None:
-        rounds = counted(member.steps, "round")
+        rounds = counted(member.steps, "round")  # This budget is charged once in each round.
         yield f"spent     epsilon {member.epsilon:.4g} of {member.budget:g} (rho {spent.rho:.4g}) in {rounds}"
-        yield f"{_NO_LABEL}hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
+        # `any_member` is the larger epsilon for replacing the member's data by any other, instead of removing it.
+        yield f"{NO_LABEL}hides whether its data was used; epsilon {spent.any_member:.4g} hides what the data was"
         yield from _describe_total(member)
         yield f"left      {counted(member.rounds_left, 'round')}"
     if (example := spent.example) is not None:
@@ -135,6 +137,7 @@ def describe_spent(spent: Spendings) -> Iterator[str]:
 
 
 def _describe_total(spent: Spending) -> Iterator[str]:
+    """Yield a line if earlier versions of the charter add to the epsilon that is spent under the present one."""
     if math.isinf(spent.total):
         yield "in all    NO LIMIT: an earlier version of the charter trained without this noise"
     elif spent.total != spent.epsilon:
@@ -183,50 +186,3 @@ def privacy_values(charter: BaseCharter, spent: Spendings | None) -> dict[str, A
         "examples": of_examples,
         "spent": None if spent is None else asdict(spent),
     }
-
-
-def describe_datasets(budgets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield lines on what jobs have spent of each data set's budget.
-
-    Args:
-        budgets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each describes one data set, with these
-        keys:
-
-            budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
-            studies, trainings  what these two kinds of job have spent
-            left                the fraction of the budget that remains; None without a budget
-            without_noise       the number of jobs without noise that ran, or may have
-            policies            what the rules that approve trainings automatically have used of their own limit
-    """
-    for dataset in budgets:
-        yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'])}"
-        if dataset["studies"]["jobs"]:
-            yield from (f"{_NO_LABEL}{line}" for line in _parts_of_spending(dataset))
-        if dataset["budget"] is not None and dataset["without_noise"]:
-            jobs = counted(dataset["without_noise"], "job")
-            yield f"{_NO_LABEL}no epsilon covers {jobs} without noise that ran, or may have"
-        if (policies := dataset["policies"]) is not None:
-            yield f"{_NO_LABEL}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
-            if policies["unbounded"]:
-                trainings = counted(policies["unbounded"], "training")
-                yield f"{_NO_LABEL}that does not cover {trainings} which they approved without a bound"
-        yield from (f"warning   {line}" for line in dataset["warnings"])
-
-
-def _parts_of_spending(budget: Mapping[str, Any]) -> Iterator[str]:
-    studies = budget["studies"]
-    yield (
-        f"studies: {studies['jobs']}, with epsilon {rounded_up(studies['epsilon'])} together at delta 1e-5; "
-        f"{rounded_up(studies['against_all'])} against all other members together"
-    )
-    if budget["trainings"]:
-        yield f"trainings: epsilon {rounded_up(budget['trainings'])}, and each adds its own delta"
-    if budget["left"] is not None:
-        yield f"{math.floor(100 * budget['left'])}% of the budget is left for studies"
-
-
-def _spent_text(spent: float | None, budget: float | None) -> str:
-    limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
-    if spent is None:
-        return f"the noise of its jobs protects different units, so their epsilons cannot be added; {limit}"
-    return f"jobs with noise have spent epsilon {rounded_up(spent)}, added up; {limit}"

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from p2pfl.commands.text.privacy import describe_datasets
+from p2pfl.commands.text.dataset_budgets import describe_datasets
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, End, Sign
 from p2pfl.core.privacy import rho_for

@@ -1,0 +1,58 @@
+"""What `p2pfl privacy` prints about a member's data sets: how much of each one's privacy budget its jobs have spent.
+
+A *job* is a study (a statistical analysis) or a training that several members run together. If it adds noise for
+differential privacy, it costs an epsilon. A member can limit the sum of these epsilons for each data set.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from p2pfl.commands.text.privacy import NO_LABEL
+from p2pfl.core.text import counted, rounded_up
+
+
+def describe_datasets(datasets: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield lines on what jobs have spent of each data set's budget.
+
+    Args:
+        datasets: from `p2pfl.node.consortium.budget_report.dataset_budgets`. Each has these keys, among others:
+
+            budget, spent       its limit on epsilon, and the epsilon of all its jobs; None if there is no such number
+            studies, trainings  what these two kinds of job have spent
+            left                the fraction of the budget that remains; None without a budget
+            without_noise       the number of jobs without noise that ran, or may have
+            policies            what the rules that approve trainings automatically have used of their own limit
+    """
+    for dataset in datasets:
+        yield f"data set  {dataset['name']}: {_spent_text(dataset['spent'], dataset['budget'])}"
+        if dataset["studies"]["jobs"]:
+            yield from (f"{NO_LABEL}{line}" for line in _parts_of_spending(dataset))
+        if dataset["budget"] is not None and dataset["without_noise"]:
+            jobs = counted(dataset["without_noise"], "job")
+            yield f"{NO_LABEL}no epsilon covers {jobs} without noise that ran, or may have"
+        if (policies := dataset["policies"]) is not None:
+            yield f"{NO_LABEL}policies have used {policies['used']:.0%} of their epsilon {policies['epsilon']:g}"
+            if policies["unbounded"]:
+                trainings = counted(policies["unbounded"], "training")
+                yield f"{NO_LABEL}that does not cover {trainings} which they approved without a bound"
+        yield from (f"warning   {line}" for line in dataset["warnings"])
+
+
+def _parts_of_spending(dataset: Mapping[str, Any]) -> Iterator[str]:
+    studies = dataset["studies"]
+    yield (
+        f"studies: {studies['jobs']}, with epsilon {rounded_up(studies['epsilon'])} together at delta 1e-5; "
+        f"{rounded_up(studies['against_all'])} against all other members together"
+    )
+    if dataset["trainings"]:
+        yield f"trainings: epsilon {rounded_up(dataset['trainings'])}, and each adds its own delta"
+    if dataset["left"] is not None:
+        yield f"{math.floor(100 * dataset['left'])}% of the budget is left for studies"
+
+
+def _spent_text(spent: float | None, budget: float | None) -> str:
+    limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
+    if spent is None:
+        return f"the noise of its jobs protects different units, so their epsilons cannot be added; {limit}"
+    return f"jobs with noise have spent epsilon {rounded_up(spent)}, added up; {limit}"
