@@ -4,6 +4,9 @@ A study is a statistical analysis from sums over the members' tables. In a noisy
 which clips the rows and adds this member's noise. *rho* is the study's privacy cost in zero-concentrated differential
 privacy. *colluders* is how many members may conspire; only the noise of the remaining, *honest* members counts.
 
+A `job` has the study's terms in `job.charter`, and this member's table in `job.dataset`. Each member first checks the
+job (`check_noisy`) and *approves* it, with conditions on the noise. Once it has started, each calls `noisy_sums`.
+
 Others see whether, when and how a member approves, and how its job ends, so none of that may depend on a row. Hence
 only `noisy_sums` reads rows, and there no row can cause an error. For the same reason, rows are not compared with those
 of earlier studies, as they are for studies without noise.
@@ -37,7 +40,7 @@ from p2pfl.studies.noisy.gate import Gate
 
 
 class _Conditions(Settings):
-    """What the approval of a noisy study says. The ledger's account of the budget reads both; see `costs.py`.
+    """The conditions in a member's approval of a noisy study. `costs.py` charges the privacy budget by them.
 
     Attributes:
         rho: the study's rho, as proposed.
@@ -55,7 +58,7 @@ class OwnSums(NamedTuple):
         begin: returns a new generator that runs the study's sums.
         start: how often the study has started before.
         table_bytes: the size of the rows.
-        secret: only for a study that computes on secret shares; see `study_shares.py`.
+        secret: the seed of this member's randomness if the study computes on secret shares (`study_shares.py`).
     """
 
     begin: Callable[[StudyMember], Sums[Answer]]
@@ -112,8 +115,8 @@ def person_column(dataset: Dataset) -> str | None:
 
 
 def check_noisy(job: OwnJob[StudyCharter]) -> Checked:
-    """Check the terms, the data set's settings and the file's header. A person and a policy get the same."""
-    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - a standing peer reads no tables
+    """Check the terms, the data set's settings and the file's header; return notes, and the approval's conditions."""
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - an idle peer should not load the table readers
     from p2pfl.tables.strict import verify_header  # noqa: PLC0415
 
     person = person_column(job.dataset)
@@ -132,8 +135,8 @@ def verify_settings(job: OwnJob[StudyCharter]) -> None:
     """Check that a study keeps to its data set's settings, which may have changed since the approval."""
     person_column(job.dataset)
     least_colluders = job.dataset.limits.colluders
-    # `datasets` is empty until the job starts. Until then a low number does no harm: this member's approval raises it.
-    has_started = bool(job.datasets)
+    # Before the start, too few colluders do no harm, because this member's approval will raise the number.
+    has_started = bool(job.datasets)  # The start records the data sets of all members that take part.
     has_too_few = job.charter.study.colluders < min(least_colluders, len(job.charter.members) - 1)
     if has_started and has_too_few:
         raise InvalidConfig(
@@ -148,7 +151,7 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     The rows may have changed since an earlier start. That reveals nothing: the *journal* on the disk keeps each noisy
     sum that was sent, and the gate sends the same again.
     """
-    from p2pfl.studies.noisy.files import read_strictly  # noqa: PLC0415 - a standing peer reads no tables
+    from p2pfl.studies.noisy.files import read_strictly  # noqa: PLC0415 - an idle peer should not load the table readers
     from p2pfl.tables.read_options import options_of  # noqa: PLC0415
 
     charter = job.charter
@@ -156,19 +159,19 @@ def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
     options = options_of(job.dataset.data)
     person = person_column(job.dataset)
     rows, persons = read_strictly(study.terms, job.dataset.table_path(), charter.columns, options, person)
-    takes_part = study.takes_part(rows, persons)
+    is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
     journal = NoiseJournal(job.home.path, job.id)
     start = journal.count_start()
     if start >= MAX_STARTS:
         raise JobFailed(f"the study has started {MAX_STARTS} times; propose it anew")
 
     def begin(member: StudyMember) -> Sums[Answer]:
-        member.tell("adds up", 0, 0)
+        member.tell("adds up", 0, 0)  # a progress message, without a count of steps
         gate = Gate(
             rho,
             len(charter.members),
             charter.study.colluders,
-            takes_part,
+            is_row_used,
             suite=suite(charter.security.suite),
             entropy=member.entropy,
             journal=journal.keep,

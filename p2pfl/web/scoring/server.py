@@ -1,4 +1,9 @@
-"""Runs the scoring service under Hypercorn until a signal stops it, and watches the partners of a vertical model."""
+"""Runs the HTTP service that scores rows with a trained model, under Hypercorn, until a signal stops it.
+
+Each row is an *applicant*, such as a person who asks for a loan. A *vertical* model also needs columns that other
+members hold about the applicant. These members are the *partners*, and an `Asker` sends them the requests; other models
+have no asker. While a partner does not answer, applicants are scored *alone*, without its columns.
+"""
 
 import ipaddress
 import os
@@ -22,10 +27,10 @@ IDLE_SECONDS = 75
 """How long an idle connection stays open. That is longer than usual proxies keep theirs, so they end it first."""
 BACKLOG = 1024
 """Connections that wait to be accepted."""
-KNOCK_PAUSE = 5.0
-"""Seconds between two looks at the partners."""
+PING_PAUSE = 5.0
+"""Seconds between two checks of whether the partners answer."""
 WARM_UP_SECONDS = 20.0
-"""How long the start waits for the partners' tables. Larger ones go on arriving afterwards."""
+"""The longest wait in `warm_up`. A download that takes longer continues in the background."""
 
 
 @dataclass(frozen=True)
@@ -88,14 +93,14 @@ class Endpoint:
 
 
 def warm_up(asker: Asker) -> None:
-    """Wait until the partners are ready for the first applicant, but not for long."""
+    """Download the data that each partner sends once before any look-up, so that the first applicant need not wait."""
     asker.warm_up(Deadline.after(WARM_UP_SECONDS))
 
 
 async def run(
     service: Service, asker: Asker | None, endpoint: Endpoint, listener: socket.socket, tell: Callable[[str], None]
 ) -> None:
-    """Serve until SIGINT or SIGTERM, and answer the open requests. `tell` hears when a partner comes or goes."""
+    """Serve until SIGINT or SIGTERM, and answer the open requests. `tell` gets the lines on partners."""
     settings = Config.from_mapping(
         bind=[f"fd://{os.dup(listener.fileno())}"],  # Hypercorn closes what it gets.
         backlog=BACKLOG,
@@ -120,10 +125,12 @@ async def run(
 
 
 async def _watch_partners(service: Service, asker: Asker, tell: Callable[[str], None]) -> None:
+    """Ping the partners until cancelled, and report each one that stops or resumes answering."""
     while True:
+        # By partner, the reason why it does not answer; empty if it does.
         troubles = await trio.to_thread.run_sync(asker.knock, abandon_on_cancel=True)  # type: ignore[call-arg]
         for partner, trouble in troubles.items():
             if trouble != service.partner_troubles.get(partner):
                 tell(f"scores are alone: {trouble}" if trouble else f"{partner} answers")
         service.partner_troubles = troubles
-        await trio.sleep(KNOCK_PAUSE)
+        await trio.sleep(PING_PAUSE)

@@ -7,6 +7,7 @@ A member of a consortium proposes a training as a *job*, and the others approve 
               `request.beside`, and what is written to `request.files` goes to the invited members
     given     the settings that the proposer gave, in a file or as options (`job_file.py`)
 
+A training's *task* is the code of its model and loss. The default task, `tabular`, predicts a column of a data table.
 A training is new, or continues an earlier job with that job's terms and last average. *Noise* is that of differential
 privacy, with the budget *epsilon*. A draft has the *least noise* if its noise was computed as the smallest that keeps
 this budget, and not set by hand.
@@ -14,12 +15,13 @@ this budget, and not set by hand.
 
 import shutil
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.contribution_terms import ContributionTerms
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import merged, validate
+from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.learning.task import load_agreed_task, make_model
 from p2pfl.learning.vector import load_model
@@ -36,6 +38,11 @@ from p2pfl.node.jobs.training.draft_epsilon import epsilon_for
 from p2pfl.node.jobs.training.draft_table import batch_for, table_terms_for
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 
+_NO_NOISE: Final = "none"
+"""The epsilon that asks for a training without noise. An epsilon of None means that the proposer has not chosen."""
+_NEWEST_RELEASE: Final = "0.3.0"
+"""The proposer is warned if a draft needs this release of p2pfl, since some members may not have it yet."""
+
 
 def draft_training(request: Request) -> tuple[str, Values]:
     """Return a training's title and terms, and write its files.
@@ -49,7 +56,7 @@ def draft_training(request: Request) -> tuple[str, Values]:
     else:
         draft = continued_training(request, request.continues, given)
     draft = _fitted_to_members(draft, request, given)
-    # Name, members and the like are the consortium's, and no terms of the job.
+    # The fields of `BaseCharter`, such as name and members, describe the consortium, so the job's terms leave them out.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     # The job can measure what each member contributes. That setting is false, true for the defaults, or a table.
     if given.contributions is not False:
@@ -81,40 +88,36 @@ def tell_costs(request: Request, draft: Charter) -> None:
     if has_least_noise(draft):
         request.tell(COST_OF_NOISE)
     release, _ = oldest_release(draft)
-    if release != "0.3.0":
-        return
+    if release == _NEWEST_RELEASE:
+        request.tell(_upgrade_notice(request, draft))
+
+
+def _upgrade_notice(request: Request, draft: Charter) -> str:
+    """Return a line on who needs the newest release, and if possible on how to propose for the release before it."""
     others = ", ".join(name for name in request.invited if name != request.home.config.name)
-    line = f"{others} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
+    line = f"{others} must run p2pfl {_NEWEST_RELEASE} or later to approve; p2pfl doctor shows who has to upgrade"
     if request.continues is None and draft.task.source in BUILT_IN:
         # the newest version of the task that release 0.2.0 has
         version = 2 if draft.task.source == "tabular" else 1
         line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
-    request.tell(line)
+    return line
 
 
 def _new_training(request: Request, given: JobFile) -> Charter:
     """Return the draft of a training that starts anew, and write its initial model."""
     task = _task_source(request, given)
     source, version = source_and_version(task)
-    sections = given.sections()
-    epsilon = epsilon_for(request, given, source, version)
-    if epsilon != "none":
-        sections = with_noise(sections, epsilon)
-    table = table_terms_for(request, given, has_noise="privacy" in sections)
-    if source == "tabular" and table is None:
-        raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
-    if given.target is not None and "privacy" not in sections:
-        sections = merged({"training": {"batch_size": batch_for(request, given.target)}}, sections)
-    start = None if given.start is None else request.beside / given.start
+    sections, table_terms = _sections_and_table_terms(request, given, source, version)
+    pretrained_model = None if given.start is None else request.beside / given.start
     draft = draft_charter(
-        request.files,
-        "job",
-        task,
-        sections,
-        given.seed,
-        table,
-        request.dataset.data,
-        start=start,
+        folder=request.files,
+        name="job",
+        task_source=task,
+        terms=sections,
+        seed=given.seed,
+        table=table_terms,
+        data=request.dataset.data,
+        start=pretrained_model,
         tell=request.tell,
         # Releases before 0.3.0 refuse terms with the initial model's seed. A proposer who asks for a certain version of
         # the task may have members with such a release.
@@ -123,6 +126,23 @@ def _new_training(request: Request, given: JobFile) -> Charter:
     if given.task.sha256 not in (None, draft.task.sha256):
         raise InvalidConfig(f"the job: task.sha256 is not that of {task}; correct it, or remove it")
     return draft if given.model is None else _with_given_model(request, draft, given.model)
+
+
+def _sections_and_table_terms(
+    request: Request, given: JobFile, source: str, version: str | None
+) -> tuple[dict[str, Any], TableTerms | None]:
+    """Return the given sections with defaults for noise and batch size; and the columns, if the task reads a table."""
+    sections = given.sections()
+    epsilon = epsilon_for(request, given, source, version)
+    if epsilon != _NO_NOISE:
+        sections = with_noise(sections, epsilon)
+    has_noise = "privacy" in sections  # The proposer may also have written that section by hand.
+    table_terms = table_terms_for(request, given, has_noise=has_noise)
+    if source == "tabular" and table_terms is None:
+        raise InvalidConfig("the job has no task; name the column to predict with --target, or a task in a job's file")
+    if given.target is not None and not has_noise:  # Noise comes with a batch size of its own.
+        sections = merged({"training": {"batch_size": batch_for(request, given.target)}}, sections)
+    return sections, table_terms
 
 
 def _task_source(request: Request, given: JobFile) -> str:
@@ -173,16 +193,17 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
 
 
 def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
-    """Return an earlier job's tables with the new settings. Its noise, or lack of it, stays unless they change it."""
-    asks_for_noise = given.epsilon not in (None, "none")
-    was_scaled_by_sums = before.task.all_member_rounds > 0  # Such a first round sums the columns, to standardize them.
+    """Return an earlier job's terms with the new settings. Its noise, or lack of it, stays unless they change it."""
+    asks_for_noise = given.epsilon not in (None, _NO_NOISE)
+    # Some tasks begin with rounds in which all members sum their columns, to standardize them.
+    was_scaled_by_sums = before.task.all_member_rounds > 0
     if asks_for_noise and was_scaled_by_sums:
         raise InvalidConfig(
             "the job: epsilon does not apply, because the earlier model is scaled by sums that had no noise; remove "
             "it, or propose a new training without --continue or --like"
         )
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
-    for key in ("members", "signatures", "salts", "contributions"):
+    for key in ("members", "signatures", "salts", "contributions"):  # Each job has its own.
         values.pop(key, None)
     values = merged(values, given.sections())
     examples = given.example_settings()  # what the proposer has set in [privacy.examples]

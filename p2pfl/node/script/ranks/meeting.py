@@ -57,12 +57,20 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
     store = PrefixStore(f"p2pfl/{attempt}/{next(_calls)}", dist.distributed_c10d._get_default_store())
     rank = dist.get_rank()
     size = dist.get_world_size()
-    if not (_do_all_ranks_join(store) and _are_one_member(store, folder, rank, size)):
+    shares_a_peer = _do_all_ranks_join(store) and _are_one_member(store, folder, rank, size)
+    if shares_a_peer:
+        weights.is_first_rank = rank == 0
+        with _link_through_rank_0(store, folder, job, rank, size) as link:
+            yield link
+    else:
         _verify_not_sharded(weights)
         with open_link(folder, job) as link:
             yield link
-        return
-    weights.is_first_rank = rank == 0
+
+
+@contextmanager
+def _link_through_rank_0(store: Store, folder: Path, job: str | None, rank: int, size: int) -> Iterator[Link]:
+    """Connect all ranks with each other, and rank 0 with the peer."""
     # `peer_stack` is entered first, so that it is left last. Stopping the peer can take a while, and the other ranks
     # should learn before that why rank 0 leaves.
     with ExitStack() as peer_stack, connected_ranks(store, rank, size) as group:
@@ -71,25 +79,30 @@ def open_ranks_link(folder: Path, job: str | None, weights: TorchWeights) -> Ite
 
 
 def _do_all_ranks_join(store: Store) -> bool:
-    """Return whether the script calls `p2pfl.join` on all ranks. It is taken to do so as soon as two ranks arrive.
+    """Return whether the script calls `p2pfl.join` on all ranks. If two ranks call it, we assume that all will.
 
     Raises:
         InvalidConfig: this rank arrives after the first has stopped waiting.
     """
-    rank = dist.get_rank()
-    has_come_first = store.add("arrivals", 1) == 1
-    if not has_come_first:
-        if _decide(store, _ALL_RANKS) != _ALL_RANKS:
-            raise InvalidConfig(
-                f"rank {rank} calls p2pfl.join over {ALONE_SECONDS:.0f} s after another, which has joined alone; "
-                "call torch.distributed.barrier() before it"
-            )
+    is_first_to_arrive = store.add("arrivals", 1) == 1
+    if is_first_to_arrive:
+        return _wait_for_second_rank(store)
+    if _decide(store, _ALL_RANKS) == _ALL_RANKS:
         return True
+    raise InvalidConfig(
+        f"rank {dist.get_rank()} calls p2pfl.join over {ALONE_SECONDS:.0f} s after another, which has joined alone; "
+        "call torch.distributed.barrier() before it"
+    )
+
+
+def _wait_for_second_rank(store: Store) -> bool:
+    """Return whether another rank arrives within `ALONE_SECONDS`. If none does, decide that this one joins alone."""
     deadline = time.monotonic() + ALONE_SECONDS
     while not store.check([_DECISION]) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-    if _decide(store, _ONE_RANK) == _ALL_RANKS:
+    if _decide(store, _ONE_RANK) == _ALL_RANKS:  # Another rank has written its decision first.
         return True
+    rank = dist.get_rank()
     warnings.warn(
         f"p2pfl.join: no other rank has joined, so only rank {rank} gets the averages; call p2pfl.join on every rank",
         stacklevel=1,
