@@ -296,7 +296,7 @@ class Cancels(Long):
                 node.machine.session._stages.summation.lengths,
                 node.machine.session._upload.masked,
             )
-            projector = lengths._projector
+            projector = lengths._measurement._projector
             of = partial(project, projector.suite, projector.layout)
             update = (1, masked), (-1, projector.base)
             parts = [[(sign, partial(each.block_into, k, masks=())) for sign, each in update] for k in range(5)]
