@@ -61,9 +61,8 @@ def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
     for aggregator, received in acknowledged(context.statements, enrolled.id).items():
         for uploader in disputed - received:
             causes.add(uploader)
-            if (
-                uploader not in holdings.forwarding.withholders
-            ):  # Unless this peer saw it withhold, either of the two may lie.
+            # Unless this peer saw the uploader withhold it, either of the two may lie.
+            if uploader not in holdings.forwarding.withholders:
                 causes.add(aggregator)
     return causes
 

@@ -7,10 +7,10 @@ begins only if all its members are ready, so one can block it.
 
 At most `most_liars` members are assumed to lie, so any larger set of members has an honest one. Most conditions below
 rest on that. A group is *strict* if its members refuse an enrollment that leaves out anybody whom they would have
-proposed. A *suspect* is a member that has broken the protocol. Members are numbered by their places in the roster.
+proposed. Members are numbered by their places in the roster.
 
 Blame follows from what is signed, and not from how things look to this peer, so that all members find the same. It is
-about the *main* session, which most members have joined. There are three findings:
+about the *main* session, which most members have joined; any other is a *rival*. There are three findings:
 
     outvoted    a leader proposed a rival session without some of the main one's members, and few followed it
     silent      a member of the main session did not get ready
@@ -21,9 +21,18 @@ rounds by `group/unready.py`.
 """
 
 from collections import Counter
+from typing import NamedTuple
 
 from p2pfl.core.statements import Deal, Enrollment, Ready
 from p2pfl.gossip.round.enrolling.attendance import Attendance
+
+
+class _Proposal(NamedTuple):
+    """A leader's enrollment, and the members that have joined it."""
+
+    leader: int
+    enrollment: Enrollment
+    joined: set[int]
 
 
 class Blame:
@@ -31,8 +40,7 @@ class Blame:
 
     Attributes:
         failed_by: by member, how many attempts it has kept from beginning a session, as far as nothing excuses it.
-        overdue: by session, the members whose deals were still missing two stages' time after this peer had joined.
-            The stage `Enroll` fills it in.
+        overdue: by session, the members whose deals had not come by their deadline. `Enroll` fills it in.
     """
 
     def __init__(self, attendance: Attendance) -> None:
@@ -44,70 +52,73 @@ class Blame:
     def note_failure(self) -> None:
         """Note who is outvoted or silent in the attempt that is being given up."""
         attendance = self.attendance
-        proposed = self.context.statements.of(Enrollment, attendance.attempt)
-        has_suspect = any(self.context.suspects.intersection(each.members) for each in proposed.values())
+        enrollments = self.context.statements.of(Enrollment, attendance.attempt)
+        has_suspect = any(self.context.suspects.intersection(each.members) for each in enrollments.values())
         if has_suspect and self.context.terms.guards.proves_lies:
-            return  # The suspect explains the failure: some had joined a session with it before they knew.
-        joined = {leader: attendance.joined(enrollment) for leader, enrollment in proposed.items()}
-        main_leader = max(joined, key=lambda leader: (len(joined[leader]), leader), default=None)
-        if main_leader is None or len(joined[main_leader]) <= attendance.most_liars:
+            return  # A member that has broken the protocol explains the failure: some joined it before they knew.
+        proposals = [_Proposal(leader, each, attendance.joined(each)) for leader, each in enrollments.items()]
+        main = max(proposals, key=lambda each: (len(each.joined), each.leader), default=None)
+        if main is None or len(main.joined) <= attendance.most_liars:
             return  # Unless an honest member has joined the main session, nothing follows.
-        main = proposed[main_leader]
-        in_any_session = set[int]().union(*joined.values())
-        blameless = self._blameless(main)
 
-        for leader, enrollment in proposed.items():
-            has_few_followers = len(joined[leader]) <= attendance.most_liars
-            leaves_out_some = not set(main.members) <= set(enrollment.members)
-            has_joined_main = leader in joined[main_leader]
-            is_excused = attendance.is_strict and (has_joined_main or leader in blameless)
-            if has_few_followers and leaves_out_some and not is_excused:
-                attendance.outvoted.add(leader)
+        excused: set[int] = set()
+        if attendance.is_strict:
+            excused = self._excused_followers(main, proposals) | self._excused_leaders(main, proposals)
+        attendance.outvoted.update(each.leader for each in proposals if self._is_outvoted(each, main, excused))
 
-        silent = self._silent(main, in_any_session) - blameless
+        in_any_session = set[int]().union(*(each.joined for each in proposals))
+        silent = self._silent(main.enrollment, in_any_session) - excused
         attendance.silent |= silent
-        # A dishonest leader can lure a member into another session, or tell it late of this one.
-        lured = in_any_session - joined[main_leader]
-        ready = self.context.statements.of(Ready, self.context.enrolled(main).id)
-        # A member whose deal was only late has got ready after all, with the same deals as this peer.
-        ready_like_me = {who for who in ready if ready[who] == ready.get(self.context.terms.me)}
-        self.failed_by.update(silent - (lured | ready_like_me))
+        in_rival_session = in_any_session - main.joined  # A dishonest leader may have lured them there.
+        self.failed_by.update(silent - (in_rival_session | self._ready_after_all(main.enrollment)))
 
-    def _blameless(self, main: Enrollment) -> set[int]:
-        """Return the members that a liar may have kept from the main session; only in strict groups (`Attendance`).
-
-        They are the followers of rival sessions, and the leader of a main session that is small.
-        """
-        attendance = self.attendance
-        if not attendance.is_strict:
+    def _excused_followers(self, main: _Proposal, proposals: list[_Proposal]) -> set[int]:
+        """Return the followers of rival sessions. They may be honest: a member can join one session in an attempt."""
+        # Two liars could excuse each other in every attempt, if each leads a rival session and follows the other.
+        # So where there may be two, this excuse holds only in the first attempt.
+        if self.attendance.attempt > 0 and self.attendance.most_liars > 1:
             return set()
-        # Followers are excused in later attempts only if there is one liar at most: two could excuse each other.
-        may_excuse = attendance.attempt == 0 or attendance.most_liars == 1
-        is_small = len(main.members) <= min(attendance.most_liars + 2, len(self.context.terms.group) - 1)
-        blameless: set[int] = set()
-        for leader, enrollment in self.context.statements.of(Enrollment, attendance.attempt).items():
-            if enrollment != main and may_excuse:
-                blameless |= attendance.joined(enrollment) - {leader}
-            elif enrollment == main and is_small:
-                blameless.add(leader)  # It had to wait for all others; see `Enroll._may_be_refused`.
-        return blameless
+        followers: set[int] = set()
+        for proposal in proposals:
+            if proposal.enrollment != main.enrollment:
+                followers |= proposal.joined - {proposal.leader}
+        return followers
+
+    def _excused_leaders(self, main: _Proposal, proposals: list[_Proposal]) -> set[int]:
+        """Return who proposed the main session, if a single absent member was enough to keep them from joining it.
+
+        A leader that leaves somebody out joins its own session only after `most_liars` + 1 other members have. In a
+        small session, these are all the others.
+        """
+        size = len(main.enrollment.members)
+        leaves_out_some = size < len(self.context.terms.group)
+        needs_all_others = size - 1 <= self.attendance.most_liars + 1
+        if not (leaves_out_some and needs_all_others):
+            return set()
+        return {each.leader for each in proposals if each.enrollment == main.enrollment}
+
+    def _is_outvoted(self, proposal: _Proposal, main: _Proposal, excused: set[int]) -> bool:
+        """Return whether a leader has left out members of the main session, and few have followed it."""
+        has_few_followers = len(proposal.joined) <= self.attendance.most_liars
+        leaves_out_some = not set(main.enrollment.members) <= set(proposal.enrollment.members)
+        is_excused = self.attendance.is_strict and proposal.leader in main.joined | excused
+        return has_few_followers and leaves_out_some and not is_excused
 
     def _silent(self, main: Enrollment, in_any_session: set[int]) -> set[int]:
         """Return the members of the main session that joined no session, did not deal, or were not ready."""
         most_liars = self.attendance.most_liars
         members = set(main.members)
         session = self.context.enrolled(main).id
-        # Without a member's deal nobody gets ready, whatever else it signs.
-        dealers = members if self.context.masks is None else set(self.context.statements.signed(Deal, session))
-        # If a few deals were late, their dealers count as unready, and nobody else: the others may have given up before
-        # those deals came.
-        overdue = self.overdue.get(session, set())
-        unready = overdue if 0 < len(overdue) <= most_liars else self._unready(session, members)
-        silent: set[int] = set()
         have_not_joined = members - in_any_session
-        have_not_dealt = members - dealers
+        have_not_dealt: set[int] = set()
+        if self.context.masks is not None:
+            have_not_dealt = members.difference(self.context.statements.signed(Deal, session))
+        late_dealers = self.overdue.get(session, set())
+        # Nobody can get ready without all deals. So if a few were late, only their dealers count as unready.
+        unready = late_dealers if 0 < len(late_dealers) <= most_liars else self._unready(session, members)
+        silent: set[int] = set()
         for candidates in (have_not_joined, have_not_dealt, unready):
-            if len(candidates) <= most_liars:  # Among more there is an honest member, so the cause is another.
+            if len(candidates) <= most_liars:  # A larger set has an honest member, so it has failed for another reason.
                 silent |= candidates
         return silent
 
@@ -120,3 +131,9 @@ class Blame:
         if count <= self.attendance.most_liars:
             return set()
         return {who for who in members if who not in ready or ready[who].deals != usual_deals}
+
+    def _ready_after_all(self, main: Enrollment) -> set[int]:
+        """Return who has signed the same `Ready` as this peer. If such a member is silent, its deal was only late."""
+        ready = self.context.statements.of(Ready, self.context.enrolled(main).id)
+        own_ready = ready.get(self.context.terms.me)
+        return {who for who in ready if ready[who] == own_ready}
