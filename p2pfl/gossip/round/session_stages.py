@@ -152,7 +152,10 @@ class SessionStages:
             case Step.MULTIPLY | Step.MULTIPLY_AGAIN:
                 summation.check.multiplied(key.step, chunk, Checksums(*result))
             case Step.PROJECT if summation.lengths is not None:
-                return summation.lengths.projected(key.chunk, *result)
+                projection, digest = result
+                if key.chunk is None:  # It is of this peer's own update.
+                    return summation.lengths.sign_projections(projection)
+                summation.lengths.take_result_projection(key.chunk, projection, digest)
         return []
 
     def persisted(self, key: WorkKey) -> list[Effect]:

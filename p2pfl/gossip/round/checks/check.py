@@ -5,20 +5,23 @@ chunk and sign that *result*: its aggregator and its deputy, the chunk's *holder
 false sum in its own checksum, so the other holder, which has the signer's upload, computes that checksum in its place.
 
 `summation.py` calls `Check.advance` after each input. A *run* of the check waits until its results are here. Then the
-survivors exchange checksums (`exchange.py`), which must add up to those of the results. Ordinarily they do, and the
-check ends. Results that replace refuted ones get a second run.
+survivors draw a random checksum function, and each signs the checksums of its own upload (`exchange.py`). These must
+add up to the checksums of the results. Ordinarily they do, and the check ends. Otherwise a result is either
 
-This file judges the checksums, and `rulings.py` carries out what it decides. If checksums are wrong or missing, the
-charter decides what becomes of the result:
+    refuted       it is dropped, and the other holder sums the chunk again, for a second run; or
+    put in doubt  members compare it with the uploads themselves (a *recount*).
 
-    checksums  in a group that *recounts*, or a star that shows its uploads  elsewhere
-    wrong      put in doubt: members compare it with the uploads             refuted
-    missing    put in doubt                                                  counts, unless its signer may be to blame
+This file decides which, and `rulings.py` carries that out. Not every charter has recounts:
 
-A *star* is a group in which one member, the center, sums everything.
+    checksums are  with recounts  without
+    wrong          put in doubt   refuted
+    missing        put in doubt   counts, unless its signer may be to blame
+
+In a *star*, one member, the center, sums everything. A star has recounts if its center shows the uploads to the others.
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import Acknowledged
@@ -33,6 +36,14 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
+
+
+class Refutation(NamedTuple):
+    """A refuted result of a chunk, and the verdict that this result got in the end; None if it was replaced."""
+
+    chunk: int
+    refuted: Refuted
+    verdict: Verdict | None
 
 
 class Check:
@@ -75,23 +86,16 @@ class Check:
             is_in_sum: for a sum without masks, whether this peer's vector is in it.
         """
         exchange = self._exchange
-        deadlines = self.context.deadlines
         if not self.context.is_checked or self.holdings.certificate is None or self.is_over:
             return []
         if self.context.masks is not None:
             is_in_sum = masked is not None
-        waits_since = self._waits_since.setdefault(exchange.run, deadlines.now)
+        waits_since = self._waits_since.setdefault(exchange.run, self.context.deadlines.now)
         effects = self.rivals.advance()
-        if exchange.chunks is None:  # This run has not begun.
-            awaited = self._awaited_chunks()
-            arrived = awaited & self.holdings.results.unchecked.keys()
-            # Wait for all results: a holder that saw the nonces before it signed could make a false sum pass.
-            if arrived != awaited and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
-                return effects
-            if not arrived:
-                self._end_run()
-                return effects
-            exchange.begin_run(arrived, waited=deadlines.now - waits_since)
+        if not self._has_run_begun:
+            self._try_to_begin_run(waits_since, is_hopeless)
+        if not self._has_run_begun:
+            return effects
         effects += exchange.advance(self.rulings.pending, masked, is_in_sum=is_in_sum)
         is_time_over = exchange.is_time_over(is_in_sum=is_in_sum)
         for chunk in sorted(self.rulings.pending):
@@ -99,6 +103,23 @@ class Check:
         if not self.rulings.pending:
             self._end_run()
         return effects + decode()
+
+    @property
+    def _has_run_begun(self) -> bool:
+        return self._exchange.chunks is not None
+
+    def _try_to_begin_run(self, waits_since: float, is_hopeless: Callable[[], bool]) -> None:
+        """Begin the run once all its results are here, or no more will come. A run without results ends at once."""
+        deadlines = self.context.deadlines
+        awaited = self._awaited_chunks()
+        arrived = awaited & self.holdings.results.unchecked.keys()
+        # A holder that knew the checksum function before it signs could make a false sum pass. So wait for all.
+        if arrived != awaited and not deadlines.is_over(Wait.RESULTS) and not is_hopeless():
+            return
+        if arrived:
+            self._exchange.begin_run(arrived, waited=deadlines.now - waits_since)
+        else:
+            self._end_run()
 
     def _awaited_chunks(self) -> set[int]:
         """Return the chunks that this run has to check. What replaces a refuted result is left to the second."""
@@ -111,8 +132,9 @@ class Check:
             self._exchange.go_to_second_run()
 
     def multiplied(self, step: str, chunk: int, checksums: Checksums) -> None:
-        """Take the checksums of a chunk, unless the run that needed them is over."""
-        if step == MULTIPLY[self._exchange.run] and chunk in self.rulings.pending:
+        """Take the checksums of a chunk from the background computation named `step`, unless its run is over."""
+        is_of_this_run = step == MULTIPLY[self._exchange.run]
+        if is_of_this_run and chunk in self.rulings.pending:
             self._exchange.multiplied(chunk, checksums)
 
     @property
@@ -131,18 +153,18 @@ class Check:
         exchange = self._exchange
         survivors = self.holdings.survivors
         signer = exchange.signer(chunk)
-        products = exchange.products(chunk)  # the signed checksums, by member
-        finding = exchange.finding(chunk, signer, exchange.run, products)
+        checksums = exchange.products(chunk)  # by member, as it has signed them
+        finding = exchange.finding(chunk, signer, exchange.run, checksums)
         if finding is not None and finding.verdict is not Verdict.INCOMPLETE:
             self._judge_complete(chunk, signer, finding)
             return
         # Checksums have not come yet (None), or a survivor has said that it cannot compute one (`INCOMPLETE`).
         # Even then, wait for the other holder: it may still say that it does not have the signer's upload.
         other = self.holdings.other_holder(chunk, signer)
-        awaits_other = other in survivors and other not in products
+        awaits_other = other in survivors and other not in checksums
         if not is_time_over and (finding is None or awaits_other):
             return
-        lacks_only_signers_part = is_own_part_missing(chunk, signer, other, survivors, products)
+        lacks_only_signers_part = is_own_part_missing(chunk, signer, other, survivors, checksums)
         is_signers_fault = lacks_only_signers_part and not self._is_excused(signer, other)
         self._judge_incomplete(chunk, signer, is_signers_fault=is_signers_fault)
 
@@ -176,9 +198,11 @@ class Check:
         is_replacement = refuted is not None and not refuted.is_proven
         if self.context.is_recounted:  # the ordinary case in groups
             rulings.doubt(chunk, signer)
-            if is_signers_fault or self.context.masks is None:  # In the clear, a signer can show all uploads.
+            # If the recount fails too, a `withheld` chunk is summed again by the other holder, and any other is lost.
+            # Without masks a signer can show all uploads, so a failed recount counts as its fault.
+            if is_signers_fault or self.context.masks is None:
                 rulings.withheld.add(chunk)
-        elif self.context.are_uploads_shown:  # The center of a star can make any leaf look dead to the others.
+        elif self.context.are_uploads_shown:  # A star's center relays all checksums, and may have held them back.
             rulings.doubt(chunk, self.enrolled.aggregators[chunk])
             rulings.withheld.add(chunk)
         elif is_signers_fault or is_replacement:
@@ -190,35 +214,37 @@ class Check:
         """Return whether a signer may be honest, although its checksum is the only one that is missing."""
         context = self.context
         if other is not None and is_bound(self.holdings.survivors, signer, other):
-            # The other holder had to compute that checksum, and lacks the signer's upload. The signer is excused only
-            # if that holder lacks more uploads than liars could withhold, and so has a problem of its own.
+            # Both holders are survivors. So the other had to compute that checksum, and lacks the signer's upload. The
+            # signer is excused if that holder lacks more uploads than liars could withhold, and so is itself at fault.
             acknowledgement = context.statements.of(Acknowledged, self.enrolled.id).get(other)
             received = () if acknowledgement is None else acknowledgement.uploaders
             missing = set(self.holdings.survivors).difference(received)
             return len(missing) > max(1, context.terms.colluders)
         # The signer had to compute its checksum itself. It is excused if it seems to have died.
-        has_gone_on = signer in context.linked and context.is_ahead(signer)
-        return not context.is_here(signer) and not has_gone_on
+        is_in_later_round = signer in context.linked and context.is_ahead(signer)
+        return not context.is_here(signer) and not is_in_later_round
 
     # The record
 
     @property
     def summary(self) -> str:
         """The worst verdict of all chunks, for the trace: "passed", or "refuted, passed" if a result was refuted."""
-        verdicts = set(self.holdings.results.verdicts.values())
-        if not self.is_over:
-            is_replaced = self.holdings.results.refuted.keys() <= self.holdings.results.verdicts.keys()
-            verdicts.add(Verdict.LOST if self.context.is_recounted and not is_replaced else Verdict.INCOMPLETE)
+        results = self.holdings.results
+        verdicts = set(results.verdicts.values())
+        if not self.is_over:  # The round has ended before the check, so the undecided chunks need a verdict too.
+            awaits_replacement = any(chunk not in results.verdicts for chunk in results.refuted)
+            verdicts.add(Verdict.LOST if self.context.is_recounted and awaits_replacement else Verdict.INCOMPLETE)
         worst = next(each for each in reversed(Verdict) if each in verdicts)  # `Verdict` goes from best to worst.
-        is_refuted = any(not each.is_unchecked for each in self.holdings.results.refuted.values())
+        is_refuted = any(not each.is_unchecked for each in results.refuted.values())
         return f"refuted, {worst}" if is_refuted else str(worst)
 
     @property
-    def refutations(self) -> tuple[tuple[int, Refuted, Verdict | None], ...]:
-        """Each chunk whose result was refuted, that result, and the verdict; None if another result took its place."""
-        verdicts = self.holdings.results.verdicts
-        digests = self.holdings.results.digests()
-        return tuple(
-            (chunk, each, verdicts.get(chunk) if each.digest == digests[chunk] else None)
-            for chunk, each in sorted(self.holdings.results.refuted.items())
-        )
+    def refutations(self) -> tuple[Refutation, ...]:
+        """The results that were refuted, in the order of their chunks."""
+        results = self.holdings.results
+        digests = results.digests()
+        refutations = []
+        for chunk, refuted in sorted(results.refuted.items()):
+            is_replaced = refuted.digest != digests[chunk]
+            refutations.append(Refutation(chunk, refuted, None if is_replaced else results.verdicts.get(chunk)))
+        return tuple(refutations)

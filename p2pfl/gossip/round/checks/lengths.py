@@ -24,7 +24,7 @@ from contextlib import suppress
 import numpy as np
 
 from p2pfl.core.errors import RemoteError
-from p2pfl.core.machine import Effect
+from p2pfl.core.machine import Effect, Vector
 from p2pfl.core.statements import Adopted, Mismatch, Projection
 from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.projections import Words, add_up, length
@@ -39,6 +39,11 @@ from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms
+
+PROJECTION_STAGES = 3
+"""How long a peer waits for the survivors' projections, in multiples of the time for one step of the protocol."""
+ADOPTION_STAGES = 9
+"""How long a peer that cannot measure waits for the members to sign what they have adopted, in the same unit."""
 
 
 def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:
@@ -61,7 +66,7 @@ class Lengths:
     `advance` is called after each event of the round, and does what has become possible. A member *measures*:
 
     1. Once the sum can be unmasked, it projects its own update, and each result that arrives.
-    2. `projected` receives these computations. It signs the projection of this peer's update.
+    2. These computations come back to `sign_projections` and `take_result_projection`.
     3. `_judge` compares all projections, once the other check has a verdict on each result.
 
     A peer that cannot measure waits for the members' signatures instead (`_rely_on_members`). Both ways end in `_pass`
@@ -109,20 +114,21 @@ class Lengths:
         """
         if not self.is_open:
             return []
-        context = self.context
-        mismatch = self._mismatch()
-        signed = list(context.statements.of(Mismatch, self.enrolled.id).values())
-        if signed.count(mismatch) > context.terms.colluders:  # Then an honest member has found a lie.
-            return [*context.publish(mismatch), *self._fail()]
-        base = context.last_average
+        if self._have_others_found_mismatch():
+            return [*self.context.publish(self._mismatch()), *self._fail()]
+        base = self.context.last_average
         stays_masked = are_final and not are_unmasked
         if self._secrets is None or base is None or stays_masked:  # This peer cannot measure.
             return self._rely_on_members(are_final=are_final)
         if not are_unmasked:
             return []
+        return self._measure(masked, self._secrets, base, are_final=are_final)
+
+    def _measure(self, masked: MaskedVector | None, secrets: Secrets, base: Vector, *, are_final: bool) -> list[Effect]:
+        """Start the projections that are not under way yet, and judge them once the other check has ended."""
         effects: list[Effect] = []
         if self._measurement is None:
-            projector = make_projector(self.holdings, self._certificate, self._masks, self._secrets, base)
+            projector = make_projector(self.holdings, self._certificate, self._masks, secrets, base)
             self._measurement = Measurement(self.holdings, projector, len(self.survivors))
             if masked is not None:
                 effects.append(self._measurement.project_update(masked, base.nbytes))
@@ -132,6 +138,12 @@ class Lengths:
         if self._adoptable is not None:
             effects += self._judge(self._measurement, self._adoptable)
         return effects
+
+    def _have_others_found_mismatch(self) -> bool:
+        """Return whether more members than may collude have signed a mismatch, so that an honest one has found it."""
+        mismatch = self._mismatch()
+        statements = self.context.statements.of(Mismatch, self.enrolled.id).values()
+        return sum(each == mismatch for each in statements) > self.context.terms.colluders
 
     def _mismatch(self) -> Mismatch:
         """Return the statement that the projections of this session do not add up."""
@@ -155,25 +167,16 @@ class Lengths:
 
     # Projecting
 
-    def projected(self, chunk: int | None, projections: Words | list[Words], digest: bytes) -> list[Effect]:
-        """Take the answer to a computation that `Measurement` has started.
+    def take_result_projection(self, chunk: int, projection: Words, digest: bytes) -> None:
+        """Take the projection of a chunk's result, which has this digest."""
+        if self._measurement is not None:
+            self._measurement.take(chunk, projection, digest)
 
-        Args:
-            chunk: the result's chunk; None for this peer's update.
-            projections: the projection of the result; for the update, a list with one for each chunk.
-            digest: of the result; empty for the update.
-        """
-        if isinstance(projections, list):
-            return self._sign_projections(projections)
-        if chunk is not None and self._measurement is not None:
-            self._measurement.take(chunk, projections, digest)
-        return []
-
-    def _sign_projections(self, projections: list[Words]) -> list[Effect]:
+    def sign_projections(self, projections: list[Words]) -> list[Effect]:
         """Sign the projections of this peer's update, one for each chunk, unless they look too long."""
         context = self.context
         session = self.enrolled.id
-        # After a second vote on the survivors the key differs, and signing other projections would look like a lie.
+        # If a liar is dropped from the sum, this stage runs again. Signing a second version would look like a lie.
         is_signed = context.terms.me in context.statements.signed(Projection, session)
         # Adopted results are decoded into the vector's memory. Then it is unknown which values were projected.
         may_be_overwritten = self.holdings.results.decoded or self.holdings.results.decoding
@@ -193,12 +196,12 @@ class Lengths:
             return self._fail()
         usable: dict[int, Words] = {}  # by survivor, its projection over the adoptable chunks
         for who, by_chunk in self._signed_projections():
-            # Model poisoning: an update beyond the limit, by its own signed projection.
             if self._is_too_long(add_up(by_chunk)):
                 self._accuse(who)
                 return self._fail()
             projection = add_up([by_chunk[chunk] for chunk in adoptable])
-            if not self._is_too_long(projection):  # Otherwise the member counts as silent.
+            # A part can look longer than the whole. That proves no lie, so the member only counts as silent.
+            if not self._is_too_long(projection):
                 usable[who] = projection
         of_sum = measurement.of_sum(adoptable)
         if of_sum is None:
@@ -206,12 +209,13 @@ class Lengths:
         silent = [who for who in self.survivors if who not in usable]
         if self._waits_for(silent):
             return []
+        # What the signed projections do not explain must be the updates of the silent members; without any, it is 0.
         unexplained = of_sum - add_up(list(usable.values()))
-        # Hidden poisoning: a member signs a short projection, or none, and uploads a long update.
         if length(unexplained) <= len(silent) * self._longest:
             self._pass(adoptable)
             return []
-        # Pass on the signed projections. A member that has signed a different one for others is convicted by the two.
+        # Somebody has uploaded a longer update than it has admitted. Forward the signed projections: if it has signed
+        # other ones for other members, the two versions prove its lie.
         forwarded = self.context.show((Projection,), self.enrolled.id, self.enrolled.members)
         return [*forwarded, *self.context.publish(self._mismatch()), *self._fail()]
 
@@ -231,10 +235,14 @@ class Lengths:
     def _waits_for(self, silent: list[int]) -> bool:
         """Set the deadline for projections, and return whether these members may still send theirs."""
         context = self.context
-        context.set_for_transfer(Wait.LENGTHS, self.enrolled, 3 * context.deadlines.stage, vectors=0.0)
+        self._set_deadline(PROJECTION_STAGES)
         if not silent or context.deadlines.is_due(Wait.LENGTHS):
             return False
         return not context.are_gone(silent, Wait.MEASURED_GONE)
+
+    def _set_deadline(self, stages: int) -> None:
+        """Set this stage's deadline, unless it is set. It allows for computing, but no vector has to be transferred."""
+        self.context.set_for_transfer(Wait.LENGTHS, self.enrolled, stages * self.context.deadlines.stage, vectors=0.0)
 
     def _rely_on_members(self, *, are_final: bool) -> list[Effect]:
         """Pass if more members than may collude have adopted the results that this peer has; fail at a deadline."""
@@ -245,11 +253,10 @@ class Lengths:
         all_results = results_digest(digests)
         adoptions = context.statements.of(Adopted, self.enrolled.id).values()
         agreeing = sum(each.results == all_results for each in adoptions)
-        # False witnesses: colluders alone cannot vouch for the lengths in a sum.
         if adoptable and agreeing > context.terms.colluders:
             self._pass(adoptable)
         elif are_final or self._have_all_verdicts():
-            context.set_for_transfer(Wait.LENGTHS, self.enrolled, 9 * context.deadlines.stage, vectors=0.0)
+            self._set_deadline(ADOPTION_STAGES)
             if context.deadlines.is_due(Wait.LENGTHS):
                 return self._fail()
         return []

@@ -2,7 +2,7 @@
 
 An *update* is a member's model less the *base*, the model from which all began the round. The *survivors* are the
 members in the sum, and a *result* is the sum of one chunk of their vectors. A peer projects its own update and each
-result. The work runs in the background (`projector.py`), and its answer comes back through `Lengths.projected`.
+result. The work runs in the background (`projector.py`), and its answer comes back through `Lengths`.
 
 The random numbers follow from the seeds of all survivors' self masks. Each seed was committed to before the uploads,
 and revealed after them, so nobody can fit an update to these numbers.

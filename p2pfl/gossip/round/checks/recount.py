@@ -41,6 +41,8 @@ COMPARE_STAGES = 4
 """The stages after which a recounter signs what it has found so far."""
 DECIDE_STAGES = 6
 """The stages after which a result that too few recounters have found right is given up."""
+EXTRA_VECTORS = 2
+"""While uploads still come in, both deadlines are put off, by at most the time to transfer so many whole vectors."""
 
 
 class _Answers(NamedTuple):
@@ -79,7 +81,7 @@ class Recount:
         effects: list[Effect] = []
         for run in range(len(RECOUNTS)):
             chunks = [chunk for chunk, doubt in self._rulings.doubts.items() if doubt.run == run]
-            if not chunks or not self._rulings.is_judged(run):
+            if not chunks or not self._rulings.is_judged(run):  # A recount begins when its run of the check is over.
                 continue
             self._set_deadlines(run)
             effects += self._show_checksums()
@@ -93,16 +95,19 @@ class Recount:
     def _set_deadlines(self, run: int) -> None:
         context = self.context
         stage = context.deadlines.stage
-        context.set_for_transfer(Wait.RECOUNT, self.enrolled, COMPARE_STAGES * stage, vectors=2, run=run)
+        context.set_for_transfer(Wait.RECOUNT, self.enrolled, COMPARE_STAGES * stage, EXTRA_VECTORS, run)
         others_lag = 0.0
-        if context.terms.guards.keeps_step:  # from protection 4 on
-            # A silent liar can seem gone to this peer alone, whose check then ends early. The others begin their
-            # recount only when their wait for its checksums has timed out.
+        if context.terms.guards.keeps_step:  # `averaging.protection = 4`
+            # A liar can make this peer stop waiting for checksums early, by seeming dead to it alone. The other members
+            # begin their recount only at the deadline for checksums, so add the time that is left until then.
             others_lag = context.deadlines.left(Wait.VERDICTS, run)
-        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, others_lag + DECIDE_STAGES * stage, vectors=2, run=run)
+        context.set_for_transfer(Wait.RECOUNTED, self.enrolled, others_lag + DECIDE_STAGES * stage, EXTRA_VECTORS, run)
 
     def _show_checksums(self) -> list[Effect]:
-        """Pass on all signed checksums, once a stage. If a liar has signed different ones, the two convict it."""
+        """If a result is contradicted, forward all signed checksums to the survivors, at most once a stage.
+
+        A liar may have signed other checksums for other members. Whoever gets both versions can prove its lie.
+        """
         context = self.context
         deadlines = context.deadlines
         if not self._rulings.contradicted:
@@ -139,7 +144,7 @@ class Recount:
             self._convict_signer(chunk, witnesses)
             return []
         if self._recounter.has_found_false(chunk, run):
-            if not self._may_others_need_upload(chunk, run):
+            if not self._may_others_need_upload(chunk, run):  # Ending the check would drop this peer's upload.
                 self._rulings.give_up(chunk)
             return []
         answers = self._answers(chunk, run)
@@ -169,13 +174,15 @@ class Recount:
         """Return what the recounters have signed about a result."""
         recounts = self.context.statements.of(RECOUNTS[run], self.enrolled.id)
         digest = self.holdings.results.digests()[chunk]
-        # The signer of a result cannot confirm it.
-        judges = set(self.enrolled.members) - {self._signed(chunk).signer}
-        of_judges = {who: each for who, each in recounts.items() if who in judges}
-        return _Answers(
-            confirming={who for who, each in of_judges.items() if each.digests[chunk : chunk + 1] == (digest,)},
-            unable={who for who, each in of_judges.items() if each.unchecked & (1 << chunk)},
-        )
+        judges = set(self.enrolled.members) - {self._signed(chunk).signer}  # A signer cannot confirm its own result.
+        answers = _Answers(confirming=set(), unable=set())
+        for who in judges.intersection(recounts):
+            right_digests = recounts[who].digests  # by chunk; a liar may have signed too few
+            if chunk < len(right_digests) and right_digests[chunk] == digest:
+                answers.confirming.add(who)
+            if recounts[who].unchecked & (1 << chunk):  # It has a bit for each chunk.
+                answers.unable.add(who)
+        return answers
 
     def _adopt(self, chunk: int, run: int, confirming: set[int]) -> list[Effect]:
         """Let a result count that these members have found right. If checksums contradicted it, the verdict says so."""
@@ -183,26 +190,30 @@ class Recount:
         replaces_refuted_result = chunk in self.holdings.results.refuted
         overrules_checksums = chunk in self._rulings.contradicted and not replaces_refuted_result
         self._rulings.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
-        # This peer compares no more. So the others need these signatures, which a liar may have sent only here.
+        # Forward the confirmations, so that the others can adopt it too. A liar may have sent its own only here.
         signed = context.statements.signed(RECOUNTS[run], self.enrolled.id)
         return context.pass_on([signed[who] for who in sorted(confirming - {context.terms.me})], self.survivors)
 
     def _can_nobody_compare(self, chunk: int, run: int, answers: _Answers) -> bool:
-        """Return whether a result is in doubt only because the uploads of two other survivors are gone.
+        """Return whether waiting is useless, because two survivors are gone, and their uploads with them.
 
-        Nobody can compare such a result, so a signer that knows this could have signed anything. It is given up without
-        waiting for the deadline, because members with release 0.2.0 adopt it and begin the next round at once.
+        A recounter can infer one missing upload, but not two. The deadline would end this wait too, but members that
+        run release 0.2.0 would begin the next round before it. If the signer may have cheated, this peer still waits.
         """
         have_enough_tried = len(answers.confirming | answers.unable) >= confirmations_needed(self.context)
-        # `withheld` has the chunks whose check lacks a part that the signer itself may have kept back.
-        is_signer_suspect = run > FIRST_RUN or chunk in self._rulings.contradicted | self._rulings.withheld
-        is_disputed = is_signer_suspect or bool(self._witnesses(chunk))
-        return have_enough_tried and not is_disputed and self._are_two_dead(chunk, run)
+        return have_enough_tried and not self._may_signer_have_cheated(chunk, run) and self._are_two_dead(chunk, run)
+
+    def _may_signer_have_cheated(self, chunk: int, run: int) -> bool:
+        is_replacement = run > FIRST_RUN  # An earlier result of this chunk was refuted.
+        may_have_blocked_check = chunk in self._rulings.withheld
+        is_contradicted = chunk in self._rulings.contradicted or bool(self._witnesses(chunk))
+        return is_replacement or may_have_blocked_check or is_contradicted
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
-        """Return whether two other survivors died before their checksums, or are convicted of a lie."""
+        """Return whether two survivors other than the signer died before their checksums, or are convicted of a lie."""
         context = self.context
-        silent = self._recounter.silent(chunk, run) - context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        with_checksums = context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
+        silent = self._recounter.silent(chunk, run) - with_checksums
         # A member that is already in a later round is silent, too, but not dead.
         dead = {who for who in silent if not context.is_here(who) and not context.is_ahead(who)}
         convicted = context.convictions.keys() & self.survivors

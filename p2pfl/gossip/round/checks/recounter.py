@@ -1,10 +1,10 @@
 """Says who compares a result in doubt with the uploads, and does this peer's part of that. `recount.py` calls it.
 
 A *result* is the sum of one chunk of the members' vectors, signed by the member that made it, its *signer*. The members
-in the sum are the *survivors*. If checksums leave a result in doubt in a *run* of the check, a few survivors, the
-*recounters*, fetch the chunk's uploads and add them up again (`comparisons.py`). Each then signs which results it has
-found right. One that finds a result false signs that (`FalseSum`), and so is a *witness*; then all survivors
-compare it.
+in the sum are the *survivors*. They first check all results by checksums; `run` is 0 for that check, and 1 for that
+of results that were made again. If a result remains in doubt, a few survivors, the *recounters*, fetch the chunk's
+uploads and add them up again (`comparisons.py`). Each then signs which results it has found right. One that finds a
+result false signs that (`FalseSum`), and so is a *witness*; then all survivors compare it.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,7 +28,7 @@ def confirmations_needed(context: Context) -> int:
 
 
 class Recounter:
-    """One peer's comparisons in a session. The arguments are those of `recount.Recount`."""
+    """One peer's comparisons in a session. `rulings.doubts` has the results in doubt."""
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
@@ -46,17 +46,20 @@ class Recounter:
         silent = self.silent(chunk, run)
         members = self.enrolled.members
         place = members.index(signer)
+        from_signer_on = (*members[place:], *members[:place])
         able = set(self.survivors) - silent - {signer}
-        following = [who for who in (*members[place:], *members[:place]) if who in able]
-        # Then enough honest ones remain, even if all colluders are among them.
+        candidates = [who for who in from_signer_on if who in able]
+        return tuple(candidates[: self._recounter_count(silent, run)])
+
+    def _recounter_count(self, silent: set[int], run: int) -> int:
+        """Return how many recounters a result needs, so that enough remain if all colluders are among them."""
         count = 2 * confirmations_needed(self.context)
-        with_checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
-        has_somebody_failed = not silent <= with_checksums
-        # A survivor without checksums has usually died, and then one recounter less is enough. Protection 4 does not
-        # rely on that: a silent liar could leave the comparison to a single member, which it has slowed down.
-        if has_somebody_failed and not self.context.terms.guards.keeps_step:
-            count -= 1
-        return tuple(following[:count])
+        if self.context.terms.guards.keeps_step:  # `averaging.protection = 4`
+            return count
+        # The lower levels of protection save a recounter if a survivor has signed no checksums. They take that survivor
+        # for one of the faulty members, so that one fewer of these can be among the recounters.
+        without_checksums = silent.difference(self.context.statements.of(CHECKSUMS[run], self.enrolled.id))
+        return count - 1 if without_checksums else count
 
     def silent(self, chunk: int, run: int) -> set[int]:
         """Return the survivors that took no part in the check of a result; never its signer."""
@@ -65,7 +68,7 @@ class Recounter:
         signer = self._rulings.doubts[chunk].signer
         result = statements.of(Result, session)[chunk]
         with_checksums = statements.of(CHECKSUMS[run], session)
-        # A survivor's challenge names the results that it has checked, by their digests.
+        # A survivor begins a check by signing a *challenge*, which has the digests of the results that it checks.
         challenges = statements.of(CHALLENGES[run], session)
         checked_this_result = {who for who, each in challenges.items() if has_digest_of(each.digests, result)}
         took_part = checked_this_result.intersection(with_checksums)
@@ -82,7 +85,11 @@ class Recounter:
     ) -> list[Effect]:
         """Compare the results that are assigned to this peer or that somebody found false, and sign the findings.
 
-        `chunks` are those that this run has left in doubt. The last two arguments are those of `Recount.advance`.
+        Args:
+            chunks: those whose results are in doubt.
+            run: the check that has left them in doubt.
+            masks: what has to be added to the sum of the uploads to unmask it.
+            own_chunk: puts a chunk of this peer's own vector among the uploads.
         """
         effects: list[Effect] = []
         assigned = [chunk for chunk in chunks if self.context.terms.me in self.recounters(chunk, run)]
@@ -98,11 +105,11 @@ class Recounter:
     def _own_results(self, chunks: Iterable[int]) -> list[int]:
         """Return the chunks whose result this peer has made itself, and so confirms without a comparison.
 
-        Two members, a chunk's aggregator and its deputy, may both have signed the same result. Without this, each would
-        wait for the other to compare it. Members that know this peer as the signer ignore its confirmation.
+        A signer's confirmation does not usually count. But two members may have signed the same result, and each may
+        know only its own signature. Each would then wait for the other to confirm it.
         """
         terms = self.context.terms
-        if not terms.guards.keeps_step:  # only from protection 4 on
+        if not terms.guards.keeps_step:  # This rule is part of `averaging.protection = 4`.
             return []
         return [chunk for chunk in chunks if self._signed(chunk).signer == terms.me]
 
@@ -139,7 +146,7 @@ class Recounter:
         if not chunks or has_signed or not (is_done or is_late):
             return []
         right = []  # By chunk, the digest of its result if that is right, else zeros.
-        unchecked = 0  # One bit for each chunk, which is set if uploads were missing to compare it.
+        unchecked = 0  # A bit for each chunk that could not be compared, although its signer's upload is here.
         for chunk, digest in enumerate(self.holdings.results.digests()):
             state = self._comparisons.state(chunk, run)
             right.append(digest if state is State.RIGHT else bytes(DIGEST_BYTES))
