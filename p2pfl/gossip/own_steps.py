@@ -46,16 +46,21 @@ class OwnSteps:
     """
 
     def __init__(self, bound: NormBound | None, initial: Vector) -> None:
-        self._planned = bound
+        is_measured = bound is not None and bound.local_steps != 0
+        self._fixed = None if is_measured else bound
+        """The bound, if the charter gives its C."""
+        self._planned = bound if is_measured else None
+        """The bound that still lacks its C; None if nothing is to be measured."""
         self._longest = 0.0
         """The length of this peer's longest update so far."""
         self._is_provisional = False
         """Whether the next update replaces `_longest`, even if it is shorter."""
         self._least = 0.0
         """A shorter update counts as if it had this length; see `LEAST`."""
-        if bound is not None and bound.local_steps:
-            model = initial[: bound.values]
-            self._least = LEAST * rough_distance(model, np.broadcast_to(np.float32(0), model.shape))
+        if self._planned is not None:
+            model = initial[: self._planned.values]  # The rest of the vector, such as losses, is not limited.
+            origin = np.broadcast_to(np.float32(0), model.shape)
+            self._least = LEAST * rough_distance(model, origin)
         self._grows_slowly = False
         """Whether an average was beyond C, so that `_longest` may only grow slowly."""
         self._resumed_length = 0.0
@@ -67,13 +72,13 @@ class OwnSteps:
     def bound(self) -> NormBound | None:
         """The bound; None if there is none, or before this peer has trained."""
         planned = self._planned
-        if planned is None or not planned.local_steps:
-            return planned
+        if planned is None:
+            return self._fixed
         if not 0 < self._longest < math.inf:
             return None
         length = max(self._longest, self._return_length)
         measured_c = 2.0 ** math.ceil(math.log2(2 * length))
-        # The planned `step` only allows for rounding errors. With `local_steps=0`, the result has a fixed C.
+        # A bound's `step` is C plus a margin for rounding errors. The planned one has only that margin.
         return replace(planned, step=planned.step + measured_c, local_steps=0)
 
     def resume(self, initial: Vector, checkpoint: Checkpoint) -> None:
@@ -83,7 +88,7 @@ class OwnSteps:
         length may only grow slowly from now on. The estimate also caps the length of a return to the best average.
         """
         planned = self._planned
-        if planned is not None and planned.local_steps and checkpoint.round > 0:
+        if planned is not None and checkpoint.round > 0:
             distance = planned.length(checkpoint.base, initial)
             self._longest = max(distance / math.sqrt(checkpoint.round), self._least) if distance else 0.0
             self._resumed_length = self._longest
@@ -104,32 +109,35 @@ class OwnSteps:
             Its L2 norm over the values that are limited, to three digits; infinity if the bound does not depend on it.
         """
         planned = self._planned
-        if planned is None or not planned.local_steps:
+        if planned is None:
             return math.inf
         norm = planned.length(trained.vector, base)
+        length = self._length_in_full_round(norm, trained.steps, planned.local_steps)
 
-        # Scale the length up to that of a full round: faster members may have made all of its steps.
-        length = norm
-        if trained.steps:
-            length *= max(1.0, planned.local_steps / trained.steps)
-        if length or trained.steps:  # Only a peer that neither trained nor moved stays at 0.
-            length = max(length, self._least)
-
-        if trained.steps or has_statistics:  # Training goes on, so no return has to be allowed for.
-            self._return_length = 0.0
-        else:  # Any other move is the return to the best average.
+        is_return = not trained.steps and not has_statistics
+        if is_return:
             allowed_return = min(length, self._resumed_length)
             self._return_length = max(self._return_length, allowed_return)
+        else:
+            self._return_length = 0.0
 
-        if length or not self._is_provisional:  # An empty update does not replace a provisional length.
-            self._count(length)
-            self._is_provisional = has_statistics
+        if length == 0 and self._is_provisional:  # An empty update does not replace a provisional length.
+            return norm
+        self._update_longest(length)
+        self._is_provisional = has_statistics
         return norm
 
-    def _count(self, length: float) -> None:
+    def _length_in_full_round(self, norm: float, steps: int, full_steps: int) -> float:
+        """Scale an update's norm up to all steps of a round, since faster members may have made them all."""
+        if not steps and norm == 0:  # This peer has neither trained nor moved.
+            return 0.0
+        scale = max(1.0, full_steps / steps) if steps else 1.0
+        return max(norm * scale, self._least)
+
+    def _update_longest(self, length: float) -> None:
         """Take an update's length into `_longest`. It replaces a provisional one, and can only raise any other."""
         if self._is_provisional or not self._longest:
-            self._longest = max(0.0, length)
+            self._longest = max(0.0, length)  # NaN becomes 0.
         elif self._grows_slowly:
             self._longest = max(self._longest, min(length, GROWTH * self._longest))
         else:

@@ -65,11 +65,11 @@ class Contributor:
         state = self._state
         base_of_steps = self._training.end(trained, now)
         update_length = self._bounds.note_update(trained, base_of_steps, state.carried)
-        has_statistics = self._statistics.are_due(base_of_steps)
+        has_statistics = self._statistics.are_due(base_of_steps)  # From the initial model, a peer computes them.
         if has_statistics and not trained.steps:
             self._statistics.are_computed = True
-        # An update that misses its round usually goes into a later one. Statistics do not: there, nobody else's might
-        # hide them. Nor does any update where members may stop early, since training may have ended by then.
+        # An update that misses its round usually goes into a later one. But if members may stop early, or if it has
+        # statistics, the others may add nothing new to that later sum, which would then reveal this update.
         is_only_for_its_round = self._plan.stops_together or has_statistics
 
         session = state.session
@@ -94,7 +94,8 @@ class Contributor:
         state = self._state
         plan = self._plan
         base = state.carried.base
-        # A liar's average can push a model out of a sum's range. In round 0 there was none, so the charter is wrong.
+        # A sum represents only a limited range of values. An earlier average with a lie in it can push a model beyond
+        # that, so such values are cut off. In round 0 the cause can only be the charter, and the sum reports that.
         if state.round > 0:
             vector, self.contributed.cut_values = self._bounds.sendable(vector)
         part = plan.part(state.round)
@@ -114,14 +115,16 @@ class Contributor:
         Ordinarily that vector is the base. It is an earlier average, and so shows nothing new of this peer's data.
         """
         state = self._state
-        # It is false in two cases: on an overlay graph, and with the protections of the first release.
-        averages_bases = session.terms.after_training
-        is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
-        if averages_bases and state.round > 0 and is_masked_round:  # A masked sum has a limited range.
-            within_range, _ = self._bounds.sendable(state.carried.base)
-            session.trained(within_range, now)
-        elif averages_bases or state.masks is not None:
-            session.trained(state.carried.base, now)
-        elif not self._training.is_under_way:
-            # Without masks, both cases average the base plus the update. If steps still run, `on_trained` gives it.
+        base = state.carried.base
+        if session.terms.after_training:  # the ordinary case
+            is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
+            if is_masked_round and state.round > 0:  # Cut off what is beyond the sum's range, as in `_contribute`.
+                base, _ = self._bounds.sendable(base)
+            session.trained(base, now)
+            return
+        # On an overlay graph, and with `averaging.protection = 1`, members average the base plus the update instead.
+        # But if the charter asks for masks, the update stays out, because these rounds need not hide it.
+        if state.masks is not None:
+            session.trained(base, now)
+        elif not self._training.is_under_way:  # Otherwise `on_trained` will give the session that model.
             session.trained(state.carried.model, now)
