@@ -18,7 +18,12 @@ be their rows for the bin with the id x. Then
     the partner computes    q = g ⊕ (u ∧ s),      and its tag of an id y is the hash of  q ⊕ (C(y) ∧ s).
 
 That is t ⊕ ((C(x) ⊕ C(y)) ∧ s). So the tags are equal if y is x. For any other y, the label holder would have to
-guess about 256 bits of s. Arrays of digests are uint64 [n, 2], and arrays of rows and codes uint64 [n, 8].
+guess about 256 bits of s.
+
+Finally, each partner sends a lookup table (`tag_table.py`) in which the tag of each of its ids finds a *share* of zero.
+The label holder looks up its own tags in all tables. If the XOR of what it finds is 0, all partners have that id.
+
+Arrays of digests are uint64 [n, 2], and arrays of rows and codes uint64 [n, 8].
 """
 
 from collections.abc import Sequence
@@ -38,9 +43,9 @@ WORD_BITS = 64
 ROW_WORDS = CODE_BITS // WORD_BITS
 DIGEST_WORDS = 2
 TAG_WORDS = 3
-"""A partner sends a table with a value for each of its ids (`tag_table.py`). A tag's first two words locate it."""
+"""A tag's first two words say where its share is in the lookup table."""
 PAD_WORD = slice(2, 3)
-"""The last word of a tag hides its value in the table."""
+"""A tag's last word is the one-time pad with which its share is encrypted there."""
 
 _HASH_WORDS = 4
 _ALGORITHMS = {Cipher.AES_256: algorithms.AES256, Cipher.SM4: algorithms.SM4}
@@ -82,10 +87,10 @@ class Coding:
         """Return a partner's share of zero for each id in one third, uint64 [n, 1].
 
         Each pair of partners has a key, and `pair_keys` are this partner's. Each key thus enters two shares of an id,
-        so the XOR of all partners' shares is 0. That is how the label holder recognizes an id that all of them have.
+        so the XOR of all partners' shares is 0.
 
-        With one share for all thirds, a label holder that puts an id into two bins would read the same word twice
-        from each partner that has the id.
+        An id has another share in each third. Otherwise a label holder could put an id into two bins, and see whether
+        a single partner has it: both lookups would give the same word.
         """
         shares = np.zeros((len(digests), 1), WORD)
         for pair_key in pair_keys:
@@ -133,11 +138,12 @@ def _transposed(columns: Array) -> Array:
     """
     length = columns.shape[1]
     for half in (32, 16, 8, 4, 2, 1):
-        # Pair each column with the one `half` further on. Swap the high `half` bits of each field of 2 `half` bits in
-        # the first with the low bits in the second, by XOR with their difference.
+        # `half` is the side of the quarters in this pass. They are the high bits of `first`, and the low bits of
+        # `second`, which is `half` columns further on. For `half` = 4, `low_bits` is 0x0F0F...0F.
         low_bits = np.uint64(sum(1 << bit for bit in range(WORD_BITS) if not bit & half))
         pairs = columns.reshape(-1, 2, half * length)
         first, second = pairs[:, 0], pairs[:, 1]
+        # Swap the two in place, by XOR with their difference.
         difference = first >> half
         difference ^= second
         difference &= low_bits
