@@ -8,6 +8,8 @@ The label holder and one partner each have candidate splits of their own columns
 
 *Rows* are the label holder's. It may have several for an id, where a partner has one; `Duplicates` converts shared
 values between one for each row and one for each id. A member is named by its *place*, `HOLDER` or `PARTNER`.
+
+Both members call the same functions. A `Circuit` is a generator that pauses whenever they must exchange messages.
 """
 
 from dataclasses import dataclass
@@ -71,7 +73,8 @@ class Columns:
     Attributes:
         candidates: this member's questions.
         factors: for each of these, the number by which `scores.py` multiplies its score.
-        matrices: for each member by its place, what multiplies its private `Candidates.matrix` with shared vectors.
+        matrices: by place, a handle on each member's private matrix, with a line for each of its questions. Its `times`
+            multiplies the matrix by shared vectors under encryption, and gives shares of the product.
         duplicates: converts between all ids and all rows.
         training_duplicates: converts between the ids and the rows in training.
     """
@@ -85,23 +88,24 @@ class Columns:
     training_duplicates: Duplicates
 
     def side_sums(self, vectors: Array) -> Circuit[Array]:
-        """Return for each question the shared sums of `vectors` over the rows on its smaller side.
+        """Return for each question the shared sums of `vectors` over the rows that give its rarer answer.
 
         `vectors` are shared uint32 [rows in training, ...], and the result is [questions, ...]. A sum is negated if the
-        smaller side says no, which does not matter to a score. It has the small error of an encrypted product.
+        rarer answer is no; trees use only its absolute value. It has the small error of an encrypted product.
         """
         by_row = vectors.reshape(len(vectors), -1)
-        by_id = yield from self.training_duplicates.gather(self.party, by_row)
+        by_id = yield from self.training_duplicates.gather(self.party, by_row)  # sums the rows of each id
         products = yield from together(self.matrices[HOLDER].times(by_row), self.matrices[PARTNER].times(by_id))
-        # The products are the differences between the sums of successive questions in a run, so add them up again.
+        # To be sparse, a matrix gives only a question's sum minus that of the next question in its run. Undo that.
         lengths = np.array([*self.sizes.run_lengths[HOLDER], *self.sizes.run_lengths[PARTNER]])
         return sums_to_end_of_run(np.concatenate(products), lengths).reshape(-1, *vectors.shape[1:])
 
     def answers_to(self, owner: int, question: Question | None) -> Circuit[Answers]:
         """Return all rows' answers to a question of the member `owner`. The other member passes None for it."""
         x = self.candidates.x
-        has_duplicates = self.duplicates.rows > self.duplicates.people
-        length = self.sizes.rows if owner == HOLDER else self.duplicates.people
+        ids = self.duplicates.people
+        has_duplicates = self.duplicates.rows > ids
+        length = self.sizes.rows if owner == HOLDER else ids
         flags = np.zeros(length, np.uint8) if question is None else question.of(x).astype(np.uint8)
         if owner == HOLDER or not has_duplicates:
             return Answers(owner, flags)

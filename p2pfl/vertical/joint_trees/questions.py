@@ -1,7 +1,8 @@
 """The candidate splits of joint trees: yes/no *questions* about one member's columns, such as "age >= 40?".
 
 Each member makes its questions alone, from its rows in training. Only questions with enough people on both sides are
-allowed. The trees then choose among the questions of both members on secret shares (`scores.py`).
+allowed; one person may have several rows. The trees then choose among the questions of both members on secret shares
+(`scores.py`). They compare each question's *score*: the absolute sum of the residuals of the rows on one of its sides.
 
 A *run* is a list of questions of which each "yes" implies "yes" to all before it, such as the rising cuts of a number.
 A level of a category, and "is it missing?", are runs of one question. The other member learns only the runs' lengths.
@@ -63,11 +64,14 @@ class Candidates:
         return np.array([question.of(x).mean() for question in self.questions])
 
     def matrix(self) -> scipy.sparse.csr_array:
-        """Return each question's `_smaller_side` in a sparse form, int8 [questions, rows in training].
+        """Return the sparse matrix by which trees multiply the residuals, int8 [questions, rows in training].
 
-        For each question, the matrix holds its smaller side minus that of the next question in its run. Successive cuts
-        differ only in the rows between them, so most entries are 0. To get a question's smaller side back, add up the
-        matrix from that question to the end of its run.
+        Each question marks the rows on its `_smaller_side`. Successive questions of a run mark nearly the same rows, so
+        a question's line has only the difference from the next one. Adding up the lines to the run's end undoes that:
+
+            ages         20 30 40 50 60     line in the matrix
+            age >= 50?    0  0  0  1  1     0  0  0  1  0
+            age >= 60?    0  0  0  0  1     0  0  0  0  1
         """
         x = self.x[:, : self.training_rows]
         blocks = [scipy.sparse.csr_array((0, self.training_rows), dtype=np.int8)]  # There may be no run.
@@ -81,8 +85,8 @@ class Candidates:
 def _smaller_side(answers: Array) -> Array:
     """Mark the rows that give the rarer answer, int8 [rows]: with 1 if that is yes, or -1 if it is no. Others get 0.
 
-    A question's score is the absolute value of a sum of residuals over one side. A node's residuals add up to about 0,
-    so either side would do. But each row adds a rounding error, which is why the side with fewer rows is taken.
+    A node's residuals add up to about 0, so their sum over the yes side is minus that over the no side, and either
+    gives the score. Each row adds a rounding error, so the side with fewer rows is taken.
     """
     flags = answers.astype(np.int8)
     return flags - 1 if answers.mean() > 0.5 else flags
@@ -171,8 +175,10 @@ def _runs_of_category(
 ) -> list[list[Question]]:
     """Return a run for each level with enough people in it and outside it. Being missing is a level after the last."""
     missing = level_count
-    row_sizes = 1 / np.bincount(person_of_row)[person_of_row]  # One of a person's twelve rows counts as a twelfth.
-    sizes = np.bincount(np.nan_to_num(values, nan=missing).astype(int), row_sizes)
-    smaller_sides = np.minimum(sizes, sizes.sum() - sizes).round(6)  # Sums of twelfths have rounding errors.
+    row_weights = 1 / np.bincount(person_of_row)[person_of_row]  # All rows of a person together count as 1.
+    level_of_row = np.nan_to_num(values, nan=missing).astype(int)
+    people_in_level = np.bincount(level_of_row, row_weights)
+    people_outside = people_in_level.sum() - people_in_level
+    smaller_sides = np.minimum(people_in_level, people_outside).round(6)  # Sums of fractions have rounding errors.
     levels = np.flatnonzero(smaller_sides >= min_people).tolist()
     return [[Question(column=column, at=float(level), is_level=True, if_missing=level == missing)] for level in levels]
