@@ -4,9 +4,9 @@
 
     LINKING                waits for its links (`start.py`)
     TRAINING, AVERAGING    a round with training: local steps, and then the sum in its group (`rounds.py`)
-    SETTLING               a round after training, until all members have one *last average* (`ending.py`)
+    SETTLING               a round after training, until all members have one *final average* (`ending.py`)
     SYNCING                between any two rounds, if it is behind: fetches the others' average (`syncing.py`)
-    LEAVING                has said goodbye, and still answers members that lack the last average (`goodbyes.py`)
+    LEAVING                has said goodbye, and still answers members that lack the final average (`goodbyes.py`)
 
 On a fixed graph (`plan.graph`), no round follows the training here. `star_machine.py` takes over from there.
 """
@@ -84,8 +84,10 @@ class Phases:
     def on_timer(self, key: str, now: Seconds) -> list[Effect]:
         """End the wait for the first links, or that for the others' goodbyes."""
         if key == START and self._state.phase is State.LINKING:
-            wait_or_failure = self._start.on_deadline(now)
-            return self._begin_round_or_sync(now) if wait_or_failure is None else wait_or_failure
+            effects = self._start.on_deadline(now)
+            if effects is not None:  # Nobody is linked yet, so this peer waits longer or gives up.
+                return effects
+            return self._begin_round_or_sync(now)
         if key == LEAVE and self._state.phase is State.LEAVING:
             return self._state.finish(None)
         return []
@@ -96,24 +98,31 @@ class Phases:
         """Begin the next round, or first catch up if the others are far ahead."""
         state = self._state
         self._skip_entered_rounds()
-        if state.round < self._plan.rounds and self._rounds.has_training_stopped:
-            note = events.passed_over(state.round, self._plan)
-            state.last_training = state.carried.released
-            state.round = Round(self._plan.rounds)
-            return [Emit(note), *self._begin_round_or_sync(now)]
+        notes = self._skip_training_if_stopped()
+        # A peer that is far behind runs the round all the same if its group still waits for it there.
         if not state.is_far_behind(state.round) or state.presence.is_awaited_in(state.round):
-            return self._begin_round(now)
-        state.round = state.front
-        return self._syncing.begin(now, is_final=False)
+            return notes + self._begin_round(now)
+        state.round = state.front  # the round that the others are in
+        return notes + self._syncing.begin(now, is_final=False)
+
+    def _skip_training_if_stopped(self) -> list[Effect]:
+        """If the members have stopped training early, jump to the first round after training, and note that."""
+        state = self._state
+        if state.round >= self._plan.rounds or not self._rounds.has_training_stopped:
+            return []
+        note = events.passed_over(state.round, self._plan)
+        state.last_training = state.carried.released  # the round of the newest average that this peer has
+        state.round = Round(self._plan.rounds)
+        return [Emit(note)]
 
     def _skip_entered_rounds(self) -> None:
-        """Skip the rounds that an earlier run may have taken part in: a peer uploads only once in a round."""
+        """Skip the rounds that this peer may have entered before, as after a restart: it uploads once in a round."""
         self._state.round = Round(max(self._state.round, self._state.skip_through + 1))
 
     def _begin_round(self, now: Seconds) -> list[Effect]:
         state = self._state
         self._skip_entered_rounds()
-        state.skip_through = state.round - 1
+        state.skip_through = state.round - 1  # It never goes back to an earlier round.
         if (requests := self._syncing.prepare(now)) is not None:  # It first has to fetch an average.
             return requests
         effects = self._note_spent_budget()
@@ -160,22 +169,30 @@ class Phases:
         return effects + (self._leave(now) if state.stop_asked else self._begin_round_or_sync(now))
 
     def _go_on_after_training(self, round: Round, session: Session, now: Seconds) -> list[Effect]:
-        """Leave if this round gave the last average; else ask the others for it, or try another round."""
+        """Leave if this round gave the final average; else ask the others for it, or try another round."""
         state = self._state
         ending = state.ending
         ending.end_round(round, session)
-        if self._inbox.past.last is not None:  # A group without this peer has decided the last average for all.
-            ending.common = self._inbox.past.last.released
+        # In a large federation a committee computes the final average, and may have done so without this peer.
+        of_committee = self._inbox.past.last
+        if of_committee is not None:
+            ending.common = of_committee.released
             state.round = Round(max(round, ending.common.round) + 1)
-        has_last_average = ending.common is not None
-        if has_last_average or state.stop_asked:
+        has_final_average = ending.common is not None
+        if has_final_average or state.stop_asked:
             return self._leave(now)
-        has_ended_elsewhere = (
-            ending.have_others_left() or ending.is_stranded(session) or ending.holders.settled is not None
-        )
-        if has_ended_elsewhere:
+        if self._do_others_have_final_average(session):
             return self._syncing.begin(now, is_final=True)
-        return self._leave(now) if ending.is_over(now, state.links.gone_at) else self._begin_round_or_sync(now)
+        if ending.is_over(now, state.links.gone_at):  # No rounds remain, or too few members for a sum.
+            return self._leave(now)
+        return self._begin_round_or_sync(now)
+
+    def _do_others_have_final_average(self, session: Session) -> bool:
+        """Return whether to fetch the final average from others, because no further round would give it."""
+        ending = self._state.ending
+        is_proved_by_many = ending.holders.settled is not None
+        # A peer is *stranded* if too few have joined its round, and some member has proved to hold the final average.
+        return ending.have_others_left() or ending.is_stranded(session) or is_proved_by_many
 
     def _adopt(self, round: int) -> Effect:
         """Hand the node this peer's model, as the result of a round."""

@@ -2,12 +2,16 @@
 
 The model that a peer trains from is its *base*, `state.carried.base`. There are two ways to get a newer one:
 
-- Usually the peer fetches the average of one group, with its proof. `state.catch_up` does that.
+- Usually the peer fetches the average of one group, with the signatures that prove it. `state.catch_up` does that.
 - In some rounds, all members *collect* the averages of all groups, and take their median or mean. To catch up with such
-  a round, the peer collects them as well. `state.median` does that.
+  a round, the peer collects them as well. The collector is `state.median`, for means too.
 
-`Syncing` chooses the way, and adopts what comes. `phases.py` calls `begin` when the peer is behind, or `prepare` at
-the start of each round. It then calls `go_on` after each input, until that returns another state than SYNCING.
+`phases.py` calls `begin` when the peer is behind, and then `go_on` after each input, until that returns another state
+than SYNCING. There are two special situations at the end of a run:
+
+- After training, all members agree on one *final average* (`state.ending.common`). A peer that adopts it leaves.
+- In a large federation, a small *committee* computes the final average from its own models. A committee member that has
+  missed the last training round must therefore collect that round's mean first. `prepare` starts that.
 """
 
 from dataclasses import replace
@@ -61,9 +65,7 @@ class Syncing:
         return state.enter(State.SYNCING) + state.catch_up.begin(state.wanted, now, state.stage, is_final=is_final)
 
     def prepare(self, now: Seconds) -> list[Effect] | None:
-        """Before a round, ask for the mean of the last training round if this peer needs it; see `OutdatedMember`.
-
-        It needs that mean if it lacks it, and is in the *committee* whose average will be the final model.
+        """Before a round, begin to collect the last training round's mean if this peer is an outdated committee member.
 
         Returns:
             The requests; None if the round may begin at once.
@@ -86,12 +88,38 @@ class Syncing:
     def go_on(self, now: Seconds) -> tuple[list[Effect], State]:
         """Return what to do, and what follows: still SYNCING, TRAINING for a further round, or LEAVING."""
         state = self._state
-        if state.median.round is not None:  # This peer is collecting the averages of that round.
-            return self._go_on_collecting(state.median.round, now)
+        collected_round = state.median.round
+        if collected_round is not None:
+            return self._go_on_collecting(collected_round, now)
         if not state.catch_up.is_over(state.wanted, now):
             return state.catch_up.go_on(state.wanted, now), State.SYNCING
         state.catch_up.end()
         return self._after_catching_up(now)
+
+    def _go_on_collecting(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
+        """Collect the groups' averages of a round, until that is done or the final average makes it needless."""
+        state = self._state
+        effects = state.median.advance(now)
+        do_others_have_final_average = state.ending.holders.settled is not None
+        if not state.median.is_over and not do_others_have_final_average:
+            return effects, State.SYNCING
+        closing_effects, next_phase = self._after_collecting(round, now)
+        return effects + closing_effects, next_phase
+
+    def _after_collecting(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
+        """Adopt the median or mean of the collected averages, if there is one, and decide what follows."""
+        state = self._state
+        median, _, notes = state.median.end(Outcome.LATE, has_left=False)  # This peer sent no update in that round.
+        if median is not None:
+            adopted, _ = self._bounds.step(median, round, state.carried)
+            state.carried = Carried(read_only(adopted), state.carried.update, round)
+            return [*notes, Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round)))], State.TRAINING
+        was_started_by_prepare = self._outdated.has_asked and round == state.last_training
+        may_stop_early = self._plan.stops_together
+        if was_started_by_prepare and may_stop_early:
+            # The others may have stopped training before that round. Ask them to prove the last round that they ran.
+            return state.catch_up.begin(state.wanted, now, state.stage, is_final=False), State.SYNCING
+        return notes, State.TRAINING
 
     def _after_catching_up(self, now: Seconds) -> tuple[list[Effect], State]:
         """Decide what follows when `state.catch_up` has ended, with an average or without."""
@@ -103,31 +131,11 @@ class Syncing:
             return [], State.LEAVING
         if state.catch_up.is_final:  # The others have left, so no further round would bring the final average.
             return [], State.LEAVING
-        # If the others stopped training early, the mean that `prepare` asked for does not exist. Their proofs have now
-        # shown in which round they last collected one. Fetch that, if it is new to this peer.
-        proved_round = state.catch_up.collected_in
-        if self._outdated.has_asked and state.wanted <= proved_round < state.last_training:
-            return self._collect(proved_round, now), State.SYNCING
+        # If `_after_collecting` has asked for proofs, they now show the last round that really had a mean.
+        last_mean_round = state.catch_up.collected_in
+        if self._outdated.has_asked and state.wanted <= last_mean_round < state.last_training:
+            return self._collect(last_mean_round, now), State.SYNCING
         return [], State.TRAINING
-
-    def _go_on_collecting(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
-        """Go on collecting the groups' averages of a round. At the end, adopt their median or mean."""
-        state = self._state
-        effects = state.median.advance(now)
-        is_final_model_decided = state.ending.holders.settled is not None  # Then this round no longer matters.
-        if not state.median.is_over and not is_final_model_decided:
-            return effects, State.SYNCING
-        median, _, notes = state.median.end(Outcome.LATE, has_left=False)  # This peer sent no update in that round.
-        is_asked_by_prepare = self._outdated.has_asked and round == state.last_training
-        if median is not None:
-            adopted, _ = self._bounds.step(median, round, state.carried)
-            state.carried = Carried(read_only(adopted), state.carried.update, round)
-            notes.append(Emit(events.caught_up(round, is_mean=self._plan.takes_mean(round))))
-        elif is_asked_by_prepare and self._plan.stops_together:
-            # The charter allows early stopping, so the others may never have run that round. Ask for proofs of the last
-            # one that they did run; `_after_catching_up` then collects it.
-            return effects + state.catch_up.begin(state.wanted, now, state.stage, is_final=False), State.SYNCING
-        return effects + notes, State.TRAINING
 
     def on_average(self, place: int, result: object) -> list[Effect]:
         """Adopt a group's average that `state.catch_up` has fetched, if it matches its proof and is still new.
