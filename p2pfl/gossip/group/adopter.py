@@ -4,6 +4,9 @@
 models. The average becomes the peer's *base*, from which it trains on. A round may average only a slice of the model,
 its *part*. `model_state.py` has the rules for rounds that fail, and `bounds.py` limits how far one average may move the
 base.
+
+In its first rounds, a model of a table sums the *statistics* of its columns, and no training steps. A member's
+statistics never change, so two sums with different members would reveal them. `first_statistics.py` prevents that.
 """
 
 import math
@@ -50,39 +53,55 @@ class Adopter:
             member of this peer's group may have sent a false update, and else None.
         """
         state = self._state
-        round = state.round
-        has_uploaded = session.spent
-        part = self._plan.part(round)
-        has_statistics = self._statistics.are_due(state.carried.base)
-        self._statistics.is_spent |= has_uploaded
+        is_statistics_round = self._statistics.are_due(state.carried.base)
+        self._statistics.is_spent |= session.spent  # *Spent* means that it may have been sent to others.
+        effects, suspicious_average = self._update_model(session, outcome, average, contributed)
+        # An update that has missed its sum usually goes into a later one. But statistics must not, and where training
+        # may stop early (`stops_together`), it may have ended by then.
+        if is_statistics_round or self._plan.stops_together:
+            state.carried = replace(state.carried, update=None)
+        if is_statistics_round:  # Decide now whether the next round may have statistics, so that a restart keeps that.
+            effects += self._statistics.guard(Round(state.round + 1))
+        return effects, suspicious_average
 
-        # If some chunks of the average are lost, the base's values stand in for them.
+    def _update_model(
+        self, session: Session, outcome: Outcome, average: Vector | None, contributed: Contributed
+    ) -> tuple[list[Effect], Vector | None]:
+        """Set the new base and update. The arguments and the result are those of `adopt`."""
+        state = self._state
+        part = self._plan.part(state.round)
+        # If some chunks of the average are lost, it is *patched*: the base's values stand in for them.
         patched = session.output.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
         received = patched if average is None else average
-        bounded, bounds_away = self._within_bounds(received, session, contributed.update_length)
-        effects: list[Effect] = []
-        if bounded is not received:
-            effects.append(Emit(events.moved_back(round)))
+        bounded, distance_in_bounds = self._within_bounds(received, session, contributed.update_length)
 
-        result = SumResult(
+        result = self._result_without_average(session, outcome)
+        if average is not None:
+            result = replace(result, average=bounded)
+        if patched is not None:
+            result = replace(result, patched=bounded)
+        state.carried = after_part(state.carried, result, part, contributed.whole_model)
+        contributed.whole_model = None  # to free its memory
+
+        notes: list[Effect] = [] if bounded is received else [Emit(events.moved_back(state.round))]
+        is_suspicious = distance_in_bounds > FAR and self._may_own_group_be_at_fault(session)
+        return notes, received if is_suspicious else None
+
+    def _result_without_average(self, session: Session, outcome: Outcome) -> SumResult:
+        """Return how the round ended for this peer's own update."""
+        round = self._state.round
+        may_be_in_sum = session.spent and outcome is not Outcome.SKIP
+        return SumResult(
             round=round,
             outcome=outcome,
             is_training=round < self._plan.rounds,
             is_still_training=self._training.is_under_way,
             contribution=session.contribution,
-            has_left=has_uploaded,
-            average=None if average is None else bounded,
-            rounding_error=session.output.residual() if has_uploaded and outcome is not Outcome.SKIP else None,
-            patched=None if patched is None else bounded,
+            has_left=session.spent,
+            rounding_error=session.output.residual() if may_be_in_sum else None,
+            average=None,
+            patched=None,
         )
-        state.carried = after_part(state.carried, result, part, contributed.whole_model)
-        contributed.whole_model = None  # to free its memory
-        if self._plan.stops_together or has_statistics:  # The update is only for this round; see `Contributor`.
-            state.carried = replace(state.carried, update=None)
-        if has_statistics:  # Guard the next round already, so that the checkpoint has it if the peer restarts.
-            effects += self._statistics.guard(Round(round + 1))
-        is_suspicious = bounds_away > FAR and self._may_own_group_be_at_fault(session)
-        return effects, received if is_suspicious else None
 
     def _within_bounds(
         self, average: Vector | None, session: Session, update_length: float

@@ -43,22 +43,22 @@ class ModelPart:
         size: the length of the whole vector.
         turn: which part of its cycle this is, from 0.
         parts: how many parts a cycle has; 1 for the whole vector.
-        fixed: the length of the tail, which holds the trainer's own data and no parameters.
+        tail_length: how many values at the end are in every part. They are the trainer's own data, not parameters.
         seed: what the turns of this cycle are drawn from; None with `averaging.parts`, where nothing is drawn.
     """
 
     size: int
     turn: int = 0
     parts: int = 1
-    fixed: int = 0
+    tail_length: int = 0
     seed: bytes | None = None
 
     @classmethod
-    def in_round(cls, round: int, size: int, parts: int, fixed: int, beacon: bytes | None) -> "ModelPart":
+    def in_round(cls, round: int, size: int, parts: int, tail_length: int, beacon: bytes | None) -> "ModelPart":
         """Return the part of a round. `beacon` is None with `averaging.parts`."""
         cycle, turn = divmod(round, parts)
         seed = None if beacon is None else canonical(["p2pfl/parts/1", beacon, cycle])
-        return cls(size, turn, parts, fixed, seed)
+        return cls(size, turn, parts, tail_length, seed)
 
     @property
     def is_whole(self) -> bool:
@@ -70,19 +70,27 @@ class ModelPart:
         """How many values the part has. This draws nothing, so it is cheap for any round that a remote peer names."""
         return self.count_below(self.size)
 
+    @property
+    def _tail_start(self) -> int:
+        return self.size - self.tail_length
+
     def count_below(self, index: int) -> int:
         """Return how many of the part's values come before this index of the vector."""
-        tail_start = self.size - self.fixed
-        in_tail = max(0, index - tail_start)
-        if self.seed is None:
-            return len(range(self.turn, min(index, tail_start), self.parts)) + in_tail
-        if index >= tail_start:
-            runs = len(range(0, tail_start, self.parts))
-            return runs + in_tail
+        if index >= self._tail_start:
+            return self._count_before_tail() + index - self._tail_start
         # Each earlier run gives the part one value. So does the index's run, but that value may come after the index.
         run, offset_of_index = divmod(index, self.parts)
-        chosen_offset = _offsets_in_runs(self.seed, tail_start, self.parts, self.turn)[run]
+        if self.seed is None:
+            chosen_offset = self.turn
+        else:
+            chosen_offset = _offsets_in_runs(self.seed, self._tail_start, self.parts, self.turn)[run]
         return run + int(chosen_offset < offset_of_index)
+
+    def _count_before_tail(self) -> int:
+        """Return how many of the part's values come from runs."""
+        if self.seed is None:  # A short last run may have no value for this turn.
+            return len(range(self.turn, self._tail_start, self.parts))
+        return math.ceil(self._tail_start / self.parts)
 
     def of(self, vector: Vector) -> Vector:
         """Return the part of a vector, float32 [count]: a copy; the vector itself if the part is whole."""
@@ -107,8 +115,8 @@ class ModelPart:
 
         Drawn indices come in batches to save memory: an index takes twice the bytes of a value.
         """
-        tail_start = self.size - self.fixed
-        before_tail = self.count - self.fixed  # how many of the part's values come from runs
+        tail_start = self._tail_start
+        before_tail = self._count_before_tail()
         if self.seed is None:
             yield slice(before_tail), slice(self.turn, tail_start, self.parts)
         else:
@@ -152,21 +160,32 @@ def after_part(before: Carried, ended: SumResult, part: ModelPart, trained: Vect
 
     Args:
         before: the state before the round, with whole vectors.
-        ended: how the sum ended, with vectors of the part.
+        ended: how the round ended. Its vectors have only the part's values.
         part: the part.
         trained: what local training gave, float32 [size]; None if it was not done in time, or the part is whole.
     """
     if part.is_whole:
         return after_round(before, ended)
-    update = before.update if trained is None else trained - before.base
-    update_in_part = None if before.update is None else part.of(before.update)
-    part_before = replace(before, base=part.of(before.base), update=update_in_part)
-    part_after = after_round(part_before, ended)
-
-    if update is not None or part_after.update is not None:
-        outside = np.zeros_like(before.base) if update is None else update
-        inside = np.zeros(part.count, np.float32) if part_after.update is None else part_after.update
-        update = part.put(outside, inside)
-    has_new_base = ended.average is not None or ended.patched is not None  # `patched`: only some chunks came
+    part_after = after_round(_restricted(before, part), ended)
+    whole_update = before.update if trained is None else trained - before.base
+    update = _merged_update(part, inside=part_after.update, outside=whole_update)
+    has_new_base = ended.average is not None or ended.patched is not None  # `patched` is an incomplete average.
     base = read_only(part.put(before.base, part_after.base)) if has_new_base else before.base
     return replace(part_after, base=base, update=update)
+
+
+def _restricted(state: Carried, part: ModelPart) -> Carried:
+    """Return a state whose base and update have only the part's values."""
+    update = None if state.update is None else part.of(state.update)
+    return replace(state, base=part.of(state.base), update=update)
+
+
+def _merged_update(part: ModelPart, *, inside: Vector | None, outside: Vector | None) -> Vector | None:
+    """Return the update `outside` [size] with the part's values replaced by `inside` [count]. None stands for zeros."""
+    if inside is None and outside is None:
+        return None
+    if inside is None:
+        inside = np.zeros(part.count, np.float32)
+    if outside is None:
+        outside = np.zeros(part.size, np.float32)
+    return part.put(outside, inside)

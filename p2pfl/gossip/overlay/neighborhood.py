@@ -21,11 +21,13 @@ from p2pfl.gossip.overlay.settle import Claim
 from p2pfl.gossip.overlay.topology import around, gaps
 
 MAX_LIARS = 1
-"""So many neighbors may claim a later round than they are in without moving this peer there."""
+"""How many neighbors may lie about their round. This peer believes a round only if more than these report it."""
 PATIENCE = 3
 """An unreachable neighbor is bypassed after this many times `deadlines.silence`. A guess: restarts are shorter."""
 MAX_SOUGHT = 32
 """The most extra links that a peer keeps up for bypasses. A guess: fewer members fail around one peer."""
+_MAX_DOUBLINGS = 20
+"""The limit of the exponential backoff in `Neighbor.note_late`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ class NeighborUpdate:
     Attributes:
         vector: its model, float32 [parameters].
         agreement: what it says about how far apart the members' models are.
-        weight: its weight in averages, in units of 1 / WEIGHT_ONE.
+        weight: its *member weight*, such as the size of its data, in units of 1 / WEIGHT_ONE.
     """
 
     vector: Vector
@@ -77,15 +79,14 @@ class Neighbor(MemberView):
         return not gone and round not in self.updates and self.in_step and self.offered_round <= round
 
     def note_late(self) -> None:
-        """Count a late update, and after enough of them wait for the member again.
+        """Count an update that came after its round. After enough of them, let rounds wait for the member again.
 
-        A late member does not wait for this peer, so it catches up while this peer waits for it. Without this rule, two
-        peers that were both delayed by a third could stay some rounds apart and miss each other forever. The number of
-        late updates that it takes doubles with each missed deadline, so a member that is always late costs a deadline
-        ever more rarely.
+        Waiting gives a late member the time to catch up; otherwise two peers could stay some rounds apart forever. The
+        threshold doubles with each missed deadline, so a member that is always late delays this peer ever more rarely.
         """
         self.late += 1
-        if not self.in_step and self.late >= 2 ** min(self.misses, 20):
+        threshold = 2 ** min(self.misses, _MAX_DOUBLINGS)
+        if not self.in_step and self.late >= threshold:
             self.in_step = True
             self.late = 0
 
@@ -101,8 +102,8 @@ class Neighborhood:
 
     Attributes:
         members: all other members.
-        weights: the members that this peer averages with: its neighbors, and those in place of unreachable ones. The
-            values are the mixing weights if all members have equal weight.
+        weights: the mixing weight of each member that this peer averages with, if all member weights are equal. These
+            members are its neighbors in the graph (`plan.weights`), and those to which it has bypasses.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -112,7 +113,7 @@ class Neighborhood:
         self._dead: frozenset[PeerId] = frozenset()
         """The members that have been unreachable for so long that they are bypassed."""
         self._sought: frozenset[PeerId] = frozenset()
-        """The members beside the neighbors to which this peer keeps up links."""
+        """The members that are no neighbors in the graph, but that this peer dials because of a gap."""
 
     def __iter__(self) -> Iterator[tuple[PeerId, Neighbor]]:
         return ((peer, self.members[peer]) for peer in self.weights)
@@ -122,15 +123,13 @@ class Neighborhood:
         return tuple(peer for peer, neighbor in self if neighbor.linked)
 
     def front(self) -> Round:
-        """Return the round that the neighbors are in: the highest that more than `MAX_LIARS` of them claim.
-
-        If no more than `MAX_LIARS` are linked, the lowest claim counts. Without links the result is `NO_ROUND`.
-        """
+        """Return the round that the linked neighbors are in, by their own reports; `NO_ROUND` without links."""
         claims = [neighbor.claim for _, neighbor in self if neighbor.linked]
         if not claims:
             return NO_ROUND
-        highest_claims = sorted(claims, reverse=True)[: MAX_LIARS + 1]
-        credible = min(highest_claims)
+        # The highest claims may be lies. If there are no others, the lowest one has to do.
+        without_highest = sorted(claims, reverse=True)[MAX_LIARS:]
+        credible = max(without_highest, default=min(claims))
         last_possible = self._plan.rounds + max(0, self._plan.settle_rounds - 1)  # with the rounds after training
         return Round(min(credible, last_possible))
 
@@ -140,7 +139,7 @@ class Neighborhood:
             neighbor.updates = {number: kept for number, kept in neighbor.updates.items() if number >= round}
 
     def report_standings(self, round: Round) -> list[Effect]:
-        """Return an event for each member whose standing has changed since the last call."""
+        """Return a trace event for each member whose status, such as late, has changed since the last call."""
         effects: list[Effect] = []
         for peer, neighbor in self:
             standing = neighbor.standing(round)
@@ -150,22 +149,19 @@ class Neighborhood:
         return effects
 
     def mixing_weight(self, peer: PeerId, ratio: float) -> float:
-        """Return the mixing weight of a member's update.
-
-        Args:
-            peer: the member.
-            ratio: its weight in averages, divided by this peer's.
-        """
-        with_equal_weights = self.weights[peer]
+        """Return the mixing weight of a member whose member weight is `ratio` times this peer's."""
         if ratio == 1.0:
-            return with_equal_weights
-        # The weight has a part from the graph's own edge and a part from bypasses. Each follows the ratio in its way.
-        by_edge = self._plan.weights.get(peer, 0.0)
-        by_bypass = with_equal_weights - by_edge
-        roster = self._plan.roster
-        if by_edge:
-            by_edge = mixing_weight(self._plan.graph, roster.index(self._plan.me), roster.index(peer), ratio)
-        return by_edge + by_bypass * min(1.0, ratio)
+            return self.weights[peer]
+        # This peer may be linked with the member by an edge of the graph, by bypasses, or by both.
+        bypass_weight = self.weights[peer] - self._plan.weights.get(peer, 0.0)
+        return self._edge_weight(peer, ratio) + bypass_weight * min(1.0, ratio)
+
+    def _edge_weight(self, peer: PeerId, ratio: float) -> float:
+        """Return the Metropolis-Hastings weight of the graph's edge to a member; 0 if there is no such edge."""
+        plan = self._plan
+        if not plan.weights.get(peer):
+            return 0.0
+        return mixing_weight(plan.graph, plan.roster.index(plan.me), plan.roster.index(peer), ratio)
 
     def repair(self, now: Seconds) -> list[Effect] | None:
         """Bypass neighbors that stay unreachable, and end bypasses of those that are back.
@@ -175,7 +171,7 @@ class Neighborhood:
             same members are dead as before.
         """
         limit = now - PATIENCE * self._plan.deadlines.silence
-        watched = self._sought.union(self._plan.weights)  # `Plan.weights` has the neighbors in the graph.
+        watched = self._sought.union(self._plan.weights)
         dead = frozenset(
             peer for peer in watched if not self.members[peer].linked and self.members[peer].lost_at < limit
         )
@@ -204,7 +200,7 @@ class Neighborhood:
         return weights
 
     def _members_to_seek(self, dead: frozenset[PeerId]) -> frozenset[PeerId]:
-        """Return the members beside the neighbors that this peer needs links with: those around and in each gap."""
+        """Return whom to dial in addition to the neighbors: the members around and in each gap next to this peer."""
         roster = self._plan.roster
         me = roster.index(self._plan.me)
         nodes: list[int] = []
