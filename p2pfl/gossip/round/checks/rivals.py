@@ -1,17 +1,19 @@
 """Deals with two signed results of one chunk that differ.
 
-A *result* is the signed sum of one chunk of the vectors. Two members may sign one, the chunk's *holders*: its
-aggregator and its deputy. A peer stores one result for each chunk, the *held* one. A result that differs from it is a
-*rival*, and shows that somebody lies. What becomes of a rival depends on who signed it:
+A *result* is the signed sum of one chunk of the vectors. Two members may sign one: the chunk's *aggregator* and its
+*deputy*. A peer stores one result for each chunk. One that differs from the stored one is a *rival*, and shows that
+somebody lies. To *refute* a result is to reject it for good; `Rulings` then has the chunk summed and checked again.
 
-- The other holder, in a group that can recount the uploads: the rival is kept as a spare, and the check goes on.
-- Otherwise the held result is refuted, and the deputy's is checked next. One signer of both is a proven liar.
+    the two results are signed by        what happens
+    one member                           that member is a proven liar: its result is refuted, and all get the proof
+    both, and the group can *recount*    the rival is kept as a spare; members can redo the sum to see who is right
+    both, otherwise                      the aggregator's result is refuted, and the deputy's is checked in its place
 
-The session offers each arriving result to `contradicts` and `convicts`. `check.py` calls `advance`.
+`intake.py` offers each arriving result to `contradicts` and `convicts`. `check.py` calls `advance`.
 """
 
 from p2pfl.core.machine import Effect
-from p2pfl.core.statements import Result, Statement
+from p2pfl.core.statements import Challenge, Result, Statement
 from p2pfl.gossip.round.audit import CHALLENGES, has_digest_of
 from p2pfl.gossip.round.check_verdicts import Refuted
 from p2pfl.gossip.round.checks.exchange import FIRST_RUN, Exchange
@@ -37,34 +39,32 @@ class Rivals:
         is_of_session = content.session == self.enrolled.id and chunk in self.holdings.chunks
         if not self.context.is_checked or not is_of_session or signer not in self.enrolled.holders(chunk):
             return False
-        signed = self.context.statements.signed(Result, content.session).get(chunk)
-        if signed is None:
+        stored = self._stored(chunk)
+        if stored is None or content_as(Result, stored).digest == content.digest:
             return False
-        held = content_as(Result, signed)
-        if self.context.is_recounted and signed.signer != signer:
-            # The other holder's result can replace the held one later, so it matters even after a verdict.
-            return held.digest != content.digest
-        return self._is_rival(content, held)
+        # A spare can replace the stored result later, so it matters even when the check has decided.
+        return self._is_spare(stored, signer) or self._is_undecided(chunk)
 
-    def _is_rival(self, content: Result, held: Result) -> bool:
-        """Return whether a result differs from the one that is held, while nothing is decided on its chunk."""
-        chunk = content.chunk
-        is_decided = (
-            chunk in self.holdings.results.verdicts
-            or chunk in self.holdings.results.refuted
-            or chunk in self._rulings.doubts
-        )
-        return self._exchange.run == FIRST_RUN and not is_decided and held.digest != content.digest
-
-    def add(self, statement: Statement) -> None:
-        """Keep a result that contradicts the one that is held; the next `advance` deals with it."""
-        chunk = content_as(Result, statement).chunk
-        held = self.context.statements.signed(Result, self.enrolled.id)[chunk]
-        if self.context.is_recounted and held.signer != statement.signer:
-            # The two holders disagree, and the check will show which of them lies. Until then the rival is a reserve.
-            self.holdings.choice.spare[chunk] = statement
+    def add(self, rival: Statement) -> None:
+        """Keep a rival, as a spare or for the next `advance`."""
+        chunk = content_as(Result, rival).chunk
+        stored = self.context.statements.signed(Result, self.enrolled.id)[chunk]
+        if self._is_spare(stored, rival.signer):
+            self.holdings.choice.spare[chunk] = rival
         else:
-            self._new[chunk] = statement
+            self._new[chunk] = rival
+
+    def _stored(self, chunk: int) -> Statement | None:
+        return self.context.statements.signed(Result, self.enrolled.id).get(chunk)
+
+    def _is_spare(self, stored: Statement, rival_signer: int) -> bool:
+        return self.context.is_recounted and stored.signer != rival_signer
+
+    def _is_undecided(self, chunk: int) -> bool:
+        """Return whether the check is in its first run, and has not accepted, refuted or doubted the chunk's result."""
+        results = self.holdings.results
+        is_decided = chunk in results.verdicts or chunk in results.refuted or chunk in self._rulings.doubts
+        return self._exchange.run == FIRST_RUN and not is_decided
 
     def convicts(self, content: Result, signer: int) -> bool:
         """Return whether a newly arrived result proves a lie: its signer also signed the refuted one of that chunk."""
@@ -73,7 +73,7 @@ class Rivals:
         return is_new_proof and content.session == self.enrolled.id
 
     def convict(self, chunk: int) -> None:
-        """Record the proof of `convicts`: the signer of the refuted result is also the signer of its rival."""
+        """Record that the signer of a chunk's refuted result has also signed a rival, as `convicts` has shown."""
         refuted = self.holdings.results.refuted[chunk]
         self.holdings.results.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
 
@@ -86,47 +86,45 @@ class Rivals:
         return effects + self._show_results()
 
     def _refute_one(self, chunk: int, rival: Statement) -> list[Effect]:
-        """Refute the held result or its rival. Who is right comes out when the deputy's result is checked."""
+        """Refute the stored result or its rival, unless the check has dealt with the chunk since `add`."""
         context = self.context
-        rival_result = content_as(Result, rival)
-        held = context.statements.signed(Result, self.enrolled.id).get(chunk)
-        if held is None or not self._is_rival(rival_result, content_as(Result, held)):
+        rival_digest = content_as(Result, rival).digest
+        stored = self._stored(chunk)
+        if stored is None or content_as(Result, stored).digest == rival_digest or not self._is_undecided(chunk):
             return []
         aggregator, _ = self.enrolled.holders(chunk)
-        if rival.signer == aggregator and held.signer != aggregator:
-            # The deputy's result is here already. It stays, and only the aggregator's is refuted.
-            self._rulings.note_refuted(chunk, Refuted(rival.signer, rival_result.digest, held.signer), rival)
+        if rival.signer == aggregator and stored.signer != aggregator:  # The deputy's result is the stored one.
+            self._rulings.note_refuted(chunk, Refuted(rival.signer, rival_digest, rival=stored.signer), rival)
             return []
-        self._rulings.refute_by_rival(chunk, held.signer, rival)
-        if rival.signer != held.signer:
-            context.statements.add(rival)  # The other holder's result becomes the held one.
-        if not self.holdings.results.refuted[chunk].is_proven:
+        self._rulings.refute_by_rival(chunk, stored.signer, rival)
+        if rival.signer != stored.signer:  # The deputy's result is the rival, and is stored from now on.
+            context.statements.add(rival)
             return []
-        # One member signed both results: show that to all others.
-        return context.pass_on([held, rival], [who for who in context.terms.group if who != rival.signer])
+        others = [who for who in context.terms.group if who != rival.signer]
+        return context.pass_on([stored, rival], others)  # One member has signed both.
 
     def _show_results(self) -> list[Effect]:
-        """Send each member the signed results that its challenge does not list.
+        """Send each member the signed results that it has not seen, so that all learn of a rival.
 
-        A challenge lists the digests of the results that its signer holds. If a holder signs different results for
-        different members, their challenges differ, and this lets all of them see both signatures.
+        A member begins its check with a `Challenge`, which lists the digests of the results that it has stored.
         """
         context = self.context
-        session = self.enrolled.id
+        deadlines = context.deadlines
         effects: list[Effect] = []
-        results = context.statements.signed(Result, session)
-        evidence = self._rulings.evidence
-        digests = self.holdings.results.digests()
-        for who, challenge in context.statements.of(CHALLENGES[FIRST_RUN], session).items():
-            if challenge.digests == digests and not evidence:
+        own_digests = self.holdings.results.digests()
+        for who, challenge in context.statements.of(CHALLENGES[FIRST_RUN], self.enrolled.id).items():
+            has_seen_all = challenge.digests == own_digests and not self._rulings.evidence
+            if has_seen_all or who == context.terms.me:
                 continue
-            signed_results = [*results.values(), *(each for refuted in evidence.values() for each in refuted)]
-            unknown_there = [
-                each for each in signed_results if not has_digest_of(challenge.digests, content_as(Result, each))
-            ]
-            now = context.deadlines.now
-            stage = context.deadlines.stage
-            # `may_answer` limits how often one member gets these.
-            if who != context.terms.me and unknown_there and context.traffic.may_answer((who, "rivals"), now, stage):
-                effects += context.pass_on(unknown_there, [who])
+            unseen = self._results_missing_from(challenge)
+            # `may_answer` lets a member get these at most once in a stage, the time for one step of the protocol.
+            if unseen and context.traffic.may_answer((who, "rivals"), deadlines.now, deadlines.stage):
+                effects += context.pass_on(unseen, [who])
         return effects
+
+    def _results_missing_from(self, challenge: Challenge) -> list[Statement]:
+        """Return the signed results that a challenge does not list: stored ones, refuted ones, and their rivals."""
+        known = list(self.context.statements.signed(Result, self.enrolled.id).values())
+        for refuted_and_rivals in self._rulings.evidence.values():
+            known += refuted_and_rivals
+        return [each for each in known if not has_digest_of(challenge.digests, content_as(Result, each))]
