@@ -103,7 +103,7 @@ class Session:
         """
         self.terms = terms
         self.linked = frozenset(terms.group)
-        self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__
+        self.heard_at: Callable[[int], float] = lambda _: math.inf  # Until the caller sets it, all count as present.
         self._context = Context(terms, keyring, patience, now, masks, base, suspended)
         self._enroll = Enroll(self._context)
         self._upload = Upload(self._context, weight, None if self._context.noise is None else base)
@@ -115,7 +115,7 @@ class Session:
         self.outcome: Outcome | None = None
         self.may_skip = False
         self.is_deserted = False
-        self._last_view: tuple[object, ...] | None = None
+        self._last_inputs: tuple[object, ...] | None = None
         """The arguments and attributes with which `advance` last ran the stages; None if something has come in since.
 
         While these stay the same and no deadline is due, the stages have nothing to do, and `advance` skips them.
@@ -123,7 +123,7 @@ class Session:
 
     def _note_news(self) -> None:
         """Let the next `advance` run the stages, even if no deadline is due."""
-        self._last_view = None
+        self._last_inputs = None
 
     # What comes in
 
@@ -252,22 +252,25 @@ class Session:
             expected: members of the group that are linked and keep step.
             lagging: those of them that are in an earlier round, together with their group.
         """
-        # This is asked before the clock moves on, because it ignores deadlines that have passed.
-        next_deadline = None if self._last_view is None or self.outcome is not None else self.wakes_at
+        inputs = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
+        has_work = self.outcome is None and (inputs != self._last_inputs or self._is_deadline_due(now))
         self._update_context(now)
-        view = (expected, lagging, self.linked, self.may_skip, self.is_deserted, self.training_ends)
-        is_deadline_due = next_deadline is not None and now >= next_deadline
-        if self.outcome is not None or (view == self._last_view and not is_deadline_due):
-            return []  # No stage could do anything.
+        if not has_work:
+            return []
 
         session_before = (self.attempt, self._followed)
         effects = self._advance_once(expected, lagging)
-        self._last_view = view
+        self._last_inputs = inputs
         if (self.attempt, self._followed) != session_before:
-            # This peer has moved on to another attempt or session. It may hold statements for that already.
+            # This peer has moved on to another attempt or session, for which statements may be here already.
             self._note_news()
             effects += self.advance(now, expected, lagging)
         return effects
+
+    def _is_deadline_due(self, now: float) -> bool:
+        """Return whether a deadline has come since the last `advance`. Ask this before the context's clock moves on."""
+        next_deadline = self.wakes_at
+        return next_deadline is not None and now >= next_deadline
 
     def _update_context(self, now: float) -> None:
         """Tell the stages the time, and who is there."""
@@ -321,9 +324,9 @@ class Session:
         return b"" if self._enroll.enrolled is None or self._enroll.is_member else self._enroll.enrolled.id
 
     def _follow(self) -> None:
-        """Follow a certified session of the group that this peer is not in, for its average."""
-        is_waiting = self.spent and not self._context.deadlines.is_due(Wait.CERTIFY)
-        if self.survivors is not None or is_waiting:
+        """If other members have agreed on a sum in another session, leave this peer's own and follow that one."""
+        may_own_vote_succeed = self.spent and not self._context.deadlines.is_due(Wait.CERTIFY)
+        if self.survivors is not None or may_own_vote_succeed:
             return
         for attempt in range(MAX_ATTEMPTS):
             for enrollment in self._context.statements.of(Enrollment, attempt).values():
@@ -401,7 +404,7 @@ class Session:
 
     @property
     def _common_base(self) -> CommonBase | None:
-        """The base that the members have in common, so that they sum nothing; None if there is none."""
+        """`_base_search` if it has found a common base, so that the members sum nothing; else None."""
         return None if self._base_search is None or self._base_search.digest is None else self._base_search
 
     @property
@@ -433,7 +436,7 @@ class Session:
 
     @property
     def is_short(self) -> bool:
-        """Whether too few members adverted for a sum, though the group's patience is over."""
+        """Whether too few members for a sum have announced themselves, and the wait for more is over."""
         return self._enroll.is_short
 
     @property
@@ -503,7 +506,10 @@ class Session:
 
     @property
     def needs_unready(self) -> bool:
-        """Whether this is a star that has no sum without the member that this peer leaves out."""
+        """Whether the group is a *star* around one center, and too small for a sum without its unready member.
+
+        A member is suspended as *unready* if it has repeatedly kept sessions from beginning.
+        """
         terms = self.terms
         unready = self._context.suspended.unready
         return terms.center is not None and unready is not None and not terms.may_begin(set(terms.group) - {unready})

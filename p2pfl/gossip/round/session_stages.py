@@ -133,25 +133,25 @@ class SessionStages:
         holdings = self.holdings
         summation = self.summation
         match key.step:
-            case Step.CUT if self._enroll.began is not None:
+            case Step.CUT if self._enroll.began is not None:  # A chunk of this peer's vector is ready to be sent.
                 return self._upload.send(holdings, chunk, *result)
-            case Step.AGAIN:
+            case Step.AGAIN:  # Such a chunk was made again, for a member that asked for it.
                 return self._upload.masked_again(holdings, chunk, *result)
-            case Step.UPLOAD:
+            case Step.UPLOAD:  # Another member's chunk is hashed.
                 holdings.uploads.take(chunk, member, *result)
-            case Step.FORWARD if self.forward is not None:
+            case Step.FORWARD if self.forward is not None:  # A chunk that goes through a third member is hashed.
                 return self.forward.hashed(member, chunk, *result)
-            case Step.SUMMANDS:
+            case Step.SUMMANDS:  # The chunks that a member shows to justify its sum of them are hashed.
                 incoming_chunks.take_summands(holdings, chunk, result)
-            case Step.SHOWN:
+            case Step.SHOWN:  # The same for a single upload, in a group where one member sums everything.
                 holdings.recounts.shown[member] = Hashed(*result)
-            case Step.RESULT:
+            case Step.RESULT:  # A chunk's sum that another member has sent is hashed.
                 incoming_chunks.take_result(holdings, chunk, *result)
-            case Step.REDUCE if summation.reduce is not None:
+            case Step.REDUCE if summation.reduce is not None:  # This peer has summed a chunk, and now publishes that.
                 return summation.reduce.sums.release(chunk, *result)
-            case Step.MULTIPLY | Step.MULTIPLY_AGAIN:
+            case Step.MULTIPLY | Step.MULTIPLY_AGAIN:  # The checksums of the check's first or second run are ready.
                 summation.check.multiplied(key.step, chunk, Checksums(*result))
-            case Step.PROJECT if summation.lengths is not None:
+            case Step.PROJECT if summation.lengths is not None:  # A projection that shows a vector's norm is ready.
                 projection, digest = result
                 if key.chunk is None:  # It is of this peer's own update.
                     return summation.lengths.sign_projections(projection)

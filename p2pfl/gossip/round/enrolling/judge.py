@@ -14,6 +14,9 @@ would split the members, so that none begins. So an enrollment is accepted, or *
 Usually the first leader proposes all members, and that counts at once. But honest members can disagree on checks 2 and
 3, because messages reach them at different times. So these two are skipped if an enrollment has more *backers*, members
 who have accepted it, than there can be liars: at least one honest member has then made the checks.
+
+A group is *strict* if it has the highest protection (`averaging.protection = 4`) and no center. There, check 3 lets a
+leader leave out nobody whom this peer would have proposed.
 """
 
 from collections.abc import Collection
@@ -34,26 +37,27 @@ class Judge:
     def counts(self, leader: int, enrollment: Enrollment) -> bool:
         """Return whether this peer finds nothing wrong with an enrollment; else the next leader's turn comes."""
         attendance = self.attendance
-        terms = self.context.terms
         deadlines = self.context.deadlines
-        # A suspect has broken the protocol in this round. `may_begin` refuses a session that is too small.
-        has_suspect = not self.context.suspects.isdisjoint(enrollment.members)
-        if leader not in enrollment.members or has_suspect or not terms.may_begin(enrollment.members):
+        if not self._is_well_formed(leader, enrollment):
             return False
-        has_many_backers = len(self.backers(enrollment)) > attendance.most_liars
-        is_vouched_for = has_many_backers or leader == terms.me
-        if not is_vouched_for and not has_turn(attendance, leader, enrollment):
+        is_backed = len(self.backers(enrollment)) > attendance.most_liars
+        must_check_leader = not is_backed and leader != self.context.terms.me  # by checks 2 and 3
+        if must_check_leader and not has_turn(attendance, leader, enrollment):
             return False
         came_at = attendance.enrollment_times.get(leader, deadlines.now)
         if not self.has_adverts_of(enrollment):
-            # The members cannot be checked yet. The leader keeps its turn for one stage, the time that a step of the
-            # protocol may take. By then the adverts have arrived, if they exist.
+            # The other checks need the members' adverts. These may be under way, so the enrollment counts for the time
+            # being: for one *stage*, the time that a step of the protocol may take.
             return deadlines.now < came_at + deadlines.stage
-        if not self._has_fit_members(enrollment, is_backed=has_many_backers):
+        is_fit = self._has_fit_members(enrollment, is_backed=is_backed)
+        if not is_fit or self._leads_despite_suspension(leader, enrollment):
             return False
-        if self._leads_despite_suspension(leader, enrollment):
-            return False
-        return is_vouched_for or self._counts_without_backers(leader, enrollment, came_at)
+        return self._passes_omission_check(leader, enrollment, came_at) if must_check_leader else True
+
+    def _is_well_formed(self, leader: int, enrollment: Enrollment) -> bool:
+        """Return whether the members are enough, include the leader, and none has broken the protocol in this round."""
+        members = enrollment.members
+        return leader in members and self.context.suspects.isdisjoint(members) and self.context.terms.may_begin(members)
 
     def backers(self, enrollment: Enrollment) -> set[int]:
         """Return which of the proposed members have joined; in a strict group, also who has proposed the same."""
@@ -82,7 +86,8 @@ class Judge:
             # The leader does not become a suspect for this. The others may never see this enrollment, and would then
             # go on with that leader and without this peer.
             return False
-        # Honest members can disagree on who is suspended. So with enough backers, only another base bars a member.
+        # Honest members can disagree on who is suspended. So a backed enrollment may have suspended members, and only
+        # those with another base (the `unfit`) are barred from it.
         barred = attendance.unfit(for_mismatch=frozenset()) if is_backed else attendance.barred()
         return barred.isdisjoint(enrollment.members) and not self._could_evade_norm_check(enrollment.members)
 
@@ -97,6 +102,7 @@ class Judge:
         if not self.context.terms.max_update or len({adverts[who].base for who in members}) == 1:
             return False
         have_all_adverted = self.attendance.expected <= adverts.keys()
+        # Only the first attempt's wait for adverts is long enough for slow members, so that one must be over, too.
         has_waited_in_full = self.attendance.is_closed and self.attendance.has_gathered_first
         return not have_all_adverted and not has_waited_in_full
 
@@ -109,7 +115,7 @@ class Judge:
         is_suspended = leader == self.context.suspended.unready and self.attendance.attempt == 0
         return is_suspended and self.attendance.joined(enrollment) <= {leader}
 
-    def _counts_without_backers(self, leader: int, enrollment: Enrollment, came_at: float) -> bool:
+    def _passes_omission_check(self, leader: int, enrollment: Enrollment, came_at: float) -> bool:
         """Return whether a leader has made no attempt fail, and leaves out no more members than it may.
 
         A member is *silent* if it made an earlier attempt fail by not getting ready. As a leader, it could lure another
@@ -117,8 +123,9 @@ class Judge:
         """
         attendance = self.attendance
         terms = self.context.terms
-        if attendance.is_strict:  # `averaging.protection = 4`, in a group without a center
+        if attendance.is_strict:
             return leader not in attendance.silent and omissions.misses_nobody(attendance, leader, enrollment, came_at)
+        # Other groups refuse a silent leader only in the last attempt.
         if attendance.is_out_for_silence(leader):
             return False
         # If the group is a star around one center, a leaf does not see the other leaves. It cannot tell who is missing.

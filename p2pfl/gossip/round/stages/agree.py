@@ -7,12 +7,13 @@ does its step once it is possible, and otherwise returns no effects:
 1. `acknowledge`: each aggregator signs the list of members whose chunks it has received (`acknowledge.py`).
 2. `propose`: a leader proposes the members that are on all lists. It may disregard up to a quarter of the lists. All
    members are leaders in a fixed order; if one stays silent, the next proposes.
-3. `vote`: each member checks a proposal against the signed lists, and votes once. Equal votes of three quarters of the
-   members (`threshold`) settle the survivors, and are called a certificate.
+3. `vote`: each member votes once, for a *justified* proposal: one that follows from the signed lists. Equal votes of
+   three quarters of the members (`threshold`) settle the survivors, and are called a certificate.
 
 Usually all chunks arrive, the first leader proposes all members, and all vote for that at once. But a lying leader may
 try to exclude an honest member. So each peer compares a proposal that lacks somebody with the `best` survivors, those
-that it would propose itself (`proposals.py`). This file decides when to propose and to vote.
+that it would propose itself (`Proposals.own`). A proposal is *unfair* if it needlessly leaves out a member that `best`
+has, and *worse* if it is unfair, is smaller than `best`, or loses the tie-break against it.
 
 Members are numbers. A member *is here* if it has just given a sign of life. Waits are counted in *stages*, each the
 time for one exchange of messages (`deadlines.py`). `terms.guards` says which defenses against liars are turned on.
@@ -66,22 +67,30 @@ class Agree:
         session = self.enrolled.id
         if not self.holdings.is_closed or self.holdings.certificate is not None:
             return []
-        proposals = context.statements.of(Proposal, session)
+        has_proposed = terms.me in context.statements.of(Proposal, session)
         lists = acknowledged(context.statements, session)
-        if terms.me in proposals or not (self._is_my_turn(lists) or self._must_object(lists)):
+        if has_proposed or not (self._is_my_turn(lists) or self._must_object(lists)):
             return []
         counted_aggregators, best = self._proposals.own(lists)
-        # Repeat a proposal that already has votes, because it has the best chance of a certificate.
-        votes = Counter(vote.survivors for vote in context.statements.of(Vote, session).values())
-        for proposal in proposals.values():
-            # Liars vote for their own proposals, so a worse one needs more votes than there can be liars.
-            is_worse = self._proposals.is_worse(proposal.survivors, best, lists)
-            least_votes = terms.colluders + 1 if is_worse else 1
-            if votes[proposal.survivors] >= least_votes and self._proposals.is_justified(proposal):
-                return context.publish(proposal)
+        earlier = self._proposal_with_votes(best, lists)
+        if earlier is not None:  # Repeating it has the best chance of a certificate.
+            return context.publish(earlier)
         if len(best) < self.enrolled.min_survivors:
             return []
         return context.publish(Proposal(terms.round, session, counted_aggregators, best))
+
+    def _proposal_with_votes(self, best: Survivors, lists: Acknowledgements) -> Proposal | None:
+        """Return a justified proposal of another leader that members have voted for already; None if there is none."""
+        statements = self.context.statements
+        session = self.enrolled.id
+        votes = Counter(vote.survivors for vote in statements.of(Vote, session).values())
+        for proposal in statements.of(Proposal, session).values():
+            # Liars vote for their own proposals, so a worse one needs more votes than there can be liars.
+            is_worse = self._proposals.is_worse(proposal.survivors, best, lists)
+            least_votes = self.context.terms.colluders + 1 if is_worse else 1
+            if votes[proposal.survivors] >= least_votes and self._proposals.is_justified(proposal):
+                return proposal
+        return None
 
     def _is_my_turn(self, lists: Acknowledgements) -> bool:
         """Return whether this peer has enough acknowledgements, and the leaders before it have had their time.
@@ -108,7 +117,8 @@ class Agree:
 
         That happens if a liar leads, and the next leader is late because it has measured longer stages.
         """
-        if self.voted is not None or not self.context.deadlines.is_due(Wait.LARGER):
+        is_about_to_vote = self.voted is None and self.context.deadlines.is_due(Wait.LARGER)  # see `_has_wait_ended`
+        if not is_about_to_vote:
             return False
         _, best = self._proposals.own(lists)
         return self._proposals.is_unfair(preferred(self._proposals.justified(), best), best)
@@ -122,7 +132,7 @@ class Agree:
         context = self.context
         terms = self.context.terms
         session = self.enrolled.id
-        # Double vote: two votes of one member could certify two sums, whose difference is somebody's update.
+        # Two votes of one member could certify two sums, whose difference is somebody's update.
         if self.voted is not None or not self.holdings.is_closed or context.deadlines.is_due(Wait.CERTIFY):
             return []
         justified = self._proposals.justified()
@@ -131,30 +141,28 @@ class Agree:
         lists = acknowledged(context.statements, session)
         _, best = self._proposals.own(lists)
         choice = preferred(justified, best)
-        # Censorship: a lying leader leaves out a member that is here. Wait for the next leader's proposal.
         if self._awaits_better(choice, best, lists):
             return []
         self.voted = choice
         return [Persist(context.key(Step.VOTED), Voted(terms.round, session, choice))]
 
     def _awaits_better(self, choice: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
-        """Return whether to put off the vote for survivors that lack somebody, because better ones may be proposed.
-
-        A lying leader could leave out the member that would check its sum. The wait lasts two stages: by then the next
-        leader has proposed, too.
-        """
-        deadlines = self.context.deadlines
-        awaits_acknowledgement = self._awaits_acknowledgement(lists)
-        # A liar can delay an acknowledgement, and with it the next leader, by withholding its upload. With the guard
-        # `awaits_slow`, the two stages therefore begin only when that leader has stopped waiting.
-        may_leader_wait = awaits_acknowledgement and not deadlines.is_due(Wait.PROPOSE_ANYWAY)
-        is_clock_stopped = self.context.terms.guards.awaits_slow and may_leader_wait
-        has_waited = deadlines.lasts(Wait.LARGER, holds=not is_clock_stopped, seconds=2 * deadlines.stage)
+        """Return whether to put off the vote for `choice`, because it lacks somebody and a better proposal may come."""
+        is_list_missing = self._awaits_acknowledgement(lists)
         has_all_members = len(choice) >= len(self.enrolled.members)
-        if has_waited or has_all_members:
+        if self._has_wait_ended(is_list_missing=is_list_missing) or has_all_members:
             return False
         would_propose_others = choice != best and len(choice) <= len(best)
-        return awaits_acknowledgement or would_propose_others
+        return is_list_missing or would_propose_others
+
+    def _has_wait_ended(self, *, is_list_missing: bool) -> bool:
+        """Run the clock of the wait for a better proposal. It lasts two stages, in which the next leader proposes."""
+        deadlines = self.context.deadlines
+        # The next leader itself waits for missing lists, until `PROPOSE_ANYWAY`, and a liar can keep a list missing.
+        # With the defense `awaits_slow`, the two stages therefore begin only when that leader is free to propose.
+        is_leader_free = not is_list_missing or deadlines.is_due(Wait.PROPOSE_ANYWAY)
+        is_clock_running = is_leader_free or not self.context.terms.guards.awaits_slow
+        return deadlines.lasts(Wait.LARGER, holds=is_clock_running, seconds=2 * deadlines.stage)
 
     def sign_vote(self) -> list[Effect]:
         """Sign the vote, now that it is on the disk."""
