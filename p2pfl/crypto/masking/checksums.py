@@ -22,14 +22,13 @@ words, which a single row misses half of the time. An odd error in words of 32 b
 about 2^-128.
 
 **Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
-matrices, x is read once and A is small. The compiled loops of `p2pfl.crypto.loops` compute Y. If they are missing,
-numpy does so, exactly, in float64: A has entries of 8 bits, |x| <= 2^31, and the sum over 2^13 rows is below 2^53.
+matrices, x is read once and A is small. `checksum_product.py` computes Y, which is nearly all the work.
 
 The header is not multiplied. Its four words are sent as they are, in front of P.
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,7 +38,7 @@ from numpy.typing import NDArray
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import LocalError
 from p2pfl.core.machine import Bytes
-from p2pfl.crypto.loops import LINE_BYTES, aligned, compiled
+from p2pfl.crypto.masking.checksum_product import WordMatrix, product
 from p2pfl.crypto.masking.layout import Layout
 from p2pfl.crypto.masking.masker import Masker
 from p2pfl.crypto.masking.masks import Mask
@@ -51,14 +50,8 @@ CHECKSUMS = 16
 CHECKSUM_BYTES = HEADER_BYTES + 4 * CHECKSUMS
 """The length of what `checksums` returns for a chunk."""
 _MIN_WIDTH, _USUAL_WIDTH = 16, 512
-"""The words in a row. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
+"""The limits of W. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
-_PIECE_WORDS = 3 << 16
-"""X is read in *pieces* of so many words. That is few enough for sums that are exact in float64, and for malloc to
-reuse the buffer instead of mapping it anew (see `p2pfl.node.memory.LARGE`)."""
-_BLOCK_ROWS, _BLOCK_WORDS = 1 << 8, 1 << 14
-"""What numpy multiplies at a time. For larger blocks OpenBLAS starts more threads, which mostly wait and take six times
-the CPU time."""
 
 Source = Callable[[int, memoryview], None]
 """`source(offset, out)` fills `out` with a chunk's bytes from `offset` on, a multiple of 16. So a chunk can be computed
@@ -93,7 +86,7 @@ def checksums(suite: Suite, layout: Layout, index: int, challenge: bytes, source
     a_transposed, b = _matrices(suite, challenge, count)
     results = []
     for source in sources:
-        y = _first_product(source, a_transposed, count, word_bytes).astype(np.uint32)
+        y = product(a_transposed, _word_matrix(source, count, word_bytes)).astype(np.uint32)
         p = np.einsum("ij,j->i", b, y.reshape(-1)) & _low_bits(layout.bits)
         results.append(_header(source) + p.astype("<u4").tobytes())
     return results
@@ -111,72 +104,10 @@ def _matrices(suite: Suite, challenge: bytes, count: int) -> tuple[Bytes, NDArra
     return a_transposed, b
 
 
-def _first_product(source: Source, a_transposed: Bytes, count: int, word_bytes: int) -> NDArray[Any]:
-    """Return Y = A X, [CHECKSUMS, W], where X has the `count` words of `source`."""
-    loops = compiled()
-    if loops is None:
-        return _first_product_by_numpy(source, a_transposed, count, word_bytes)
-    width = _width(count)
-    loop_bytes = max(2, word_bytes)  # The loops take at least 16 bits, so words of one byte are widened.
-    y = _zeros(width, loop_bytes)
-    if isinstance(source, _Stored) and loop_bytes == word_bytes:  # The loops can read the chunk in place.
-        loops.multiply(loop_bytes, y, a_transposed, source.chunk[HEADER_BYTES:], width)
-    else:
-        for factors, piece in _pieces(source, a_transposed, count, word_bytes):
-            words = piece if loop_bytes == word_bytes else piece.astype(np.uint16)
-            loops.multiply(loop_bytes, y, factors, words, width)
-    return y[:, :width]
-
-
-def _first_product_by_numpy(source: Source, a_transposed: Bytes, count: int, word_bytes: int) -> NDArray[Any]:
-    """Return `_first_product` without the compiled loops."""
-    width = _width(count)
-    y = _zeros(width, word_bytes=4)[:, :width]
-    for factors, piece in _pieces(source, a_transposed, count, word_bytes):
-        _multiply(y, factors, piece.view(f"<i{word_bytes}"))
-    return y
-
-
-def _zeros(width: int, word_bytes: int) -> NDArray[Any]:
-    """Return zeros for Y, with a spare cache line in each row: rows a power of two apart compete for the cache."""
-    zeros = aligned(CHECKSUMS, width + LINE_BYTES // word_bytes, np.dtype(f"u{word_bytes}"))
-    zeros.fill(0)
-    return zeros
-
-
-def _pieces(source: Source, a_transposed: Bytes, count: int, word_bytes: int) -> Iterator[tuple[Bytes, Bytes]]:
-    """Yield some rows of `a_transposed`, and the bytes of the same rows of X. Each piece overwrites the last."""
-    width = _width(count)
-    row_bytes = width * word_bytes
-    rows_at_once = max(1, min(_PIECE_WORDS // width, len(a_transposed)))
-    buffer: Bytes = aligned(1, rows_at_once * row_bytes, np.dtype(np.uint8))[0]
-    for first_row in range(0, len(a_transposed), rows_at_once):
-        offset = first_row * row_bytes
-        remaining_bytes = count * word_bytes - offset
-        piece = buffer[:remaining_bytes]  # the whole buffer, except for the last piece
-        source(HEADER_BYTES + offset, piece.data)
-        yield a_transposed[first_row : first_row + rows_at_once], piece
-
-
-def _multiply(y: NDArray[np.uint32], a_transposed: Bytes, words: NDArray[Any]) -> None:
-    """Add A X to `y` with numpy, in blocks. `words` are signed, and are the rows of X, one after the other."""
-    width = y.shape[1]
-    buffer = np.empty((min(_BLOCK_ROWS, len(a_transposed)), width))
-    exact = np.zeros(y.shape)
-    product = np.empty(y.shape)
-    for first in range(0, len(a_transposed), _BLOCK_ROWS):
-        a = a_transposed[first : first + _BLOCK_ROWS].T.astype(np.float64)  # [CHECKSUMS, rows]
-        x = buffer[: a.shape[1]]  # [rows, W]
-        block = words[first * width : (first + _BLOCK_ROWS) * width]
-        flat_x = x.reshape(-1)
-        flat_x[: block.size] = block
-        flat_x[block.size :] = 0  # pads the last row of X
-        columns_at_once = _BLOCK_WORDS // len(x)
-        for first_column in range(0, width, columns_at_once):
-            columns = slice(first_column, first_column + columns_at_once)
-            np.matmul(a, x[:, columns], out=product[:, columns])
-        exact += product
-    y += exact.astype(np.int64).astype(np.uint32)  # The cast reduces modulo 2^32, faster than `np.mod`.
+def _word_matrix(source: Source, count: int, word_bytes: int) -> WordMatrix:
+    """Return X: the `count` words that follow the header of a chunk."""
+    stored = source.chunk[HEADER_BYTES:] if isinstance(source, _Stored) else None
+    return WordMatrix(lambda offset, out: source(HEADER_BYTES + offset, out), count, word_bytes, _width(count), stored)
 
 
 def _header(source: Source) -> bytes:
@@ -186,7 +117,7 @@ def _header(source: Source) -> bytes:
 
 
 def _width(count: int) -> int:
-    """Return the words in a row for a chunk of `count` words: a multiple of 4, so B's rows begin at cipher blocks."""
+    """Return W for a chunk of `count` words. It is a multiple of 4, so that B's rows begin at cipher blocks."""
     for_64_rows = count // 64
     multiple_of_4 = for_64_rows - for_64_rows % 4
     return max(_MIN_WIDTH, min(_USUAL_WIDTH, multiple_of_4))
