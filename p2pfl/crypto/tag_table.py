@@ -1,11 +1,15 @@
-"""A table of random words in which each tag of its writer finds a value, and any other tag finds random bits.
+"""An oblivious key-value store: a table that looks random, and yields a value only to somebody who has its key.
 
-A tag is a keyed hash of an id. It chooses four cells of the table, and has a pad. Its value is the XOR of those cells
-and the pad. Without a tag, the table looks random whatever it holds: it is an oblivious key-value store. For private
-set intersection it holds shares of zero (Kolesnikov, Matania, Pinkas, Rosulek and Trieu, 2017).
+The keys are *tags*: keyed hashes of ids, uint64 [tags, 4 + words], from `matching.py`. Some bits of a tag choose four
+*cells*, which are rows of the table. Others are a one-time pad. The tag's value is the XOR of its cells and its pad, so
+a tag that was not stored reads random bits. Private set intersection stores `shares_of_zero` in such tables
+(Kolesnikov, Matania, Pinkas, Rosulek and Trieu, 2017).
 
-`read_table` and `write_table` take the tags of `matching.py`, uint64 [tags, 4 + words]. Those of `transfer_tags.py` are
-so many that only their cells are kept; they use `cells_of`, `xor_of_cells` and `solved_table`.
+Writing a table solves one XOR equation for each tag, by *peeling*. A tag that is the only one in some cell is removed,
+which may leave other tags alone in a cell, until none remains. In the reverse order, each tag then sets that cell so
+that its equation holds. No tag that was written before it uses the cell, so their values stay right.
+
+`transfer_tags.py` has too many tags to keep them whole, and calls `cells_of`, `xor_of_cells` and `solved_table` itself.
 """
 
 from collections.abc import Sequence
@@ -21,12 +25,12 @@ from p2pfl.crypto.suite import Suite
 PARTS = 4
 """A table has so many parts of equal size, and a tag has one cell in each."""
 _COUNT_BITS = 6
-"""Of a cell's tally in `_peeled`. A cell has three tags on average, and 64 with a chance below 2^-190."""
+"""The bits with which `_peeled` counts a cell's tags. They are 3 on average, and 64 with a chance below 2^-190."""
 _MAX_TAGS = 1 << (32 - _COUNT_BITS)
 
 
 def table_cells(tags: int) -> int:
-    """Return the cells of a table. `_peeled` needs 1.3 for each tag; the least size keeps failures below 2^-25."""
+    """Return the number of cells: 1.4 for each tag, as peeling needs 1.3. The minimum keeps failures below 2^-25."""
     return PARTS * max(tags * 35 // 100, 2**14)
 
 
@@ -79,21 +83,18 @@ def solved_table(suite: Suite, cells: Array, padded_values: Array, entropy: Entr
 
 
 class _Layer(NamedTuple):
-    """Some `tags`, by index. Each has its cell in this `part` to itself, among the tags of this and all later layers.
-
-    So if the layers are written from the last to the first, setting these cells spoils no value that is written.
-    """
+    """The indices of the `tags` that were peeled off together, because each was alone in its cell of this `part`."""
 
     part: int
     tags: Array
 
 
 def _peeled(cells: Array, size: int) -> list[_Layer]:
-    """Sort the tags with these `cells` [tags, 4] into layers, by taking away those that have a cell to themselves."""
+    """Peel off all tags with these `cells` [tags, 4], and return the layers in the order of their removal."""
     if len(cells) > _MAX_TAGS:
         raise ValueError(f"a table takes at most {_MAX_TAGS:,} tags")
     # A cell's tally has the number of its tags in the low bits, and the sum of their indices in the others, modulo
-    # 2^26. If the number is 1, the sum names the tag.
+    # 2^26. If the number is 1, that sum is the index of the only tag.
     tallies = np.zeros(size, np.uint32)
     entries = _tally_entries(np.arange(len(cells), dtype=np.uint32))
     for column in cells.T:
@@ -122,10 +123,11 @@ def _tally_entries(tags: Array) -> Array:
 
 
 def shares_of_zero(suite: Suite, pair_keys: Sequence[bytes], ids: Sequence[bytes]) -> Array:
-    """Return a partner's share of each id, uint64 [ids, 1]: the XOR of the id's hash under all its pair keys.
+    """Return the values that one member stores for its ids, uint64 [ids, 1]: the XOR of each id's keyed hashes.
 
-    Two partners know each key, so all partners' shares of an id cancel. Keys have 32 bytes, and serve one table: two
-    tables under the same keys would show the label holder which of its ids this one partner has.
+    Each two members that write tables share a key of 32 bytes. So for an id that all of them have, their values XOR to
+    zero, and by that the member who reads the tables recognizes it. The keys must serve only one table of a member:
+    from two, the reader would learn which ids this one member has.
     """
     shares = np.zeros((len(ids), 1), "<u8")
     for key in pair_keys:

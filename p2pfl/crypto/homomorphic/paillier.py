@@ -1,11 +1,15 @@
-"""The encrypted product by Paillier's scheme (1999), for results that go to the matrix's holder.
+"""Multiplies one member's matrix with another member's encrypted vector, by Paillier's additive scheme (1999).
+
+In vertical learning, the *label holder* has a vector such as residuals. Its *partner* has a matrix of features, and is
+to learn the product and nothing else:
+
+1. The label holder makes a key, and encrypts each entry of its vector (`VectorHolder.encrypt`).
+2. For each row of its matrix, the partner computes the encrypted dot product plus a mask (`MatrixHolder.answer`).
+3. The label holder decrypts these (`decrypt_for_partner`), and the partner subtracts its masks (`unmasked`).
 
 The arithmetic is that of `tno.mpc.encryption_schemes.paillier`, from the extra `paillier`. Its key generation draws
 primes from Python's `random`, so it is never used: the primes are those of a new RSA key. They are the only secret in
 this package that comes from OpenSSL's generator, and not from the caller's entropy.
-
-The label holder encrypts its vector (`VectorHolder.encrypt`). For each row of its matrix, the partner computes the
-encrypted product plus a mask (`MatrixHolder.answer`). The label holder decrypts that, and the partner removes the mask.
 
 Numbers travel big-endian: the modulus and plain values in `size` bytes each, ciphertexts in twice as many.
 """
@@ -49,6 +53,7 @@ class _Key:
         return int.from_bytes(self._entropy(self.size + 16)) % self.n
 
     def encrypted(self, value: int) -> Any:
+        """Return a ciphertext. Its random factor r^n comes from `entropy`, and not from the library."""
         ciphertext = self.scheme.unsafe_encrypt(value % self.n, apply_encoding=False)
         ciphertext.apply_randomness(library("utils").pow_mod(self.uniform(), self.n, self.n**2))
         return ciphertext
@@ -124,16 +129,17 @@ class MatrixHolder:
         """
         mask = self._key.uniform()
         total = self._key.encrypted(mask)
-        for value in np.unique(row[row != 0]).tolist():  # Few values occur, so nearly all the work is additions.
+        # Few distinct values occur in a row. So the ciphertexts for each value are added up, and multiplied only once.
+        for value in np.unique(row[row != 0]).tolist():
             first, *others = (ciphertexts[at] for at in np.flatnonzero(row == value).tolist())
-            total = total + sum(others, first) * value
+            total = total + sum(others, start=first) * value
         return mask, self._key.written(total)
 
     def unmasked(self, masks: list[int], values: bytes) -> Array:
-        """Return the results, int64 [outputs].
+        """Return the product, int64 [len(masks)], from the masks of `answer` and the values of `decrypt_for_partner`.
 
         Raises:
-            Malformed: a value is not the decryption of its answer, as far as its size shows.
+            Malformed: the number of values is wrong, or a result is too large to be genuine.
         """
         n = self._key.n
         size = self._key.size

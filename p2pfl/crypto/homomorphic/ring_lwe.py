@@ -39,6 +39,8 @@ from p2pfl.crypto.suite import Suite
 
 __all__ = ["KEY_WORDS", "LONGEST_ROW", "PIECE", "MatrixHolder", "N", "VectorHolder"]
 
+_LOW, _MIDDLE, _TOP = 0, 1, 2
+"""The indices of the three limbs."""
 KEY_WORDS = 3 * N
 """The words of b0, with which each query begins."""
 PIECE = 16
@@ -73,6 +75,7 @@ class MatrixHolder:
             squared_lengths = (self._matrix[piece].astype(float) ** 2).sum(1)
             if squared_lengths.max() > LONGEST_ROW**2:
                 raise ValueError(f"a row of the matrix is longer than {LONGEST_ROW}")
+        # r is [outputs, N]: one secret polynomial for each output.
         self._r = np.concatenate([self._noise.ternary(PIECE, N) for _ in self._pieces])[: matrix.shape[0]]
         # Conjugated, because the hint needs the transpose of the multiplication by a.
         a = transform(public_polynomials(suite, salt, matrix.shape[1])).conj()
@@ -99,28 +102,28 @@ class MatrixHolder:
         total = np.zeros((3, len(r), N), np.int64)
         for first in range(0, blocks, _HINT_BLOCKS):
             last = min(first + _HINT_BLOCKS, blocks)
-            transformed = transform(self._blocks(r, m, first, last)).transpose(2, 0, 1).copy()
-            product = transformed @ self._a[:, first:last]  # [N / 2, outputs, blocks] @ [N / 2, blocks, limbs]
-            total += inverse_transform(product.T.copy())
-        total[0] += self._noise.error(len(r), N)
+            transformed = transform(self._blocks(r, m, first, last))  # [outputs, blocks, N / 2]
+            transformed = transformed.transpose(2, 0, 1).copy()  # [N / 2, outputs, blocks]
+            product = transformed @ self._a[:, first:last]  # for each frequency: [N / 2, outputs, limbs]
+            total += inverse_transform(product.T.copy())  # [limbs, outputs, N]
+        total[_LOW] += self._noise.error(len(r), N)
         if limbs == 1:
-            total[1] += WORD // 2  # Round, and do not cut off.
+            total[_MIDDLE] += WORD // 2  # Half a unit of the top limb, so that dropping the other limbs rounds.
         return carried(total)[-limbs:]
 
     def _blocks(self, r: Array, m: Any, first: int, last: int) -> Array:
         """Return the blocks from `first` to before `last` of the matrix [r | m], as float64 [outputs, blocks, N].
 
-        A block has N columns. Block 0 is r, and block k is block k - 1 of m. The last is filled up with zeros.
+        A block has N columns, so r is block 0. The last block is filled up with zeros.
         """
         joined = np.zeros((len(r), (last - first) * N))
         if first == 0:
             joined[:, :N] = r
-            place_of_m = joined[:, N:]
-            columns = m[:, : (last - 1) * N]
-        else:
-            place_of_m = joined
-            columns = m[:, (first - 1) * N : (last - 1) * N]
-        place_of_m[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
+        # Column j of m is column N + j of [r | m], and `joined` begins at column `start` of that.
+        start = first * N
+        columns = m[:, max(0, start - N) : last * N - N]
+        after_r = joined[:, N:] if first == 0 else joined
+        after_r[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
         return joined.reshape(len(r), -1, N)
 
     def answer(self, queries: Array) -> Array:
@@ -141,7 +144,7 @@ class VectorHolder:
     def __init__(self, suite: Suite, salt: bytes, rows: int, entropy: Entropy) -> None:
         self._noise = Noise(suite, entropy)
         self._rows = rows
-        self._a = transform(public_polynomials(suite, salt, rows))
+        self._a = transform(public_polynomials(suite, salt, rows))  # [limbs, blocks, N / 2]; block 0 is a0
 
     def encrypt(self, vector: Array) -> tuple[Array, Array]:
         """Return a new secret s, int8 [N], and the query uint32 [KEY_WORDS + rows]: b0, then c.
@@ -158,20 +161,20 @@ class VectorHolder:
         plain = np.zeros(blocks * N, np.int64)  # in units of the middle limb, 2^32
         plain[N : N + self._rows] = (vector * WORD).astype(np.int64) + WORD // 2  # The half unit makes top() round.
 
+        # The query has all limbs of block 0, and then only the top limb of each other block.
         query = np.empty(KEY_WORDS + (blocks - 1) * N, np.uint32)
-        b0 = query[:KEY_WORDS].reshape(3, N)
-        # The top limbs of all blocks lie side by side in the query: that of b0 is its last, and c follows.
-        top_limbs = query[KEY_WORDS - N :]
+        lower_limbs_of_b0 = query[: _TOP * N].reshape(_TOP, N)
+        top_limbs = query[_TOP * N :]  # of all blocks, from block 0 on
         for first in range(0, blocks, _QUERY_BLOCKS):
             last = first + _QUERY_BLOCKS
             coefficients = slice(first * N, last * N)
             b = inverse_transform(self._a[:, first:last] * s).reshape(3, -1)  # a s, [limbs, coefficients]
-            b[0] += self._noise.error(b.shape[1])
-            b[1] += plain[coefficients]
+            b[_LOW] += self._noise.error(b.shape[1])
+            b[_MIDDLE] += plain[coefficients]
             b = carried(b)
-            top_limbs[coefficients] = b[2]
+            top_limbs[coefficients] = b[_TOP]
             if first == 0:
-                b0[:] = b[:, :N]
+                lower_limbs_of_b0[:] = b[:_TOP, :N]
         return secret, query[: KEY_WORDS + self._rows]
 
     def decrypt(self, hint: Array, secrets: Array, answer: Array) -> Array:
