@@ -13,7 +13,8 @@ Each member has two secrets, and puts its vector under two kinds of masks:
 A session calls the methods of `Secrets` in this order:
 
     advert     announces the member's public keys, and a commitment to its seed
-    begin      makes its *deal*: a Shamir share of both secrets for each member, encrypted with their *wrap keys*
+    begin      makes its *deal*: a Shamir share of both secrets for each member. The shares are encrypted under a second
+               Diffie-Hellman key, the *wrap key*, so that they stay secret if the mask key is revealed
     accept     checks another member's deal. If it is wrong, `complain` proves that by publishing the private keys
     mask       returns the masked vector, with noise for differential privacy if the members have agreed on it
     certify    takes the *certificate*, the proof that enough members have voted for the same survivors
@@ -22,15 +23,9 @@ A session calls the methods of `Secrets` in this order:
     recovery   computes from all this the masks that remain in the survivors' sum; see `recovery.py`
 
 Nobody may ever learn both secrets of a member: its seed is revealed only if it is a survivor, and its mask key or all
-its pair keys only if it is dropped. So `certify` refuses a second certificate, unless that only drops proven liars.
-Then nobody learns more than the sum, as long as at most min(2T - n - 1, n - 2) of n members collude, where
-T = ceil(3n / 4) shares are needed to recover a secret. A comment that begins with the name of an attack, such as "False
-dropout:", marks the check that stops it.
-
-A vector is sent in chunks. Each begins with a *header*, which has the member's weight and metrics. With
-`opens_headers`, two members mask their headers with a *header key*, a one-way function of their pair key. If the
-headers add up to something impossible, `open_headers` publishes these keys. That shows who lied, and the vectors stay
-masked.
+its pair keys only if it is dropped. Then nobody learns more than the sum, as long as at most min(2T - n - 1, n - 2) of
+n members collude, where T = ceil(3n / 4) shares are needed to recover a secret. A comment that begins with the name of
+an attack, such as "False dropout:", marks the check that stops it.
 
 The secrets live in memory only and serve one session, whose id goes into every derived key.
 """
@@ -91,7 +86,7 @@ class Secrets:
             me: this peer's place.
             round: the round's number.
             context: bytes that name this attempt to form a session, so that commitments hold for no other attempt.
-            opens_headers: whether headers are masked with header keys, and not with the pair keys themselves.
+            opens_headers: whether the headers of chunks are masked with separate keys; see `open_headers`.
         """
         self._terms = terms
         self._roster = roster
@@ -116,7 +111,7 @@ class Secrets:
         return f"Secrets(member {self._me})"
 
     def terms_of(self, base: bytes) -> MaskTerms:
-        """Return how vectors are masked in a session. `base` is as `base_digest` in `mask`."""
+        """Return the mask terms for a sum of changes from the model with the digest `base`; if empty, of models."""
         return self._terms.of(base)
 
     def advert(self) -> bytes:
@@ -231,7 +226,7 @@ class Secrets:
 
         Args:
             vector: float32 [n]. Nobody may write to it until all chunks have been read. If it is writable, it may be
-                overwritten: by its change from the base, or with noise by the words that are summed.
+                overwritten to save memory.
             weight: this member's weight in the average, in units of 1 / WEIGHT_ONE.
             metrics: of the local steps, for the chunks' headers; left out if there is noise.
             chunks: how many chunks the vector is cut into.
@@ -274,6 +269,8 @@ class Secrets:
     def certify(self, certificate: Certificate, liars: Collection[int] = ()) -> None:
         """Take the certificate that decides what this peer reveals.
 
+        If a survivor is caught lying, the members vote again without it, which gives a *second* certificate.
+
         Args:
             certificate: the proof of who is in the sum.
             liars: members that are proven to have lied. Only these may be missing in a second certificate.
@@ -307,7 +304,8 @@ class Secrets:
         """
         survivors = self._certified.survivors
         kind = SecondReveal if self._certified.is_second else Reveal
-        # Late upload: with this seed and the survivors' pair keys, anybody could unmask the upload.
+        # Late upload: the survivors reveal their pair keys with a dropped member. If it revealed its seed too, anybody
+        # who still receives its vector could unmask it.
         if self._me not in survivors:
             return kind(self._round, self._session, seed=b"", pairs=())
         with_dropped = tuple(self._pair_keys[who] for who in self._members if who not in survivors)
@@ -325,7 +323,7 @@ class Secrets:
         survivors = self._certified.survivors
         # False dropout: shares of both the seed and the mask key of one member would unmask its upload.
         secret_of = {who: Secret.SEED for who in silent if who in survivors}
-        if silent:  # Their pair keys with the dropped members must be computed from the mask keys of these.
+        if silent:  # A silent survivor's pair key with a dropped member is computed from the dropped one's mask key.
             secret_of |= {who: Secret.MASK_KEY for who in self._members if who not in survivors}
         shares: dict[int, bytes] = {}
         for who in sorted(secret_of):
@@ -336,7 +334,12 @@ class Secrets:
         return kind(self._round, self._session, tuple(shares), tuple(shares.values()))
 
     def open_headers(self) -> Opening:
-        """Return this peer's header keys. With them, others can unmask its headers, but not its vector."""
+        """Return the keys with which others can unmask this peer's headers, but not its vector.
+
+        Each chunk of a vector begins with a *header*, which has the member's weight and metrics. It is masked with
+        *header keys*, one-way functions of the pair keys. If the headers add up to something impossible, all members
+        publish these keys, which shows who lied.
+        """
         header_keys = []
         key_digests = []  # With these, others check the header keys against the commitments in this peer's deal.
         for who in self._members:
@@ -358,7 +361,7 @@ class Secrets:
 
     @property
     def recovery(self) -> Recovery:
-        """Finds the masks that are left in the certified sum. It raises `OutOfTurn` before `certify`."""
+        """The object that finds the masks left in the survivors' sum. This raises `OutOfTurn` before `certify`."""
         return Recovery(self.setting, self._shares, self._certified.survivors, self._me, self.reveal())
 
     @property

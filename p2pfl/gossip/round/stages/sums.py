@@ -6,10 +6,13 @@ Each member has cut its vector into chunks and *uploaded* each chunk to the memb
 1. `sum`: each aggregator sums its chunk. If it is gone or late, the next member does, its *deputy*.
 2. `release`: it signs the hash of this *result*, and sends the result to all.
 
+Under masks, the keys that take the masks off the sum must have arrived first. Later, all members *check* the results.
+
 The adding runs in the background: `sum` returns a `Compute` effect, and the session passes its answer to `release`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from p2pfl.core.errors import RemoteError
@@ -24,12 +27,18 @@ from p2pfl.gossip.round.deadlines import Wait
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.plain_sum import combined
-from p2pfl.gossip.round.secure_sum import sum_chunk
+from p2pfl.gossip.round.secure_sum import MaskTerms, sum_chunk
 from p2pfl.gossip.round.steps import Step
 
 
 class Sums:
-    """One peer's work as an aggregator and as a deputy. `holdings` has the uploads, and `certificate` the survivors."""
+    """One peer's work as an aggregator and as a deputy.
+
+    Args:
+        context: the round's settings, deadlines and signed statements. It also sends messages.
+        holdings: the uploads and results that this peer has.
+        certificate: names the survivors, and the session (`enrolled`) with each chunk's aggregator and deputy.
+    """
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate) -> None:
         self.context = context
@@ -53,17 +62,17 @@ class Sums:
         return effects
 
     def _show_commitments(self) -> list[Effect]:
-        """Send the survivors' signed hashes of their uploads to members whose result names other uploads.
+        """Send the survivors' *commitments*, the signed hashes of their uploads, to members that have other ones.
 
-        A survivor may have signed two versions of its upload. With both signatures, those members can prove it.
+        A result includes a hash of the commitments from which it was summed. If that differs from this peer's, a
+        survivor may have signed two versions of its upload. With both signatures, the result's signer can prove that.
         """
         context = self.context
-        deadlines = self.context.deadlines
-        differing = sorted(self.holdings.choice.differing)
+        now = context.deadlines.now
+        pause = context.deadlines.stage  # Nobody gets them more often than once in so many seconds.
+        signers = sorted(self.holdings.choice.differing)  # of results with another hash of the commitments
         self.holdings.choice.differing = set()
-        receivers = [
-            who for who in differing if context.traffic.may_answer((who, "summands"), deadlines.now, deadlines.stage)
-        ]
+        receivers = [who for who in signers if context.traffic.may_answer((who, "summands"), now, pause)]
         return context.show((Commitments, Headers), self.enrolled.id, receivers)
 
     def _sum_as_deputy(
@@ -72,79 +81,108 @@ class Sums:
         """Sum another member's chunk, once that member is gone or its result is overdue."""
         holdings = self.holdings
         context = self.context
-        aggregator, _ = self.enrolled.holders(chunk)
-        is_unlinked = aggregator not in context.linked
-        is_gone = context.deadlines.lasts(Wait.ORPHANED, is_unlinked, context.deadlines.stage)  # for a whole step
-        # An aggregator may also sign its result and then send it to nobody.
-        is_orphaned = not holdings.results.has(chunk) and (is_gone or context.deadlines.is_over(Wait.DEPUTY))
-        if is_orphaned and not holdings.is_deputy:
+        if self._has_aggregator_failed(chunk) and not holdings.is_deputy:
             holdings.is_deputy = True
             context.deadlines.restart(Wait.REPEAT)  # Ask for the uploads at once.
         if not holdings.is_deputy:
             return []
         effects: list[Effect] = []
-        if (chunk, context.terms.me) not in holdings.uploads.hashed and not holdings.is_summed(chunk):
+        has_own_upload = (chunk, context.terms.me) in holdings.uploads.hashed
+        if not has_own_upload and not holdings.is_summed(chunk):
             effects += add_upload(chunk)
         return effects + self._sum(chunk, masks)
+
+    def _has_aggregator_failed(self, chunk: int) -> bool:
+        """Return whether a chunk's result is missing, and its aggregator has been unlinked for a while or is late."""
+        deadlines = self.context.deadlines
+        aggregator, _ = self.enrolled.holders(chunk)
+        is_unlinked = aggregator not in self.context.linked
+        is_gone = deadlines.lasts(Wait.ORPHANED, holds=is_unlinked, seconds=deadlines.stage)
+        # Only the payload counts, because an aggregator may sign its result and then send it to nobody.
+        if self.holdings.results.has(chunk):
+            return False
+        return is_gone or deadlines.is_over(Wait.DEPUTY)
 
     def _sum(self, chunk: int, masks: tuple[Mask, ...] | None) -> list[Effect]:
         """Sum a chunk, unless this peer has done so, or still lacks an upload or the masks."""
         context = self.context
         holdings = self.holdings
-        enrolled = self.enrolled
         survivors = self.certificate.survivors
-        # An upload is *whole* if it is here and matches the hash that its sender has signed.
+        # An upload is *whole* if it is here and matches its commitment.
         if holdings.is_summed(chunk) or not all(holdings.uploads.is_whole(chunk, who) for who in survivors):
             return []
-        mask_terms = None if context.masks is None else context.masks.of(enrolled.base)
-        if mask_terms is not None and masks is None:  # The survivors have not yet revealed the keys of the masks.
-            return []
-        holdings.summing.add(chunk)
-        # A masked sum is written over the first upload. So those that a later check may need are sorted to the end.
-        me = context.terms.me
-        needed_again = (me, enrolled.other_holder(chunk, me) if context.is_checked else None)
-        order = survivors if mask_terms is None else sorted(survivors, key=lambda who: who in needed_again)
-        parts: list[Any] = [holdings.uploads.hashed[chunk, who].payload for who in order]
-        holdings.forget_uploads(chunk)
-        members = len(enrolled.members)
-        parameters = context.terms.parameters
-        chunks = len(enrolled.aggregators)
+        work: Callable[[], tuple[Payload, bytes] | None]
+        if context.masks is None:
+            uploads = self._take_uploads(chunk, survivors)
+            work = partial(self._plain_result, uploads)
+        else:
+            mask_terms = context.masks.of(self.enrolled.base)
+            if masks is None:  # The survivors have not yet revealed the keys of the masks.
+                return []
+            uploads = self._take_uploads(chunk, self._masked_order(chunk))
+            work = partial(self._masked_result, chunk, uploads, mask_terms, masks)
+        return [Compute(context.key(Step.REDUCE, chunk), work, sum(upload.nbytes for upload in uploads))]
 
-        def summed() -> tuple[Payload, bytes] | None:
-            """Return the result and its hash; None if the uploads do not add up to a valid sum."""
-            if mask_terms is None or masks is None:
-                average = combined(parts, takes_median=context.terms.takes_median)
-                return average, digest(average)
-            layout = Layout(parameters, chunks, mask_terms.bits)
-            if context.are_uploads_shown:  # The center of a star may need all uploads again.
-                parts[0] = parts[0].copy()
-            try:
-                result = sum_chunk(mask_terms, mask_terms.ring(members), layout, chunk, parts, masks)
-            except RemoteError:
-                return None
-            return result, digest(result)
+    def _masked_order(self, chunk: int) -> list[int]:
+        """Return the survivors in the order in which their masked uploads are added.
 
-        return [Compute(context.key(Step.REDUCE, chunk), summed, sum(part.nbytes for part in parts))]
+        The sum overwrites the first upload. So two that the check may need come last: this peer's own, and that of the
+        chunk's other holder, which is the deputy or the aggregator.
+        """
+        me = self.context.terms.me
+        other_holder = self.enrolled.other_holder(chunk, me) if self.context.is_checked else None
+        return sorted(self.certificate.survivors, key=lambda who: who in (me, other_holder))
+
+    def _take_uploads(self, chunk: int, uploaders: Sequence[int]) -> list[Any]:
+        """Return these members' uploads of a chunk. The holdings note that it is being summed, and may free them."""
+        self.holdings.summing.add(chunk)
+        uploads = [self.holdings.uploads.hashed[chunk, who].payload for who in uploaders]
+        self.holdings.forget_uploads(chunk)
+        return uploads
+
+    def _plain_result(self, uploads: list[Any]) -> tuple[Payload, bytes]:
+        """Return the mean or the median of unmasked uploads, and its hash. This runs in the background."""
+        average = combined(uploads, takes_median=self.context.terms.takes_median)
+        return average, digest(average)
+
+    def _masked_result(
+        self, chunk: int, uploads: list[Any], mask_terms: MaskTerms, masks: tuple[Mask, ...]
+    ) -> tuple[Payload, bytes] | None:
+        """Return the sum of masked uploads and its hash; None if that sum is invalid. This runs in the background."""
+        layout = Layout(self.context.terms.parameters, len(self.enrolled.aggregators), mask_terms.bits)
+        if self.context.are_uploads_shown:  # This peer may have to show all uploads later, so none is overwritten.
+            uploads[0] = uploads[0].copy()
+        try:
+            result = sum_chunk(mask_terms, mask_terms.ring(len(self.enrolled.members)), layout, chunk, uploads, masks)
+        except RemoteError:
+            return None
+        return result, digest(result)
 
     def release(self, chunk: int, result: Payload, commitment: bytes) -> list[Effect]:
         """Sign a result that this peer has summed, and send it to the group. `commitment` is its hash."""
         context = self.context
         session = self.enrolled.id
-        signed = context.statements.of(Result, session).get(chunk)
+        signed = context.statements.of(Result, session).get(chunk)  # The other holder may have signed one already.
         if signed is not None and signed.digest != commitment:
-            # Aggregator and deputy disagree. This peer's result replaces the other one only if just the signature of
-            # that has arrived, and members can recompute the sum. Otherwise the check finds out who is right.
-            is_only_signed = not self.holdings.results.has(chunk) and chunk not in self.holdings.results.verdicts
-            if not context.is_recounted or not is_only_signed:
-                return []
+            if not self._may_replace_result(chunk):
+                return []  # The check finds out who is right.
             self.holdings.choice.set_aside(chunk)
             signed = None
         self.holdings.results.arrived[chunk] = Hashed(result, commitment)
         effects: list[Effect] = []
         if signed is None:
-            # A hash of the uploads that were summed.
+            # The hash of the commitments to the uploads that were summed; see `_show_commitments`.
             summands = self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
             effects += context.publish(Result(context.terms.round, session, chunk, commitment, summands))
         for who in context.terms.group:
             effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
         return effects
+
+    def _may_replace_result(self, chunk: int) -> bool:
+        """Return whether this peer's sum of a chunk replaces a different one that the other holder has signed.
+
+        It does while that sum has neither arrived nor been judged, provided that the members can *recount*: settle the
+        dispute by adding up the uploads themselves.
+        """
+        results = self.holdings.results
+        return self.context.is_recounted and not results.has(chunk) and chunk not in results.verdicts
