@@ -20,7 +20,7 @@ from p2pfl.crypto.masking.projections import PROJECTIONS
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.crypto.suite import SUITES
 from p2pfl.gossip.contribution import class_weights
-from p2pfl.gossip.group.feasibility import told_by_lengths
+from p2pfl.gossip.group.feasibility import revealed_cosine
 from p2pfl.gossip.group.group_median import enough, tolerated
 from p2pfl.gossip.group.grouping import cohort_size, combines_groups, group_count, group_sizes, is_one_sum
 from p2pfl.gossip.group.plan import GroupPlan
@@ -253,7 +253,7 @@ def describe_defense(charter: Charter) -> Iterator[str]:
         return
     if averaging.defense == "norm-check":
         norm = charter.training.clip_norm
-        cosine = told_by_lengths(charter)
+        cosine = revealed_cosine(charter)
         yield (
             f"norm check: an attacker moves an average by about {2 * SLACK * norm / members:.3g} at most, and an "
             f"honest member by {norm / members:.3g}; whoever hides a longer update is found within {members} lost "

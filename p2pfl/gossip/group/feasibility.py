@@ -9,6 +9,8 @@ the problems of the first check that fails. `topology_faults` is the entry point
   *survivors* are those whose updates end up in a sum.
 - The defense `norm-check` has members prove the length of their updates. `group-median` takes the median of the groups'
   averages.
+- With `task.table.scaling = session`, all members first sum the statistics of their columns. `all_member_rounds` is
+  then 1, and otherwise 0.
 """
 
 import math
@@ -30,37 +32,46 @@ from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders
 if TYPE_CHECKING:  # networkx is slow to load, and only fixed graphs need it.
     import networkx as nx
 
-MIN_MEASURED = 5
+MIN_NORM_CHECKED = 5
 """The fewest members for `norm-check`. While they find out who lies about the length of its update, one member is left
 out of the sum. Four must remain, so that a liar among them cannot prevent that sum."""
 MIN_ROOM = 16
 """How many times `training.clip_norm` must fit into `averaging.clip`, so that the proof of a length cannot overflow."""
-MAX_TOLD = 0.25
-"""The most that the proofs of length may reveal of an update, as the cosine that `told_by_lengths` returns. A guess:
+MAX_COSINE = 0.25
+"""The most that the proofs of length may reveal of an update, as the cosine that `revealed_cosine` returns. A guess:
 for comparison, the plain sum of eight updates already has a cosine of 0.35 to each of them."""
 
 
 def topology_faults(charter: Charter) -> list[str]:
     """Return why the members cannot average as the charter says, one line each."""
-    graph = None
     members = len(charter.members)
     most = MAX_IN_GROUPS if charter.averaging.combine_groups else MAX_MEMBERS
     if members > most:
         return [f"{members} members, and a training can have at most {most}; divide them into several federations"]
-    if charter.averaging.topology != "groups" and members > 1:
-        from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
-
-        try:
-            graph = overlay_of(charter)
-        except InvalidConfig as error:
-            return [str(error)]
-    faults: list[str] = []
+    try:
+        graph = _overlay(charter)
+    except InvalidConfig as error:
+        return [str(error)]
     if members > 1:
-        faults = averaging_faults(members, charter.averaging, graph) or privacy_faults(charter, graph)
-    faults = faults or length_faults(charter)
+        faults = (
+            averaging_faults(members, charter.averaging, graph)
+            or privacy_faults(charter, graph)
+            or length_faults(charter)
+        )
+    else:
+        faults = length_faults(charter)
     if combines_groups(charter):
         return faults or _combining_faults(charter)
     return [*faults, *scaling_faults(members, charter.task.all_member_rounds)]
+
+
+def _overlay(charter: Charter) -> "nx.Graph | None":
+    """Return the graph on which the members average; None if they average in groups, or there is only one."""
+    if charter.averaging.topology == "groups" or len(charter.members) <= 1:
+        return None
+    from p2pfl.gossip.overlay.topology import overlay_of  # noqa: PLC0415 - groups need no networkx
+
+    return overlay_of(charter)
 
 
 def averaging_faults(members: int, averaging: AveragingTerms, graph: "nx.Graph | None" = None) -> list[str]:
@@ -82,12 +93,11 @@ def averaging_faults(members: int, averaging: AveragingTerms, graph: "nx.Graph |
         ]
     if graph is not None:
         return _star_faults(averaging, graph)
-    low, high = group_sizes(members, averaging)
-    sizes = {low, high} if averaging.regroup == "each-round" else range(low, high + 1)
-    most_colluders = min(map(max_colluders, sizes))
+    smallest, largest = group_sizes(members, averaging)
+    most_colluders = min(max_colluders(size) for size in range(smallest, largest + 1))
     if averaging.colluders > most_colluders:
         return [
-            f"averaging.colluders is {averaging.colluders}, but groups of {min(sizes)} to {max(sizes)} tolerate at most"
+            f"averaging.colluders is {averaging.colluders}, but groups of {smallest} to {largest} tolerate at most"
             f" {most_colluders}; lower it, or make the groups larger"
         ]
     return []
@@ -100,10 +110,11 @@ def length_faults(charter: Charter) -> list[str]:
     if averaging.defense != "norm-check":
         return []
     members = len(charter.members)
-    if not MIN_MEASURED <= members < 2 * averaging.group_size:
+    is_one_group = members < 2 * averaging.group_size
+    if members < MIN_NORM_CHECKED or not is_one_group:
         return [
-            f"averaging.defense is norm-check, which needs one group of {MIN_MEASURED} members or more, and there are "
-            f"{members}; raise averaging.group_size, or remove defense"
+            f"averaging.defense is norm-check, which needs one group of {MIN_NORM_CHECKED} members or more, and there "
+            f"are {members}; raise averaging.group_size, or remove defense"
         ]
     if not 0 < training.clip_norm <= averaging.clip / MIN_ROOM:
         return [
@@ -122,16 +133,16 @@ def length_faults(charter: Charter) -> list[str]:
             "with task.table.scaling = session: there an update can be longer than clip_norm; change that, or remove "
             "defense"
         ]
-    if (cosine := told_by_lengths(charter)) > MAX_TOLD:
+    if (cosine := revealed_cosine(charter)) > MAX_COSINE:
         return [
             f"averaging.defense is norm-check, which would tell too much of an update that never changes: a vector "
-            f"with a cosine of {cosine:.2f} to it after {charter.rounds} rounds, above {MAX_TOLD}; take fewer "
+            f"with a cosine of {cosine:.2f} to it after {charter.rounds} rounds, above {MAX_COSINE}; take fewer "
             "rounds or a larger model, or remove defense"
         ]
     return []
 
 
-def told_by_lengths(charter: Charter) -> float:
+def revealed_cosine(charter: Charter) -> float:
     """Return how much `norm-check` reveals of an update that is the same in all rounds, from 0 (nothing) to 1 (all).
 
     The number is the cosine between the update and the best estimate of it. Each round reveals `PROJECTIONS` random
@@ -236,7 +247,8 @@ def scaling_faults(members: int, all_member_rounds: int) -> list[str]:
 def _combining_faults(charter: Charter) -> list[str]:
     """Return why the groups are too large, in a training that has too many members for one sum and combines groups.
 
-    That happens only with `averaging.regroup = never`, where fixed sets of members, the *cohorts*, share each group.
+    Combining allows groups of up to twice `averaging.group_size`. Larger ones arise only with `regroup = never`, which
+    builds each group from *cohorts*, fixed sets of members that cannot be split.
     """
     size = charter.averaging.group_size
     _, largest = group_sizes(len(charter.members), charter.averaging)

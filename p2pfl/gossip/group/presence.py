@@ -27,25 +27,25 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.rules import Terms, threshold
 
 LEAD = 6
-"""In a large federation, how many rounds others must be ahead before a group gives up that is still together. The delay
-of a slow group spreads to 256 members in groups of 3 within 5 rounds."""
+"""In a large federation, a group stays in its round until the others are so many rounds ahead. Smaller leads are
+normal: with 256 members in groups of 3, it takes 5 rounds until a slow group has delayed all others."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """How the members of this peer's group seem at the moment. Members are named by their place in the roster.
+    """How the members of this peer's group seem at the moment.
 
     Attributes:
         linked: the members that have a link with this peer, and this peer.
         expected: the members that the round waits for.
-        lagging: those of `expected` that are in an earlier round together with the rest of their earlier group, which
-            may be finishing that round without a member that died.
-        may_skip: whether enough others are in this round or a later one, so that this peer may pass it without a sum.
-        is_behind: whether so many others are in later rounds that this round is over for them.
-        is_forgotten: whether they are so far ahead that they no longer answer questions about this round.
-        is_together: whether other members of the group are in this round, and no more than may collude in later ones.
-        is_overtaken: whether others are two rounds ahead and past training. They will leave soon,
-            and a sum of this round would be in no later average.
+        lagging: those of `expected` that are late because their whole previous group is, perhaps as a member died.
+        may_skip: whether enough others have reached this round, so that this peer may pass it without a sum.
+        is_behind: whether the others have gone on to later rounds. This peer then gives up its round after a wait
+            (`falling_behind.py`), which the last three flags shorten or lengthen.
+        is_forgotten: whether the others are too far ahead to answer questions about this round, so waiting is useless.
+        is_together: whether the group is still in this round, so that it may finish it and the wait is longer.
+        is_overtaken: whether the others are two rounds ahead and past training. They will leave soon, and nobody would
+            use a sum of this round.
     """
 
     linked: frozenset[int]
@@ -94,22 +94,19 @@ class Presence:
         ahead = members.claiming(terms.group, Round(round + 1))
         in_this_round = members.claiming(terms.group, round) - ahead
         far_ahead = members.claiming(terms.group, Round(round + PAST_ROUNDS + 1))
-
         is_star = terms.center is not None
-        if terms.center is not None and terms.center != terms.me:  # A leaf cannot go on without its center.
-            has_group_gone_on = members.claiming((terms.center,), Round(round + 1)) > 0
-        else:  # Colluders could claim a later round only to make this peer give up its own.
-            has_group_gone_on = ahead > colluders
         return GroupStatus(
             linked=members.linked_in(terms.group, self._plan.me),
             expected=expected,
             lagging=self._lagging(expected, round),
             may_skip=self.are_enough_here(round),
-            is_behind=has_group_gone_on or self._is_outrun(terms.group, round, in_this_round),
+            is_behind=self._is_behind(terms, round, ahead, in_this_round),
             is_forgotten=far_ahead > colluders,
             is_together=self._plan.graph is None and in_this_round > 0 and ahead <= colluders,
             is_overtaken=not is_star and members.front(colluders) >= max(round + 2, self._plan.rounds),
         )
+
+    # Whom a round waits for
 
     def _expected(self, terms: Terms, round: Round) -> frozenset[int]:
         """Return the other members of the group that the round waits for."""
@@ -122,7 +119,7 @@ class Presence:
     def still_connecting(self, terms: Terms) -> frozenset[int]:
         """Return the members that round 0 of a large federation waits for, although they have never had a link.
 
-        With many members, the last links take long to come up. Nobody is waited for if the charter sets a time
+        With many members, it takes long until all have connected. Nobody is waited for if the charter sets a time
         (`plan.gather`) after which training begins without the absent ones.
         """
         begins_without_all = self._plan.gather < math.inf
@@ -130,44 +127,6 @@ class Presence:
             return frozenset()
         others = [who for who in terms.group if who != terms.me]
         return frozenset(who for who in others if self._members[who].heard_at == -math.inf)  # never heard
-
-    def _is_outrun(self, group: tuple[int, ...], round: Round, in_this_round: int) -> bool:
-        """Return whether the federation is two rounds ahead, so that this peer's group should give up its round."""
-        front = self._members.front(self._plan.colluders)
-        if front < round + 2 or self.is_awaited_in(round):
-            return False
-        # Nobody waits for an isolated group, so a liar could delay it until it is outrun in every round. Therefore it
-        # goes on as long as a quorum of it is in the round.
-        has_quorum = 1 + in_this_round >= threshold(len(group))  # with this peer
-        return not (has_quorum and self._is_isolated(group, front))
-
-    def _is_isolated(self, group: tuple[int, ...], front: Round) -> bool:
-        """Return whether no other group depends on this one: members do not change groups, and take no median of all.
-
-        Members that always stay together are a *cohort*. They change groups only if a group has several cohorts.
-        """
-        plan = self._plan
-        return group in plan.cohorts and not plan.has_median and set(plan.groups(front)) == set(plan.cohorts)
-
-    def is_awaited_in(self, round: Round) -> bool:
-        """Return whether this peer should do a round for its group's sake, although others are a few rounds ahead.
-
-        That happens only in a large federation, where some groups get ahead before the delay of a slow one reaches
-        them. If the slow group hurried after them, the groups that wait for its members would lose their rounds, and
-        then be the slow ones.
-        """
-        plan = self._plan
-        members = self._members
-        front = members.front(plan.colluders)
-        is_lead_small = front < round + LEAD and front < plan.rounds
-        if not plan.combines or not is_lead_small:
-            return False
-        # Members that have passed a round in which all collect every group's average have stopped waiting for this one.
-        if any(plan.collects(Round(passed)) for passed in range(round, front)):
-            return False
-        group = plan.terms(round).group
-        not_gone_on = len(members.present(group)) - members.claiming(group, Round(round + 1))
-        return 1 + not_gone_on >= threshold(len(group))  # With this peer, they are still a quorum.
 
     def _lagging(self, expected: frozenset[int], round: Round) -> frozenset[int]:
         """Return the expected members that are late because their whole group of the previous round is."""
@@ -186,6 +145,61 @@ class Presence:
             if not has_finished:
                 lagging |= late.intersection(previous_group)
         return frozenset(lagging)
+
+    # Whether the others have gone on
+
+    def _is_behind(self, terms: Terms, round: Round, ahead: int, in_this_round: int) -> bool:
+        """Return whether this peer's group, or the federation as a whole, has gone on to later rounds.
+
+        `ahead` and `in_this_round` count the other members of the group that are in a later round, and in this one.
+        """
+        if terms.center is not None and terms.center != terms.me:  # A leaf cannot go on without its center.
+            has_group_gone_on = self._members.claiming((terms.center,), Round(round + 1)) > 0
+        else:
+            has_group_gone_on = ahead > self._plan.colluders
+        if has_group_gone_on:
+            return True
+
+        front = self._members.front(self._plan.colluders)
+        has_federation_gone_on = front >= round + 2
+        if not has_federation_gone_on or self.is_awaited_in(round):
+            return False
+        # If groups are fixed, the others never wait for this one, and a liar could make it fall behind in every round.
+        # So such a group finishes its round as long as a quorum of its members is still there.
+        has_quorum = 1 + in_this_round >= threshold(len(terms.group))  # with this peer
+        finishes_by_itself = has_quorum and self._are_groups_fixed(terms.group, front)
+        return not finishes_by_itself
+
+    def _are_groups_fixed(self, group: tuple[int, ...], front: Round) -> bool:
+        """Return whether groups are independent: they never exchange members, and take no median of their averages.
+
+        A *cohort* is a set of members that always stay together. So groups never change if each is a single cohort.
+        """
+        plan = self._plan
+        return group in plan.cohorts and not plan.has_median and set(plan.groups(front)) == set(plan.cohorts)
+
+    def is_awaited_in(self, round: Round) -> bool:
+        """Return whether this peer should do a round for its group's sake, although others are a few rounds ahead.
+
+        That happens only in a large federation, where some groups get ahead before the delay of a slow one reaches
+        them. If the slow group hurried after them, the groups that wait for its members would lose their rounds, and
+        then be the slow ones.
+        """
+        plan = self._plan
+        members = self._members
+        front = members.front(plan.colluders)
+        is_lead_small = front < round + LEAD and front < plan.rounds
+        if not plan.combines or not is_lead_small:
+            return False
+        # In some rounds, all members collect the averages of all groups. If the others have passed such a round, they
+        # have already given up on this group.
+        if any(plan.collects(Round(passed)) for passed in range(round, front)):
+            return False
+        group = plan.terms(round).group
+        not_gone_on = len(members.present(group)) - members.claiming(group, Round(round + 1))
+        return 1 + not_gone_on >= threshold(len(group))  # With this peer, they are still a quorum.
+
+    # Whether enough members are here
 
     def are_enough_here(self, round: Round) -> bool:
         """Return whether so many others have reached this round that this peer may pass it without a sum."""

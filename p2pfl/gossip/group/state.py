@@ -3,6 +3,9 @@
 Two parts of the peer change this state: the state machine that runs its rounds, and the *inbox* that handles messages.
 Neither does I/O. They return *effects*, such as `Emit` or `Disconnect`, which the node carries out; the methods here
 build the effects that both need. A member is known by its *place*, its index in the roster.
+
+A run has `plan.rounds` rounds of training. Further rounds then give all members one *common* average, with which they
+leave. `carried.released` is the round of the latest average that this peer has.
 """
 
 from p2pfl.core.errors import P2pflError, RemoteError, RoundFailed
@@ -30,6 +33,8 @@ from p2pfl.gossip.round.session import Session
 
 MIN_WAIT = 0.25
 """The fewest seconds that a stage waits before it takes a member for gone; a guess for links between continents."""
+LONGEST_WAITS_IN_A_ROUND = 8
+"""A wait for an answer is short enough to fit so many times into the time limit of a round."""
 SYNC_LAG = 2
 """A peer that is so many rounds behind the others fetches their average, and does not run the rounds in between."""
 
@@ -46,12 +51,15 @@ class GroupState:
         stop_asked: whether its operator has asked it to stop.
         round: the round this peer is in.
         skip_through: the last round that it must not enter, because an earlier run may have taken part in it.
-        last_training: the last round with training. A peer without its average or a later one is not done.
+        last_training: the last round with training. The run counts as done only with an average at least that new.
         session: the sum of `round`, also once it has ended; None while this peer is in no round.
         patience: how long to wait for an answer. Each session adapts it to how fast the others answer.
-        members, links, presence: what is known of the others, the links with them, and who of them is waited for.
-        catch_up, median: fetch the average of one group, or those of all groups.
-        ending: the last average, and who has left with it.
+        members: what each other member has said of its round, and when it was last heard.
+        links: the connections to the others.
+        presence: decides whom a round waits for.
+        catch_up: fetches an average that this peer has missed.
+        median: fetches the averages of all groups, in rounds that take their median or mean.
+        ending: decides when the rounds after training are over.
         excluded: the members that have provably lied.
     """
 
@@ -67,7 +75,8 @@ class GroupState:
         self.skip_through: int = NO_ROUND
         self.last_training = plan.rounds - 1
         self.session: Session | None = None
-        self.patience = Patience(MIN_WAIT, max(MIN_WAIT, plan.deadlines.round / 8))
+        longest_wait = max(MIN_WAIT, plan.deadlines.round / LONGEST_WAITS_IN_A_ROUND)
+        self.patience = Patience(shortest=MIN_WAIT, longest=longest_wait)
         members = Members(place for place in range(len(plan.roster)) if place != plan.me)
         self.members = members
         self.links = Links(plan, members)
@@ -89,7 +98,7 @@ class GroupState:
 
     @property
     def front(self) -> Round:
-        """The round that the others are in: the latest that more members than may collude have reached."""
+        """The round that the others are in. As some may lie, more than `plan.colluders` must say they reached it."""
         last_possible = self.plan.rounds
         if self.plan.graph is None:  # In groups, up to `settle_rounds` rounds follow the training.
             last_possible += max(0, self.plan.settle_rounds - 1)
@@ -99,13 +108,15 @@ class GroupState:
     def wanted(self) -> Round:
         """The first round whose average would be new to this peer.
 
-        Usually that is the round after the one whose average it has. The exception is a restart with the final average,
-        which is common to all members. The peer needs that average's proof, the signed statements of those who computed
-        it, and the disk does not hold them. So it wants the same round again.
+        Usually that is the round after the one whose average it has. But a peer that restarts with the common average
+        finds only its values on the disk, and not the signatures that prove it to others. It fetches that round again.
         """
-        released = self.carried.released  # The round of the average that this peer has.
-        is_unproven = self.ending.common is None and self.ending.is_common(released)
-        return Round(released if is_unproven else released + 1)
+        released = self.carried.released
+        has_common_values = self.ending.is_common(released)
+        has_common_proof = self.ending.common is not None
+        if has_common_values and not has_common_proof:
+            return Round(released)
+        return Round(released + 1)
 
     def is_far_behind(self, round: int) -> bool:
         """Return whether the others are so far beyond a round that fetching their average beats running it."""

@@ -8,7 +8,7 @@ bound* is the L2 distance by which one round may move a model: a few honest trai
   are clipped to one ball, around the model with which this peer ended its training.
 
 `clipped` also returns how far a vector was from the center, in radii of the ball. Above 1 it was outside. Above `FAR`
-it is *far*: almost certainly false.
+it is *far*: almost certainly false. Only the first `bound.values` values of a vector, the model's, are clipped.
 """
 
 from collections.abc import Mapping
@@ -43,15 +43,14 @@ class Bounds:
         self.missed = 0
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._plan = plan
-        # A second limit, on the distance from the initial model. On a graph, an honest average moves by at most one
-        # training step in each round, which `shares=1.0` says.
+        # A second limit, on the distance from the initial model. It grows by `shares` training steps in each round.
         self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._after_training: Vector | None = None
         """This peer's model at the end of training; None before."""
         self._far_neighbors: set[PeerId] = set()
         """The neighbors that sent a far vector while settling. They are left out of all later averages."""
         self._catch_up = 0.0
-        """The distance that this peer may move in addition to a round's norm bound, in norm bounds; see `skip`."""
+        """How many norm bounds this peer may move in addition to the usual one, because it has skipped rounds."""
 
     def skip(self, rounds: int) -> None:
         """Note that this peer has fallen behind, and jumps over some rounds.
@@ -98,20 +97,26 @@ class Bounds:
         self.steps.note_average(radii_away)
         if radii_away > FAR:
             # A false vector dominates the average. Clip each vector by itself, so that the honest ones still count.
-            near = {peer: step_toward(vector, own, radius, bound.values)[0] for peer, vector in others.items()}
+            near = {}
+            for peer, vector in others.items():
+                near[peer], _ = step_toward(vector, own, radius, bound.values)
             mean = average(own, near, weights).vector
         if radii_away > 1:
-            # With gradient tracking, half of the vector is a tracker, in which false values would stay for ever.
+            # The algorithm gradient tracking keeps a running sum of gradients, the *tracker*, in the vector's second
+            # half. False values would stay in it for ever, so it is reset to zeros.
             return bound.without_tracker(mean)
         return mean
 
     def _use_catch_up(self, bounds_allowed: float, radii_away: float) -> None:
-        """Reduce the extra distance from skipped rounds after a move. It stays 0 if no rounds were skipped."""
-        bounds_away = radii_away * bounds_allowed
-        if bounds_away > 1:  # This peer is still catching up, and keeps the share of the radius that it did not use.
-            self._catch_up = bounds_allowed * max(0.0, 1 - radii_away)
-        elif radii_away != 0:  # It has caught up. A distance of 0 would only mean that no neighbor was heard.
-            self._catch_up = 0.0
+        """Reduce the allowance for skipped rounds, after a round whose ball had a radius of `bounds_allowed` bounds.
+
+        For example, with a radius of 4 bounds and an average 3 bounds away, `radii_away` is 0.75, and 1 bound is left.
+        """
+        if radii_away == 0:  # No neighbor was heard, which says nothing about how far behind this peer is.
+            return
+        has_caught_up = radii_away * bounds_allowed <= 1  # One ordinary norm bound would have been enough.
+        unused_share = max(0.0, 1 - radii_away)
+        self._catch_up = 0.0 if has_caught_up else bounds_allowed * unused_share
 
     def _in_settling(
         self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
@@ -140,14 +145,15 @@ class Bounds:
     def _with_clipped_statistics(self, bound: NormBound, mean: Vector, own: Vector) -> Vector:
         """Clip values such as the running means of batch norm, if the bound has separate limits for them.
 
-        Only models that were trained with masked sums have such limits; see `gossip/statistics_bound.py`.
+        Each such statistic may move by a multiple of its own size; see `gossip/statistics_bound.py`.
         """
         statistics = bound.statistics
         if statistics is None:
             return mean
         center = own if self._after_training is None else self._after_training
         rounds = self._mixing_time + self.missed
-        max_changes = statistics.allowed(center, statistics.of(center), rounds, floor=bound.radius(rounds))
+        own_statistics = statistics.of(center)
+        max_changes = statistics.allowed(center, own_statistics, rounds, floor=bound.radius(rounds))
         return statistics.limited(mean, center, max_changes)
 
     @cached_property
