@@ -1,12 +1,17 @@
-"""Says how far a job is, from the *ledger*: the signed entries that the members write about jobs.
+"""Computes the state of a job from the *ledger*, the signed entries that the members of a consortium write about jobs.
 
-A member proposes a job, and the invited approve or refuse it. The proposer then writes a *start*, which names those who
-take part (`participants.py`). Once all of these have signed the job's charter, the job is *in force*. Each of them
-writes an *end* when it is over for it.
+A job gets these entries, in this order. `job.first(Sign, me)` is one member's first entry of a kind, and
+`job.firsts(Sign)` maps each author to its first one.
 
-Each entry belongs to a *version* of the consortium's charter; `ledger.present` is the latest. Members with the same
-entries see the same state, in whatever order these arrived. Another member's time only orders that member's own
-entries. docs/design/consortium.md gives the reason for each rule.
+    Propose           the proposer invites members; it may later `Withdraw` the job
+    Approve, Refuse   each invited member answers
+    Start             the proposer chooses the `Participants` among those who approved; a faulty one may write several
+    Sign              each participant signs the job's terms; once all have, the job is *in force* and runs
+    End               a member reports its outcome, such as "done"
+
+The consortium's charter, which lists the members and their keys, can be amended. A job belongs to one *version* of it,
+and `ledger.present` is the latest. The state does not depend on the order in which entries arrived.
+docs/design/consortium.md gives the reason for each rule.
 """
 
 from collections.abc import Mapping
@@ -31,7 +36,7 @@ class State(StrEnum):
     FAILED = "failed"
     REFUSED = "refused"
     WITHDRAWN = "withdrawn"
-    LAPSED = "lapsed"
+    LAPSED = "lapsed"  # It can no longer run, for another reason than a refusal or withdrawal.
 
     @property
     def is_open(self) -> bool:
@@ -45,7 +50,7 @@ class JobStatus:
 
     Attributes:
         state: how far it is.
-        participants: the start that counts for this member; None before there is one.
+        participants: who takes part; None before the job is started.
         approved: who has approved, and has not gone back on it.
         waits_for: who has to answer, to start, to sign or to finish.
     """
@@ -73,8 +78,9 @@ class _Answers:
 def job_status(ledger: Ledger, job: JobEntries, me: str) -> JobStatus:
     """Return how far a job is for the member `me`, or for an `OUTSIDER`."""
     answers = _Answers(set(job.firsts(Approve)), set(job.firsts(Refuse)), job.firsts(End))
-    participants = _start_that_counts(ledger, job, me)
-    state = _own_state(ledger, job, answers, me, _progress(job, participants, answers, me))
+    participants = _participants(ledger, job, me)
+    progress = _progress(job, participants, answers, me)
+    state = _state_for_member(ledger, job, answers, me, progress)
     standing_approvers = answers.approvers - answers.gone
     approved = tuple(name for name in proposal_of(job).invited if name in standing_approvers)
     waits_for = sorted(_awaited(job, participants, answers)) if state.is_open else []
@@ -86,11 +92,11 @@ def job_states(ledger: Ledger, me: str) -> dict[str, State]:
     return {job.id: job_status(ledger, job, me).state for job in ledger.proposals()}
 
 
-def _start_that_counts(ledger: Ledger, job: JobEntries, me: str) -> Participants | None:
-    """Return the start by which a member judges a job; None if there is none.
+def _participants(ledger: Ledger, job: JobEntries, me: str) -> Participants | None:
+    """Return the participants of a job; None if it has no valid `Start`.
 
-    That is the one that it has signed. If it has signed none, a start that includes the member is preferred, and then
-    one that is in force.
+    If the proposer wrote several, the member goes by the one that it has signed. If it has signed none, it prefers one
+    that includes it, and then one that is in force.
     """
     starts = valid_starts(ledger, job)
     own_sign = job.first(Sign, me)
@@ -107,15 +113,19 @@ def _progress(job: JobEntries, participants: Participants | None, answers: _Answ
         return State.WITHDRAWN
     if participants is not None:  # There is a start, which needs the signature of each of its members.
         lost = answers.gone.intersection(participants.members)
-        return _state_without(lost, answers) if lost else State.SIGNING
+        return _refused_or_lapsed(lost, answers) if lost else State.SIGNING
     proposal = proposal_of(job)
     lost = answers.gone.intersection(proposal.invited)
     can_start = job.proposer not in lost and len(proposal.invited) - len(lost) >= proposal.min_members
-    return State.WAITING if can_start else _state_without(lost, answers)
+    return State.WAITING if can_start else _refused_or_lapsed(lost, answers)
 
 
 def _state_in_force(participants: Participants, ends: Mapping[str, End], me: str) -> State:
-    """Return the state of a job in force. A member outside it goes by the majority, because one may never come back."""
+    """Return the state of a job in force.
+
+    A participant goes by its own `End`. Others wait only until most participants have ended, since one may be gone for
+    good.
+    """
     if me in participants.members:
         if me not in ends:
             return State.RUNNING
@@ -126,13 +136,13 @@ def _state_in_force(participants: Participants, ends: Mapping[str, End], me: str
     return State.DONE if "done" in outcomes else State.FAILED
 
 
-def _state_without(lost: set[str], answers: _Answers) -> State:
+def _refused_or_lapsed(lost: set[str], answers: _Answers) -> State:
     """Return the state of a job that cannot come into force, because it has lost these members."""
     return State.REFUSED if lost & answers.refusers else State.LAPSED
 
 
-def _own_state(ledger: Ledger, job: JobEntries, answers: _Answers, me: str, progress: State) -> State:
-    """Return a job's state for one member: its `progress`, unless the member is out of it. The first rule decides."""
+def _state_for_member(ledger: Ledger, job: JobEntries, answers: _Answers, me: str, progress: State) -> State:
+    """Return the job's `progress`, unless this member has refused the job, or an amended charter keeps it out."""
     if progress is State.WITHDRAWN:
         return progress
     has_finished = me in answers.ends and answers.ends[me].outcome == "done"

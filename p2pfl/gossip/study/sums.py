@@ -6,8 +6,12 @@ after the `Topic` of their messages:
 1. `UPLOAD`: each member sends its masked words. A small sum goes whole to everybody, and is then complete.
 2. `RESULT`: a large sum is cut into a *piece* for each member, who adds it up and sends that result to all.
 
-An upload or a result is called a *part*. It carries its sender's *tag*: the id of the *attempt*, which is one run of
-the study, and a hash over the sums so far. The field `round` of its message is the number of the sum.
+The message with an upload or a result is called a *part*. Its field `round` is the number of the sum. Its `body` is the
+sender's *tag*: the id of the attempt, and a hash over the sums so far. An *attempt* is one run of the study. It begins
+when a member has everybody's public key, and a new one begins whenever a member restarts.
+
+A part arrives in two steps: its header is *offered*, and its payload follows if this member accepts it. Faster members
+may offer parts of the next sum, whose size this member does not know before it has computed its own words.
 """
 
 import numpy as np
@@ -45,7 +49,7 @@ class SumExchange:
         """This member's masked words, whole or in pieces. The piece that it adds up is replaced by the result."""
         self._parts = Parts()
         self._refused_senders: set[PeerId] = set()
-        """The members whose upload was refused because it came early and was large. They are asked for it again."""
+        """The members whose early upload `answer_offer` has refused. `upload` asks them to send it again."""
 
     def begin_attempt(self, attempt_id: bytes) -> None:
         """Begin anew with the first sum."""
@@ -102,27 +106,26 @@ class SumExchange:
 
     def is_wanted(self, header: JobMessage) -> bool:
         """Return whether an honest member can send this part now, and this one has not added it up yet."""
-        if attempt_of(header.body) != self.attempt_id:
-            # The sender may have got the last key before this member, and be at the first sum of the next attempt.
-            return header.topic == Topic.UPLOAD and header.round == FIRST_SUM
-        if header.topic == Topic.RESULT:
-            return self._is_size_known(header)
-        if header.topic != Topic.UPLOAD:
-            return False
-        if header.round == self.number:
-            return self.stage is not Topic.RESULT  # By that stage, the uploads are added up.
-        return header.round == self.number + 1
+        is_upload = header.topic == Topic.UPLOAD
+        if attempt_of(header.body) != self.attempt_id:  # The sender may have begun a new attempt before this member.
+            return is_upload and header.round == FIRST_SUM
+        if header.topic == Topic.RESULT:  # Nobody has a result before this member has uploaded.
+            return self._has_uploaded_for(header)
+        is_for_present_sum = header.round == self.number and self.stage is not Topic.RESULT
+        is_for_next_sum = header.round == self.number + 1
+        return is_upload and (is_for_present_sum or is_for_next_sum)
 
     def has_wrong_size(self, sender: PeerId, header: JobMessage) -> bool:
         """Return whether an offered part differs in size from this member's own."""
-        return self._is_size_known(header) and header.length != self._matching_piece(sender, header.topic).nbytes
+        if not self._has_uploaded_for(header):
+            return False
+        return header.length != self._matching_piece(sender, header.topic).nbytes
 
     def answer_offer(self, sender: PeerId, header: JobMessage) -> m.Effect:
         """Accept a wanted part, unless it is large and its size cannot be checked yet."""
-        if self._is_size_known(header):
+        if self._has_uploaded_for(header):
             return m.AcceptBulk()
-        # It is usual that faster members are a sum ahead, and a refused part has to be sent twice. So accept a modest
-        # size, or up to twice the last one.
+        # A refused part has to be sent twice. So accept a modest size, or up to twice that of the previous sum.
         last_bytes = self._piece_for(self._party.me).nbytes if self._pieces else 0
         if header.length > max(EARLY_BYTES // len(self._party.others), 2 * last_bytes):
             self._refused_senders.add(sender)
@@ -133,8 +136,8 @@ class SumExchange:
         """Keep a wanted part."""
         self._parts.add(PartKey(sender, header.round, header.topic), Part(header.body, payload))
 
-    def _is_size_known(self, header: JobMessage) -> bool:
-        """Return whether a part is of the sum for which this member has sent its own."""
+    def _has_uploaded_for(self, header: JobMessage) -> bool:
+        """Return whether a part is of the present sum, and this member has uploaded and so knows the sum's size."""
         is_of_this_sum = attempt_of(header.body) == self.attempt_id and header.round == self.number
         return is_of_this_sum and self.stage is not None
 
