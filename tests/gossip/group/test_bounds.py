@@ -182,7 +182,7 @@ def test_with_noise_the_average_is_kept_within_the_range_that_the_next_sum_has()
     noisy = MaskTerms(suite("aes"), 32, 64.0, random.Random(1).randbytes, noise=Noise(1.0, 1.0, 2))
     bounds = Bounds(pump.plan(0), pump.initial, noisy, WEIGHT_ONE)
     beyond = np.full(1000, 64.5, np.float32)
-    assert np.abs(bounds.adopted(beyond, Round(3))).max() <= 64
+    assert np.abs(bounds.within_common_limits(beyond, Round(3))).max() <= 64
     few = np.zeros(1000, np.float32)
     few[0] = 65
-    assert bounds.adopted(few, Round(3)) is few
+    assert bounds.within_common_limits(few, Round(3)) is few
