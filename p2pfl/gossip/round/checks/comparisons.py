@@ -1,12 +1,13 @@
 """Adds up the uploads of a chunk again, to find out whether the chunk's signed sum, its *result*, is right.
 
-`recounter.py` says which results this peer compares, and signs the findings. Here, this peer waits for the *uploads*,
-which are that chunk of the vector of each member in the sum (each *survivor*), and then starts the computation.
+Members cut their vectors into chunks, and *upload* each chunk to one member, the *signer*, who sums it. The members in
+the sum are the *survivors*. If checksums leave a result in doubt, `recounter.py` calls `Comparisons.advance` after each
+input. That collects the survivors' uploads, and then has their sum compared with the result in the background.
 
 If the uploads are masked, one of them may be missing. Each member has signed a hash of its upload, its *commitment*. So
 the result less all other uploads must match the commitment to the missing one.
 
-A chunk's result can be checked twice, in two *runs*. Each run has a comparison of its own.
+A result that is given up may be made again, and is then checked in a second *run*, with a comparison of its own.
 """
 
 from collections.abc import Callable
@@ -39,7 +40,7 @@ class State(Enum):
     RIGHT = auto()
     FALSE = auto()
     LACKS_SIGNER = auto()  # Too many uploads are missing to compare, that of the result's signer among them.
-    LACKS_OTHERS = auto()  # Too many are missing, and the signer's is here. Statements call this `unchecked`.
+    LACKS_OTHERS = auto()  # Too many are missing, and the signer's is here.
 
 
 def witnesses_against(context: Context, result: Statement) -> list[Statement]:
@@ -53,7 +54,14 @@ def witnesses_against(context: Context, result: Statement) -> list[Statement]:
 
 
 class Comparisons:
-    """The comparisons that this peer makes in one session. The arguments are those of `recount.Recount`."""
+    """The comparisons that this peer makes in one sum.
+
+    Args:
+        context: the round's settings, deadlines and signed statements.
+        holdings: stores the uploads and results that this peer has received.
+        certificate: says who the survivors are, and has the session's id and members (`enrolled`).
+        rulings: has the results that are in doubt.
+    """
 
     def __init__(self, context: Context, holdings: Holdings, certificate: Certificate, rulings: Rulings) -> None:
         self.context = context
@@ -80,24 +88,37 @@ class Comparisons:
         return State.COMPUTING in self._states.values()
 
     def advance(
-        self, chunk: int, run: int, masks: tuple[Mask, ...], own_chunk: Callable[[int], list[Effect]]
+        self, chunk: int, run: int, masks: tuple[Mask, ...], store_own_upload: Callable[[int], list[Effect]]
     ) -> list[Effect]:
-        """Collect the uploads of a chunk, and start the computation once they are here. See `Recount.advance`."""
+        """Collect the uploads of a chunk, and start the computation once they are here.
+
+        Args:
+            chunk: the chunk's number.
+            run: the number of the run, from 0.
+            masks: what must be added to the sum of masked uploads to unmask it.
+            store_own_upload: puts this peer's own upload of a chunk into the holdings, by work in the background.
+        """
         context = self.context
         holdings = self.holdings
         if self.state(chunk, run) is not State.WAITING or self._signed(chunk).signer == context.terms.me:
             return []
-        if chunk not in holdings.recounts.chunks:
-            # `stages/pull.py` requests the uploads of the chunks in this set, when `Wait.REPEAT` ends: at once.
-            holdings.recounts.chunks.add(chunk)
-            context.deadlines.restart(Wait.REPEAT)
-        if (chunk, context.terms.me) not in holdings.uploads.hashed:
-            return own_chunk(chunk)
-        if chunk not in holdings.results.unchecked:  # The result itself is not here.
+        self._fetch_uploads(chunk)
+        has_own_upload = (chunk, context.terms.me) in holdings.uploads.hashed
+        if not has_own_upload:
+            return store_own_upload(chunk)
+        has_result = chunk in holdings.results.unchecked
+        if not has_result:
             return []
         if context.masks is None:
             return self._compare_plain(chunk, run)
         return self._compare_masked(chunk, run, context.masks.of(self.enrolled.base), masks)
+
+    def _fetch_uploads(self, chunk: int) -> None:
+        """Have the survivors asked for their uploads. `stages/pull.py` sends all requests, at each `Wait.REPEAT`."""
+        chunks_to_fetch = self.holdings.recounts.chunks
+        if chunk not in chunks_to_fetch:
+            chunks_to_fetch.add(chunk)
+            self.context.deadlines.restart(Wait.REPEAT, seconds=0.0)
 
     def end(self, chunk: int, run: int, state: State) -> None:
         """End a comparison, and free its uploads unless this peer may have to sum the chunk itself."""
@@ -124,21 +145,22 @@ class Comparisons:
         if len(missing) > 1 and self._may_still_come(missing, run):
             return []
         committed = context.statements.of(Commitments, enrolled.id)
-        if len(missing) > 1 or not missing <= committed.keys():  # Only one upload can be inferred from the others.
+        can_infer_missing = len(missing) <= 1 and missing <= committed.keys()
+        if not can_infer_missing:
             signer = self._rulings.doubts[chunk].signer
             self.end(chunk, run, State.LACKS_SIGNER if signer in missing else State.LACKS_OTHERS)
             return []
-        commitment = b""  # to the upload that is missing, if one is
+        commitment_to_missing = b""
         if missing:
             (uploader,) = missing
-            digests = committed[uploader].digests
-            commitment = digests[chunk] if chunk < len(digests) else b""
+            digests = committed[uploader].digests  # one for each chunk, unless the uploader lies
+            commitment_to_missing = digests[chunk] if chunk < len(digests) else b""
         layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
         ring = terms.ring(len(enrolled.members))
         result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
         uploaders = [who for who in self.survivors if who not in missing]
         uploads = [np.asarray(holdings.uploads.hashed[chunk, who].payload, np.uint8) for who in uploaders]
-        task = partial(is_sum, terms, ring, layout, chunk, result, uploads, masks, commitment)
+        task = partial(is_sum, terms, ring, layout, chunk, result, uploads, masks, commitment_to_missing)
         return self._start(chunk, run, task, input_bytes=(len(uploads) + 1) * result.nbytes)
 
     def _may_still_come(self, uploaders: set[int], run: int) -> bool:
@@ -163,7 +185,10 @@ class Comparisons:
         return self._request_all_uploads(chunk)
 
     def _request_all_uploads(self, chunk: int) -> list[Effect]:
-        """Request a chunk's uploads from the result's signer, and from one witness against it. Both have them all."""
+        """Request a chunk's uploads from the result's signer, and from one member that says it is false.
+
+        Both have added up the uploads, so they have them all.
+        """
         context = self.context
         terms = context.terms
         deadlines = context.deadlines
@@ -173,9 +198,11 @@ class Comparisons:
             holders.add(witnesses[0].signer)
         effects: list[Effect] = []
         for who in sorted(holders - {terms.me}):
+            # `may_answer` is a rate limit: it is true at most once in so many seconds, for each key.
             may_ask_again = context.traffic.may_answer((who, "ask", chunk), deadlines.now, deadlines.patience.seconds)
             is_sending = who in context.traffic.coming
-            if may_ask_again and not is_sending and (chunk, who) not in self.holdings.recounts.answered:
+            has_answered = (chunk, who) in self.holdings.recounts.answered
+            if may_ask_again and not is_sending and not has_answered:
                 self.holdings.recounts.asked.add((chunk, who))
                 want = Want(terms.charter, terms.round, self.enrolled.id, Part.SUMMANDS, chunk)
                 effects.append(Send(terms.roster[who], want))

@@ -6,7 +6,7 @@ sums together, in an *enrollment* that names each member's advert by its digest.
 next *attempt*. `stages/enroll.py` makes these steps, and calls this file.
 
 A *suspect* is a member that has broken the protocol in this round. Deadlines are counted in the *stage*, the measured
-time for one step of the protocol, and the *patience*, the seconds that the charter lets members wait for each other.
+time for one step of the protocol, and in the *patience*, the seconds that members have agreed to wait for each other.
 """
 
 from p2pfl.core.machine import Compute, Effect
@@ -16,6 +16,11 @@ from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import LONGEST_LAG, LONGEST_SUM, Wait
 from p2pfl.gossip.round.masking.deals import WrongKeys, verify_keys
 from p2pfl.gossip.round.steps import Step
+
+_RETRY_STAGES = 4
+"""For how many stages a peer waits for the others' adverts in a later attempt."""
+_ATTEMPT_STAGES = 5
+"""For how many stages the others may stay in an attempt that this peer has left."""
 
 
 class Adverts:
@@ -28,7 +33,7 @@ class Adverts:
     def __init__(self, context: Context) -> None:
         self.context = context
         self.is_hashing = False
-        self._shown: set[tuple[int, int]] = set()
+        self._passed_on: set[tuple[int, int]] = set()
         """Attempt and signer of the adverts that this peer has passed on."""
 
     # This peer's advert
@@ -46,25 +51,31 @@ class Adverts:
         context = self.context
         seconds = min(max(0.0, training_ends - context.deadlines.now), context.terms.patience)
         effects = context.publish(Advert(context.terms.round, attempt, float(seconds), keys, base_digest))
-        self._await_others(attempt)
+        context.deadlines.set(Wait.REPEAT, context.deadlines.patience.seconds)  # Then it asks for missing adverts.
+        context.deadlines.set(Wait.ALONE, self._seconds_until_alone(attempt))
+        if attempt == 0:
+            self._await_delayed_members()
         return effects
 
-    def _await_others(self, attempt: int) -> None:
-        """Set the deadlines that begin with this peer's advert."""
+    def _seconds_until_alone(self, attempt: int) -> float:
+        """Return how long this peer waits for enough adverts, before it concludes that too few members are there."""
         terms = self.context.terms
         deadlines = self.context.deadlines
-        suspended = self.context.suspended
-        deadlines.set(Wait.REPEAT, deadlines.patience.seconds)
-        if attempt > 0:
-            # The others stay in the attempt before for up to five stages, as they measure them.
-            lag = 5 * deadlines.longest_stage if terms.guards.keeps_step else 0.0
-            deadlines.set(Wait.ALONE, 4 * deadlines.stage + lag)
-            return
-        deadlines.set(Wait.ALONE, max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage))
-        # After a failed round, a liar may still keep honest members busy in it. They are awaited for longer.
-        have_rounds_failed = suspended.for_standstill is not None or suspended.follows_failure
-        if have_rounds_failed:
-            deadlines.set(Wait.HELD_BACK, terms.patience + LONGEST_LAG * deadlines.longest_stage)
+        if attempt == 0:  # The others may still be in the previous round, which a member's death can prolong.
+            return max(2 * terms.patience, terms.patience + LONGEST_SUM * deadlines.stage)
+        seconds = _RETRY_STAGES * deadlines.stage
+        if terms.guards.keeps_step:  # The highest level of protection also allows for members with longer stages.
+            seconds += _ATTEMPT_STAGES * deadlines.longest_stage
+        return seconds
+
+    def _await_delayed_members(self) -> None:
+        """After a failed round, set a longer deadline: a liar may still keep honest members busy in that round."""
+        context = self.context
+        have_several_rounds_failed = context.suspended.for_standstill is not None
+        has_last_round_failed = context.suspended.follows_failure
+        if have_several_rounds_failed or has_last_round_failed:
+            seconds = context.terms.patience + LONGEST_LAG * context.deadlines.longest_stage
+            context.deadlines.set(Wait.HELD_BACK, seconds)
 
     # The others' adverts
 
@@ -82,12 +93,12 @@ class Adverts:
                 verify_keys(masks.suite, content.keys, self.context.terms.roster[signer])
             except WrongKeys:
                 if signer not in self.context.suspects:
-                    self.context.grounds.append(statement)  # the evidence, which `Enroll.show_suspects` passes on
+                    self.context.grounds.append(statement)  # as evidence, which the other members will get
                 self.context.suspects.add(signer)
                 raise
 
     def newly_disputed(self, attempt: int) -> list[Statement]:
-        """Return the adverts for whose signer an enrollment names another one. Each is returned only once.
+        """Return the adverts that contradict an enrollment: it has another digest for that member. Each comes once.
 
         A member that sends different adverts to different members would keep them from agreeing on any enrollment. If
         these are passed on, all see two of them, and go on without that member. This is no proof of a lie, because a
@@ -99,6 +110,6 @@ class Adverts:
             for who, advert_digest in zip(enrollment.members, enrollment.adverts, strict=False):
                 if who in adverts and adverts[who].digest() != advert_digest:
                     disputed.add(who)
-        new = [who for who in sorted(disputed) if (attempt, who) not in self._shown]
-        self._shown.update((attempt, who) for who in new)
+        new = [who for who in sorted(disputed) if (attempt, who) not in self._passed_on]
+        self._passed_on.update((attempt, who) for who in new)
         return [adverts[who] for who in new]

@@ -21,7 +21,10 @@ from p2pfl.gossip.round.gates import Began
 
 
 class Readiness:
-    """One peer's wait for the others to get ready, in one attempt. The argument `enrolled` is the session."""
+    """One peer's wait for the others to get ready, in one attempt.
+
+    `attendance` tracks who has come to this attempt. The methods' argument `enrolled` has the session's id and members.
+    """
 
     def __init__(self, attendance: Attendance) -> None:
         self.context = attendance.context
@@ -32,9 +35,10 @@ class Readiness:
     def start(self) -> None:
         """Set the deadlines that begin when this peer joins a session."""
         deadlines = self.context.deadlines
-        deadlines.set(Wait.DEALS, 2 * deadlines.stage)
-        deadlines.set(Wait.READY, 3 * deadlines.stage)
-        deadlines.set(Wait.READY_ANYWAY, (3 if self.context.masks is None else 5) * deadlines.stage)
+        deadlines.set(Wait.DEALS, 2 * deadlines.stage)  # All deals should be here.
+        deadlines.set(Wait.READY, 3 * deadlines.stage)  # A member that is gone is not awaited any more.
+        stages_for_all = 3 if self.context.masks is None else 5  # Without masks there are no deals to wait for.
+        deadlines.set(Wait.READY_ANYWAY, stages_for_all * deadlines.stage)  # Nobody is awaited any more.
 
     def _ready(self, enrolled: Enrolled) -> Mapping[int, Ready]:
         """Return, by signer, the statements `Ready` of a session."""
@@ -63,7 +67,8 @@ class Readiness:
         """
         context = self.context
         signed = self.context.statements.signed
-        if self._is_enrollment_shown or not self.attendance.is_strict or not context.deadlines.is_near(Wait.DEALS):
+        must_include_all = self.attendance.is_strict  # Members refuse an enrollment that leaves anybody out.
+        if self._is_enrollment_shown or not must_include_all or not context.deadlines.is_near(Wait.DEALS):
             return []
         self._is_enrollment_shown = True
         absent = sorted(set(enrolled.members).difference(signed(Deal, enrolled.id), signed(Ready, enrolled.id)))
@@ -74,15 +79,25 @@ class Readiness:
 
     def find_began(self, enrolled: Enrolled) -> Began | None:
         """Return the proof that a session has begun, which is the same `Ready` from all members; None if it has not."""
+        if self._has_somebody_uploaded(enrolled):
+            self._forget_differing_ready(enrolled)
+        return Began.find(enrolled, self._ready(enrolled))
+
+    def _has_somebody_uploaded(self, enrolled: Enrolled) -> bool:
+        return bool(self.context.statements.signed(Commitments, enrolled.id))
+
+    def _forget_differing_ready(self, enrolled: Enrolled) -> None:
+        """Drop each suspect's `Ready` that differs from this peer's, so that the right one can take its place.
+
+        Otherwise a liar could keep this peer out of a session, by sending it another `Ready` than the others got.
+        """
         context = self.context
         ready = self._ready(enrolled)
-        # A liar could keep this peer out of a session that has begun, by sending it another `Ready` than the others
-        # got. So once somebody has uploaded, a suspect's differing `Ready` is dropped, and the right one can come in.
-        if context.terms.me in ready and context.statements.signed(Commitments, enrolled.id):
-            for who in context.suspects & ready.keys():
-                if ready[who] != ready[context.terms.me]:
-                    context.statements.forget(Ready, enrolled.id, who)
-        return Began.find(enrolled, ready)
+        if context.terms.me not in ready:
+            return
+        for who in context.suspects & ready.keys():
+            if ready[who] != ready[context.terms.me]:
+                context.statements.forget(Ready, enrolled.id, who)
 
     # Giving up
 
@@ -99,21 +114,23 @@ class Readiness:
     def is_in_vain(self, enrolled: Enrolled) -> bool:
         """Return whether this peer should give up a session that has not begun here."""
         deadlines = self.context.deadlines
-        has_somebody_uploaded = bool(self.context.statements.signed(Commitments, enrolled.id))
-        if not has_somebody_uploaded:
+        if not self._has_somebody_uploaded(enrolled):
             return self._has_member_complained(enrolled) or self._has_waited_enough(enrolled)
-        # That member has seen that all are ready, and gets some time to pass that on to this peer.
+        # The uploader has seen that all are ready. It gets three stages to pass that on to this peer.
         if self._has_waited_enough(enrolled) and deadlines.is_due(Wait.OTHERS_BEGAN):
             return True
-        deadlines.set(Wait.OTHERS_BEGAN, 3 * deadlines.stage)
+        deadlines.set(Wait.OTHERS_BEGAN, 3 * deadlines.stage)  # Only the first call sets the deadline.
         return False
 
     def _has_member_complained(self, enrolled: Enrolled) -> bool:
-        """Return whether a member has complained about a deal, and so will never be ready."""
-        convictions = [each for each in self.context.convictions.values() if each.is_about(enrolled.attempt)]
-        # The last statement of such a proof is the complaint.
-        complained = {each.proof[-1].signer for each in convictions if each.lie in (Lie.DEAL, Lie.COMPLAINT)}
-        return any(who in complained and who not in self._ready(enrolled) for who in enrolled.members)
+        """Return whether a member has complained that its shares in a deal are wrong, and so will never be ready."""
+        complainers = set()
+        # Each complaint convicts somebody: the dealer if it is true, and else the member that made it.
+        for conviction in self.context.convictions.values():
+            if conviction.is_about(enrolled.attempt) and conviction.lie in (Lie.DEAL, Lie.COMPLAINT):
+                complaint = conviction.proof[-1]
+                complainers.add(complaint.signer)
+        return any(who in complainers and who not in self._ready(enrolled) for who in enrolled.members)
 
     def _has_waited_enough(self, enrolled: Enrolled) -> bool:
         """Return whether the wait for `Ready` is over. It is shorter if a member that is not ready is gone.

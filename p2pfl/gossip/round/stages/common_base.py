@@ -13,6 +13,7 @@ leader is needed.
 """
 
 from collections import Counter
+from enum import Enum, auto
 
 from p2pfl.core.machine import Effect
 from p2pfl.core.statements import MAX_ATTEMPTS, Adopted, Advert, Statement
@@ -26,20 +27,25 @@ RELEASE_STAGES = 3
 """For how many stages after finding a common base a peer waits for its release."""
 
 
-class CommonBase:
-    """Replaces the stages of a sum if it finds a common base.
+_NO_BASE = b""
 
-    Attributes:
-        digest: that base's digest; None while there is none, and if it was not released in time.
-    """
+
+class _Phase(Enum):
+    """How far a peer is. From `FOUND` and from `SIGNED` it gives up if the base is not released in time."""
+
+    SEARCHING = auto()
+    FOUND = auto()
+    SIGNED = auto()
+    GIVEN_UP = auto()
+
+
+class CommonBase:
+    """Replaces the stages of a sum if it finds a common base. Bases are named by their digests."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
-        self.digest: bytes | None = None
-        self._is_signed = False
-        """Whether this peer has signed that it adopts the base."""
-        self._is_given_up = False
-        """Whether a base was found and not released in time. Then the round makes a sum after all."""
+        self._phase = _Phase.SEARCHING
+        self._base = _NO_BASE
 
     def advance(self, expected: frozenset[int]) -> list[Effect]:
         """Look for a common base, and sign that this peer adopts it.
@@ -48,18 +54,20 @@ class CommonBase:
             expected: the members whose adverts are worth waiting for: they are connected, and do not lag behind.
         """
         deadlines = self.context.deadlines
-        if self._is_given_up:
+        if self._phase is _Phase.GIVEN_UP:
             return []
         bases = self._bases()
-        if self.digest is None:
-            self.digest = self._find(bases)
-        if self.digest is None:
-            return []
+        if self._phase is _Phase.SEARCHING:
+            common_base = self._find(bases)
+            if common_base is None:
+                return []
+            self._base = common_base
+            self._phase = _Phase.FOUND
 
         deadlines.set(Wait.ADOPTED, RELEASE_STAGES * deadlines.stage)  # Only the first call sets a deadline.
         if deadlines.is_due(Wait.ADOPTED) and not self.is_released:
-            self.digest = None
-            self._is_given_up = True
+            self._base = _NO_BASE
+            self._phase = _Phase.GIVEN_UP
             deadlines.cancel(Wait.ADOPTED)
             return []
 
@@ -68,28 +76,33 @@ class CommonBase:
             deadlines.set(Wait.BASES, deadlines.stage)
             if not deadlines.is_due(Wait.BASES):
                 return []
-        if self._is_signed or not self._may_sign(self.digest):
+        if self._phase is _Phase.SIGNED or not self._may_sign():
             return []
-        self._is_signed = True
-        # Nothing was summed, so the statement has no results, and none that are unchecked.
-        return self.context.publish(Adopted(self.context.terms.round, self.digest, NO_RESULTS, unchecked=0))
+        self._phase = _Phase.SIGNED
+        # `Adopted` also serves for sums, where it names the summed chunks and flags the unchecked ones. Here are none.
+        return self.context.publish(Adopted(self.context.terms.round, self._base, NO_RESULTS, unchecked=0))
 
-    def _may_sign(self, base: bytes) -> bool:
-        """Return whether this peer may sign that it adopts the common base.
+    def _may_sign(self) -> bool:
+        """Return whether this peer may sign that it adopts the common base. It always may if that is its own base.
 
-        It may if the base is its own. Where the charter expects liars (`checks_all`), it also follows an honest member
-        that has signed. Otherwise the T-th signature could be a liar's, which the liar shows to a single member only.
+        Where members expect liars (`checks_all`), a peer with another base signs, too, once an honest member has. So
+        the honest members need no liar's signature to reach T. A liar could show its signature to one of them only, who
+        would then end with the base while the others go on to a sum.
         """
         terms = self.context.terms
-        return self.is_own or (terms.checks_all and len(self._adoptions(base)) > terms.colluders)
+        return self.is_own or (terms.checks_all and self._has_honest_adopter(self._base))
 
     def _find(self, bases: dict[int, bytes]) -> bytes | None:
         """Return a base that T members advertise, or that an honest member has adopted; None if there is none."""
         for base, count in Counter(bases.values()).items():
             # Colluders alone reach neither number, so they cannot choose the final model.
-            if count >= self._needed or len(self._adoptions(base)) > self.context.terms.colluders:
+            if count >= self._needed or self._has_honest_adopter(base):
                 return base
         return None
+
+    def _has_honest_adopter(self, base: bytes) -> bool:
+        """Return whether more members have adopted a base than may collude."""
+        return len(self._adoptions(base)) > self.context.terms.colluders
 
     @property
     def _needed(self) -> int:
@@ -111,6 +124,11 @@ class CommonBase:
         return tuple(each for each in signed if not content_as(Adopted, each).unchecked)
 
     @property
+    def digest(self) -> bytes | None:
+        """The common base; None while there is none, and after this peer has given up."""
+        return None if self._base == _NO_BASE else self._base
+
+    @property
     def is_own(self) -> bool:
         """Whether the common base is this peer's. If not, this peer gets it from the others once they have ended."""
         return self.digest is not None and self.digest == self.context.base_digest
@@ -118,16 +136,16 @@ class CommonBase:
     @property
     def holders(self) -> tuple[int, ...]:
         """The members that have the common base, or have signed that they will take it."""
-        with_base = {who for who, base in self._bases().items() if base == self.digest}
-        return tuple(sorted(with_base.union(each.signer for each in self._adoptions(self.digest or b""))))
+        with_base = {who for who, base in self._bases().items() if base == self._base}
+        return tuple(sorted(with_base.union(each.signer for each in self._adoptions(self._base))))
 
     @property
     def is_released(self) -> bool:
         """Whether enough members adopt the common base, this peer among them."""
-        return self._is_signed and self.is_own and bool(self.release().proof)
+        return self._phase is _Phase.SIGNED and self.is_own and bool(self.release().proof)
 
     def release(self) -> Released:
         """Return the common base with its proof: T signatures, or none while there are fewer."""
-        base = self.digest or b""
-        proof = self._adoptions(base)[: self._needed]
-        return released_base(self.context.terms, base, self.holders, proof if len(proof) >= self._needed else ())
+        adoptions = self._adoptions(self._base)
+        proof = adoptions[: self._needed] if len(adoptions) >= self._needed else ()
+        return released_base(self.context.terms, self._base, self.holders, proof)

@@ -11,8 +11,8 @@ others. The *survivors* are the members in the sum, and a *certificate* is the v
 Revealing for two different sets of survivors could expose one member's vector. So `Secrets`, which holds all that is
 revealed, accepts a second certificate only if it differs from the first by leaving out proven liars.
 
-In a *star*, one member, the *center*, sums for all others, its *leaves*. One leaf, the *witness*, gets the center's own
-masked vector, so that the sum can be checked.
+In a *star*, one member, the *center*, sums for all others, its *leaves*. If the sum is to be checked, one leaf, the
+*witness*, gets the center's own masked vector.
 """
 
 from collections.abc import Mapping
@@ -46,7 +46,7 @@ class Unmask:
     """
 
     def __init__(self, context: Context, certificate: Certificate, secrets: Secrets) -> None:
-        secrets.certify(certificate, context.self_convicted)
+        secrets.certify(certificate, liars=context.self_convicted)
         self.context = context
         self.certificate = certificate
         self.masks: tuple[Mask, ...] | None = None
@@ -57,42 +57,49 @@ class Unmask:
         """What was here when this peer last tried to compute the masks."""
 
     def advance(self, voted: tuple[int, ...] | None) -> list[Effect]:
-        """Reveal, and return shares, as far as that is due.
+        """Reveal, return shares, and compute the masks, as far as each is possible now.
 
         Args:
-            voted: the survivors that this peer voted for. If it voted for others than were certified, it reveals
-                nothing: then its own secrets serve neither set, whatever the other members did.
+            voted: the survivors that this peer voted for; None if it has not voted.
         """
         context = self.context
-        certificate = self.certificate
-        # Once the masks are known, all that is left is to return shares, when the wait for reveals is over.
-        if self.masks is not None and not context.deadlines.is_due(Wait.REVEALS):
+        are_reveals_overdue = context.deadlines.is_due(Wait.REVEALS)
+        if self.masks is not None and not are_reveals_overdue:  # All that may be left is to return shares, later.
             return []
-        # An attacker may show members different sets of survivors. With reveals for two sets, colluders could remove
-        # both the self mask and the pair masks of one member.
-        has_voted_for_others = voted is not None and voted != certificate.survivors
-        if has_voted_for_others and not certificate.is_second:
+        if not self._may_reveal(voted):
             return []
         effects: list[Effect] = []
-        reveals, _ = unmasking_statements(context.statements, certificate)
-        witness = certificate.witness
-        # Leaves reveal nothing until the center has committed to its own vector. If it saw the sum first, it could
-        # choose that vector so as to get any result.
-        committed = context.statements.of(Commitments, certificate.enrolled.id)
-        is_star = witness is not None
-        if is_star and context.terms.center not in committed:
-            return []
+        reveals, _ = unmasking_statements(context.statements, self.certificate)
         if context.terms.me not in reveals:
             effects += context.publish(self._secrets.reveal())
-        awaits_witness = is_star and witness not in reveals
-        if context.deadlines.is_due(Wait.REVEALS) and not awaits_witness:
+        if are_reveals_overdue and not self._is_witness_silent(reveals):
             effects += self._return_shares(reveals)
         if self.masks is None:
             effects += self._find_masks()
         return effects
 
+    def _may_reveal(self, voted: tuple[int, ...] | None) -> bool:
+        """Return whether it is safe for this peer to give away any secret."""
+        context = self.context
+        certificate = self.certificate
+        # An attacker may show members different sets of survivors. With reveals for two sets, colluders could remove
+        # both the self mask and the pair masks of one member.
+        has_voted_for_others = voted is not None and voted != certificate.survivors
+        if has_voted_for_others and not certificate.is_second:
+            return False
+        # A star's center must commit to its own vector first. If it saw the sum before, it could choose that vector so
+        # as to get any result.
+        is_checked_star = certificate.witness is not None
+        committed = context.statements.of(Commitments, certificate.enrolled.id)
+        return not is_checked_star or context.terms.center in committed
+
+    def _is_witness_silent(self, reveals: Mapping[int, Reveal]) -> bool:
+        """Return whether a star's witness has not revealed. Then the sum cannot be checked, so it stays masked."""
+        witness = self.certificate.witness
+        return witness is not None and witness not in reveals
+
     def _return_shares(self, reveals: Mapping[int, Reveal]) -> list[Effect]:
-        """Return this peer's shares of the secrets of survivors that have not revealed them; once."""
+        """Return this peer's shares of the secrets of survivors that have sent no valid reveal; once."""
         if self._has_returned:
             return []
         silent = self._secrets.recovery.silent(reveals)
@@ -104,25 +111,26 @@ class Unmask:
     def _find_masks(self) -> list[Effect]:
         """Try to compute the masks, if more was revealed or returned since the last try."""
         if self.context.deadlines.is_due(Wait.REVEALS):
-            self._forget_false()
+            self._forget_false_reveals()
         reveals, returned = unmasking_statements(self.context.statements, self.certificate)
         # Shares are counted, and not their statements: after a second vote the same members return more.
         counts = _Counts(len(reveals), sum(len(each.shares) for each in returned.values()))
         if counts == self._tried_with:
             return []
         self._tried_with = counts
-        self.masks = self._secrets.recovery.leftover(reveals, returned)
+        self.masks = self._secrets.recovery.leftover(reveals, returned)  # the masks that do not cancel in the sum
         return self._accuse_dealers()
 
-    def _forget_false(self) -> None:
+    def _forget_false_reveals(self) -> None:
         """Drop reveals that do not match their sender's commitment, so that this peer asks for them again.
 
         Other members may have received the true reveal. They then return no shares, so waiting would not help.
         """
         reveals, _ = unmasking_statements(self.context.statements, self.certificate)
-        for who in reveals.keys() & self._secrets.recovery.silent(reveals):
+        without_valid_reveal = self._secrets.recovery.silent(reveals)
+        for who in reveals.keys() & without_valid_reveal:
             self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
-            self._tried_with = _Counts()
+            self._tried_with = _Counts()  # The true reveal will leave the counts as they were.
 
     def _accuse_dealers(self) -> list[Effect]:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
@@ -134,7 +142,8 @@ class Unmask:
         for who in self._secrets.false_dealers - context.convictions.keys():
             advert = context.statements.signed(Advert, enrolled.attempt)[who]
             deal = context.statements.signed(Deal, enrolled.id)[who]
-            proof = [context.enrollment_of(enrolled), advert, deal, *sorted(returned, key=lambda each: len(each.body))]
+            shortest_first = sorted(returned, key=lambda each: len(each.body))
+            proof = [context.enrollment_of(enrolled), advert, deal, *shortest_first]
             # A proof has a size limit, and the dealer may have padded its own statement to exceed it. A threshold of
             # shares is enough, so the longest statements are dropped.
             while not fits_proof(proof):
