@@ -5,8 +5,8 @@ gives the *common* average, that of all members. Usually all form one group for 
 (`GroupPlan.combines`), a *committee* is drawn for each round, and the others adopt its average. A peer that has the
 common average says goodbye (`goodbyes.py`). `phases.py` and the running round ask here whether to go on.
 
-Up to `GroupPlan.colluders` members may lie together, so a peer believes only what more than that many say.
-`Member.left_after` is the round that a member's goodbye names, or None before it.
+Up to `GroupPlan.colluders` members may lie together, so a peer believes only what more than that many say. A *session*
+is the sum of one round.
 """
 
 from p2pfl.core.ids import Round, Seconds
@@ -24,8 +24,9 @@ class Ending:
 
     Attributes:
         common: the common average, once this peer has adopted it. Other files also call it the last average.
-        signed_adoption: this peer's signed statement that it adopted `common`; None if it has none, as with committees.
-        holders: the evidence that the others have sent with their goodbyes.
+        signed_adoption: this peer's signed statement that it adopted `common`, which it sends with its goodbye. None
+            with committees, where a goodbye needs the signatures of the committee instead.
+        holders: tracks which other members have proved that they have the common average.
     """
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
@@ -50,47 +51,47 @@ class Ending:
         # In both cases the peer has the whole average; with LATE, its own update is not in it.
         is_adopted = session.outcome in (Outcome.FULL, Outcome.LATE)
         self.common = session.output.release() if is_adopted and self.is_common(round) else None
-        # With committees a signature is not enough, because those outside need the whole proof.
         if self.common is None or self._plan.combines:
             self.signed_adoption = None
         else:
             self.signed_adoption = session.output.adopted_by_me(self.common)
 
     def is_over(self, now: Seconds, gone_at: float | None) -> bool:
-        """Return whether no further round can bring the members together.
-
-        Args:
-            now: the time.
-            gone_at: while no other member is here, the time at which this peer gives up on them; else None.
-        """
+        """Return whether the rounds after training are used up, or this peer `is_deserted`."""
         return self._rounds_after_training >= self._plan.settle_rounds or self.is_deserted(now, gone_at)
 
     def is_deserted(self, now: Seconds, gone_at: float | None) -> bool:
         """Return whether too few members are here for a sum, and waiting for more is useless.
 
-        It is useless once a member has said goodbye, or the time `gone_at` has come; see `is_over`.
+        Args:
+            now: the time.
+            gone_at: if this peer has lost all its links, the time at which it stops waiting for them; else None.
         """
         are_too_few = 1 + self._members.present_count < self._plan.min_survivors  # with this peer
-        has_any_left = self._members.left_count > 0
+        has_any_said_goodbye = self._members.left_count > 0
         has_waited_enough = gone_at is not None and now >= gone_at
-        return are_too_few and (has_any_left or has_waited_enough)
+        return are_too_few and (has_any_said_goodbye or has_waited_enough)
 
     def is_stranded(self, session: Session) -> bool:
-        """Return whether too few members have joined a session, while some member already holds the common average."""
-        return session.is_short and self.holders.is_proven
+        """Return whether the others seem to have ended without this peer, so that waiting in a session is useless."""
+        have_too_few_joined = session.is_short
+        return have_too_few_joined and self.holders.is_proven  # Some member has proved that it has the common average.
 
     def have_others_left(self) -> bool:
         """Return whether more members than may collude say that they have ended the run."""
-        leavers = sum(member.linked and member.left_after is not None for _, member in self._members.items())
-        return leavers > self._plan.colluders
+        return len(self._last_rounds()) > self._plan.colluders
 
     def have_left_after(self, round: Round) -> bool:
         """Return whether more members than may collude say that they got the common average in a later round.
 
         They do not stay long, so this peer should then give up `round`.
         """
-        ends = [member.left_after for _, member in self._members.items() if member.linked and member.left_after]
-        return sum(end > round and self.is_common(end) for end in ends) > self._plan.colluders
+        later_ends = [last for last in self._last_rounds() if last > round and self.is_common(last)]
+        return len(later_ends) > self._plan.colluders
+
+    def _last_rounds(self) -> list[Round]:
+        """Return the last round of each connected member that has said goodbye."""
+        return [each.left_after for _, each in self._members.items() if each.linked and each.left_after is not None]
 
     def absent_from(self, round: Round) -> tuple[int, ...]:
         """Return who is missing in a round's committee; nobody while enough of its members are there for a sum."""

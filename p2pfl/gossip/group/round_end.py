@@ -1,19 +1,18 @@
 """Lets the outcome of a round take effect: chooses its average, adopts it, and makes the round's record for the trace.
 
 `rounds.py` calls this once the round is over. The *session* is the round's sum in this peer's group, and the *base* is
-the last average that the peer has adopted. The round's average is the first of these that exists:
+the average that the peer has adopted most recently. The round's average is the first of these that exists:
 
-1. the peer's base, if the *committee*, the one group that decides the last average for all, has confirmed it;
-2. the median or mean over all groups' averages, in rounds that take one;
-3. the session's average.
+1. The base itself. In a large consortium, one group, the *committee*, decides the final model for all after training.
+   If its members all have the same base, they *confirm* it, and compute no sum.
+2. The median or mean over all groups' averages, in rounds that take one.
+3. The session's average.
 """
 
 from dataclasses import replace
+from typing import NamedTuple
 
-from p2pfl.core.machine import (
-    Effect,
-    Emit,
-)
+from p2pfl.core.machine import Effect, Emit, Vector
 from p2pfl.core.trace import RoundEnded
 from p2pfl.gossip.group import events
 from p2pfl.gossip.group.adopter import Adopter
@@ -26,6 +25,14 @@ from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release import Released
 from p2pfl.gossip.round.session import Session
+
+
+class _Choice(NamedTuple):
+    """A round's average, or None if it has none; the outcome that goes with it; and notes for the operator."""
+
+    average: Vector | None
+    outcome: Outcome
+    notes: list[Effect]
 
 
 class RoundEnd:
@@ -58,42 +65,51 @@ class RoundEnd:
             outcome: how it has ended.
             contributed: what this peer has put into it.
             seconds: how long the round took.
-            has_sat_out: passed on to `Sessions.note`.
+            has_sat_out: whether this peer took no part, because too few of its neighbors on a fixed graph were there.
         """
         state = self._state
-        average = session.output.average()
-        in_mean = state.median.in_mean()  # who is in the mean over all groups, and their weight; None without one
-        effects: list[Effect] = []
-        if state.median.round is not None:
-            average, outcome, effects = state.median.end(outcome, has_left=session.spent)
-        if (decision := self._confirmation_of_base(session)) is not None:
-            average = state.carried.base
-            outcome = Outcome.LATE if session.enrolled else Outcome.FULL
-            self._past.last = SettledAverage(decision, average)
+        mean_of_groups = state.median.in_mean()  # None in rounds without one. Choosing the average clears it.
+        choice = self._choose_average(session, outcome)
+        notes, far_average = self._adopter.adopt(session, choice.outcome, choice.average, contributed)
+        # `far_average` is the average if it was so far from the base that a member may have lied; else None.
+        effects = choice.notes + notes + self._sessions.note(session, far_average, has_sat_out=has_sat_out)
 
-        notes, far_average = self._adopter.adopt(session, outcome, average, contributed)
-        effects += notes + self._sessions.note(session, far_average, has_sat_out=has_sat_out)
-
-        standing = state.members.standing(session.terms.group, state.round)
-        record = events.round_ended(state.plan, session, self._training, standing, seconds)
-        if in_mean is not None:
-            record = events.with_mean(state.plan, record, *in_mean)
-        record = replace(record, clipped=contributed.cut_values or record.clipped, outcome=str(outcome))
+        member_states = state.members.standing(session.terms.group, state.round)  # to say why a member was absent
+        record = events.round_ended(state.plan, session, self._training, member_states, seconds)
+        if mean_of_groups is not None:
+            members, weight = mean_of_groups
+            record = events.with_mean(state.plan, record, members, weight)
+        record = replace(record, clipped=contributed.cut_values or record.clipped, outcome=str(choice.outcome))
         return effects + self._note_cut_values(contributed.cut_values), record
 
-    def _confirmation_of_base(self, session: Session) -> Released | None:
-        """Return a committee's decision if it is that this peer's base is the last average; else None.
+    def _choose_average(self, session: Session, outcome: Outcome) -> _Choice:
+        """Return the round's average, by the three cases above. `outcome` is that of the session."""
+        state = self._state
+        choice = _Choice(session.output.average(), outcome, [])
+        takes_median_or_mean = state.median.round is not None
+        if takes_median_or_mean:
+            has_sent_update = session.spent
+            choice = _Choice(*state.median.end(outcome, has_left=has_sent_update))
+        confirmation = self._confirmation_of_base(session)
+        if confirmation is None:
+            return choice
+        base = state.carried.base
+        self._past.last = SettledAverage(confirmation, base)
+        # If this peer had begun a session, the committee's decision has overtaken that.
+        has_begun_session = bool(session.enrolled)
+        return _Choice(base, Outcome.LATE if has_begun_session else Outcome.FULL, choice.notes)
 
-        If the committee's members all have the same base, they confirm it and compute no sum. A peer that has this base
-        too needs to fetch nothing.
-        """
-        settled = self._state.ending.holders.settled
-        if settled is None or session.is_released or not session.terms.after_training:
+    def _confirmation_of_base(self, session: Session) -> Released | None:
+        """Return the committee's proven decision if it has confirmed the base that this peer has; else None."""
+        decision = self._state.ending.holders.settled
+        if decision is None or not session.terms.after_training:
             return None
-        is_new_sum = bool(settled.digests)  # the hashes of a sum's chunks
+        if session.is_released:  # This peer's own session has given it a whole average.
+            return None
+        is_new_sum = bool(decision.digests)  # the hashes of a sum's chunks
         if is_new_sum:
             return None
-        return settled if settled.format.base == digest(self._state.carried.base) else None
+        return decision if decision.format.base == digest(self._state.carried.base) else None
 
     def _note_cut_values(self, cut_values: int) -> list[Effect]:
         """Say once that values of this peer's model were cut off to fit into a masked sum."""

@@ -8,6 +8,10 @@ A round goes through these methods:
                              (`round_end.py`), and has a checkpoint written. Then the peer *pauses*
     on_checkpoint_written    notes that the checkpoint is on the disk. Nothing follows from a round before that
     may_close, close         end the pause, as soon as the neighbors are ready for the next round
+
+Members either average in random groups, or with their neighbors on a fixed graph. Only on a graph does a peer have to
+wait for others between rounds; `StarPace` decides that. The rounds after training, in which a peer is *settling*, have
+no local steps.
 """
 
 import math
@@ -15,13 +19,7 @@ from dataclasses import dataclass, replace
 
 from p2pfl.core.errors import OutOfTurn
 from p2pfl.core.ids import Round, Seconds
-from p2pfl.core.machine import (
-    Effect,
-    Emit,
-    Persist,
-    Persisted,
-    Trained,
-)
+from p2pfl.core.machine import Effect, Emit, Persist, Persisted, Trained
 from p2pfl.core.trace import Event, RoundEnded, State
 from p2pfl.core.upload_log import Resume
 from p2pfl.gossip.group import events
@@ -65,7 +63,17 @@ class _Pause:
 
 
 class Rounds:
-    """The rounds of one peer. `state` must still hold the initial model, and not yet that of `resume`."""
+    """The rounds of one peer.
+
+    Args:
+        state: what all parts of the peer share. `state.carried` is the model that it carries from round to round. That
+            must be the initial model here, even after a restart; the caller loads the checkpoint afterwards.
+        inbox: has the messages that came early, and answers members that ask for an average.
+        sessions: opens each round's session.
+        syncing: fetches an average that this peer has missed.
+        bounds: limits how far an average may move the model.
+        resume: what was on the disk after a restart; None at the first start.
+    """
 
     def __init__(
         self,
@@ -83,7 +91,7 @@ class Rounds:
         statistics = FirstStatistics(state, resume)
         self._contributor = Contributor(state, bounds, self._training, statistics)
         adopter = Adopter(state, bounds, self._training, statistics)
-        self._pace = StarPace(state.plan, state.members, state.presence)  # On a fixed graph, waits for the neighbors.
+        self._pace = StarPace(state.plan, state.members, state.presence)
         self._giving_up = GivingUp(state, self._pace, syncing)
         self._round_end = RoundEnd(state, adopter, sessions, self._training, inbox.past)
         self._current: RunningRound | _Pause | None = None
@@ -101,10 +109,10 @@ class Rounds:
         session = self._sessions.open(now)
         state.session = session
         self._current = RunningRound(state, session, self._training, self._giving_up, self._inbox.announced, now)
-        self._pace.skip_at = None
-        self._pace.unready = self._sessions.unready
-        # Members may still wait for this peer's average of an earlier round. They get their answer now.
-        effects += self._inbox.announced.end_round(Round(state.round - 1), None)
+        self._pace.skip_at = None  # the deadline for giving up a sum that too few neighbors join
+        self._pace.unready = self._sessions.unready  # members that have delayed earlier sums, and are not awaited
+        # Members may still wait for this peer's average of an earlier round. They are told that there is none.
+        effects += self._inbox.announced.end_round(Round(state.round - 1), session=None)
         effects += state.links.announce(state.round)
         if state.round < state.plan.rounds:
             effects += state.enter(State.TRAINING)
@@ -124,20 +132,24 @@ class Rounds:
         if isinstance(current, RunningRound):
             effects = current.advance(now)
             return effects if current.outcome is None else effects + self._end(current, current.outcome, now)
-        if current is not None and current.is_checkpoint_written and now >= self._pace.enter_at:
-            return current.member_wait.wait(self._pace.waiting(self._state.round), now)
-        return []
+        if current is None or not current.is_checkpoint_written:
+            return []
+        are_neighbors_overdue = now >= self._pace.enter_at
+        if not are_neighbors_overdue:
+            return []
+        missing_neighbors = self._pace.waiting(self._state.round)
+        return current.member_wait.wait(missing_neighbors, now)
 
     def _end(self, running: RunningRound, outcome: Outcome, now: Seconds) -> list[Effect]:
         """Let the outcome take effect, and have it written to the disk."""
         state = self._state
         session = running.session
-        has_sat_out = self._pace.has_sat_out(session)
+        has_sat_out = self._pace.has_sat_out(session)  # Too few neighbors were there for a sum.
         effects, record = self._round_end.apply(
             session, outcome, self._contributor.contributed, now - running.began, has_sat_out=has_sat_out
         )
         self._current = _Pause(session, record, MemberWait(state))
-        self._pace.enter_at = now + state.plan.deadlines.round
+        self._pace.enter_at = now + state.plan.deadlines.round  # the deadline for the neighbors to catch up
         checkpoint = state.carried.checkpoint(Round(state.round + 1), session.output.results())
         return [*effects, Persist(CHECKPOINT, checkpoint)]
 
@@ -145,7 +157,7 @@ class Rounds:
         """Note that the checkpoint is on the disk. Its vectors come back as views of the file, which save memory."""
         state = self._state
         pause = self._pause()
-        if written.base is not None:
+        if written.base is not None:  # the average; the model is that plus an update that is in no sum yet
             state.carried = replace(state.carried, base=read_only(written.base))
         if written.update is not None:
             state.carried = replace(state.carried, update=read_only(written.update))
@@ -180,7 +192,9 @@ class Rounds:
         """Return the future times at which to call `advance`, even without an input."""
         current = self._current
         if isinstance(current, RunningRound):
-            return [at for at in (*current.deadlines(), self._pace.skip_at) if at is not None and now < at < math.inf]
+            times = (*current.deadlines(), self._pace.skip_at)
+            return [at for at in times if at is not None and now < at < math.inf]
         if current is not None and current.is_checkpoint_written:
-            return [at for at in (self._pace.enter_at, current.member_wait.fails_at) if at is not None and now < at]
+            times = (self._pace.enter_at, current.member_wait.fails_at)
+            return [at for at in times if at is not None and now < at]
         return []

@@ -38,8 +38,8 @@ class Suspensions:
         self._has_last_round_failed = False
         """Whether the last round gave this peer no whole average."""
         self.unready = Unready()
-        self._far_digest: bytes | None = None
-        """The digest of the last average, if it was far in a training that may stop early; else None."""
+        self._previous_far_digest: bytes | None = None
+        """The digest of the previous round's average, if it was far in a training that may stop early; else None."""
 
     def suspended(self, terms: Terms, for_mismatch: frozenset[int]) -> Suspended:
         """Return whom a new session leaves out.
@@ -48,8 +48,8 @@ class Suspensions:
             terms: the session's round, group and rules.
             for_mismatch: the members that a fifth rule suspends, the check of the updates' norms. They are passed on.
         """
-        # The session treats the members of these two rules alike. It leaves out as many as the sum can spare, from the
-        # first on. So remove duplicates, and keep the order.
+        # The session treats the members of `Losses` and `CommonCause` alike. It leaves out as many as the sum can
+        # spare, from the first on. So remove duplicates, and keep the order.
         for_losses = tuple(dict.fromkeys((*self._losses.suspended, *self._common_cause.suspended(terms))))
         return Suspended(
             for_mismatch=for_mismatch,
@@ -66,26 +66,28 @@ class Suspensions:
             session: the session.
             far: its average if that was far; else None.
         """
+        is_far = far is not None
         self._has_last_round_failed = not session.is_released
-        causes = session.findings.causes_of_loss()
-        return [
-            *self._note_standstill(session, far, has_cause=bool(causes)),
+        suspects = session.findings.causes_of_loss()  # the members that may have caused the loss of a chunk
+        effects = [
+            *self._note_standstill(session, is_far=is_far, has_suspects=bool(suspects)),
             *self._note_unready(session),
-            *self._note_losses(session, causes),
-            *self._note_spoiled(session, is_far=far is not None),
+            *self._note_losses(session, suspects),
+            *self._note_spoiled(session, is_far=is_far),
         ]
+        self._previous_far_digest = digest(far) if far is not None and session.terms.may_stop else None
+        return effects
 
-    def _note_standstill(self, session: Session, far: Vector | None, *, has_cause: bool) -> list[Effect]:
+    def _note_standstill(self, session: Session, *, is_far: bool, has_suspects: bool) -> list[Effect]:
+        """Tell `Standstill` whether the round has failed, and whether another rule has an explanation for that."""
         terms = session.terms
         participants = [who for who in terms.group if session.took_part(who)]
         was_tried = terms.may_begin(participants)  # Enough members were there for a sum.
-        counts_as_failed = far is not None and self._does_far_average_count_as_failure(session)
-        self._far_digest = digest(far) if far is not None and terms.may_stop else None
-        has_succeeded = session.is_released and not counts_as_failed
-        averaged = session.enrolled if has_succeeded else ()
-        suspension = self._standstill.note(
-            terms, averaged, was_tried=was_tried, has_cause=has_cause or counts_as_failed
-        )
+        is_far_failure = is_far and self._does_far_average_count_as_failure(session)
+        has_succeeded = session.is_released and not is_far_failure
+        averaged = session.enrolled if has_succeeded else ()  # the members of a successful sum
+        has_cause = has_suspects or is_far_failure
+        suspension = self._standstill.note(terms, averaged, was_tried=was_tried, has_cause=has_cause)
         if suspension is None:
             return []
         who, rounds = suspension
@@ -94,15 +96,17 @@ class Suspensions:
     def _does_far_average_count_as_failure(self, session: Session) -> bool:
         """Return whether a round whose average was far counts towards a standstill, like a round without an average.
 
-        Ordinarily it does not, because `CommonCause` finds the liar. But in a training that may stop early, a rule on
-        privacy (`AnonymitySets`) can forbid the suspension that `CommonCause` asks for. Then only `Standstill` helps.
+        Ordinarily it does not, because `CommonCause` finds the liar. But if training may stop early, a sum must keep
+        enough members with the same model, so that their updates hide each other. That can forbid the suspension that
+        `CommonCause` asks for, and then only `Standstill` helps.
         """
         if not session.terms.may_stop:
             return False
+        if self._previous_far_digest is None:
+            return True
         # If enough members began this round from the previous far average, it was not far for them. Then this peer's
-        # bound is merely narrower than theirs.
-        have_others_accepted_it = self._far_digest is not None and session.is_base_of_enough(self._far_digest)
-        return not have_others_accepted_it
+        # bound is merely narrower than theirs, and nothing has failed.
+        return not session.is_base_of_enough(self._previous_far_digest)
 
     def _note_unready(self, session: Session) -> list[Effect]:
         return [
@@ -110,22 +114,27 @@ class Suspensions:
             for cause, rounds in self.unready.note(session)
         ]
 
-    def _note_losses(self, session: Session, causes: set[int]) -> list[Effect]:
-        """Blame one of the `causes`, the members that may have caused the loss of a chunk, if there are any."""
-        # This is empty if the session failed before this peer had acknowledged whose uploads it received.
+    def _note_losses(self, session: Session, suspects: set[int]) -> list[Effect]:
+        """Let `Losses` blame one of the suspects, if there are any."""
+        # The session's members; none if it failed so early that this peer has not confirmed any upload.
         members = session.findings.acknowledged_for
         has_vote_failed = session.survivors is None
         if has_vote_failed:
-            # All peers must blame the same member, or their next vote on the survivors would fail as well.
-            causes = self._losses.turn_after_split(causes) - {self._plan.me}
-            if members:  # The suspended members cannot have caused this failure, so both rules let them in again.
-                self._losses.end()
-                self._common_cause.note_void(session.terms)
-        suspension = self._losses.note(members, causes)
+            # All peers must blame the same member, or their next vote would fail as well. So only one suspect is kept,
+            # whom all choose by the same rule.
+            suspects = self._losses.turn_after_split(suspects) - {self._plan.me}
+        if has_vote_failed and members:
+            self._lift_suspensions(session.terms)
+        suspension = self._losses.note(members, suspects)
         if suspension is None:
             return []
         who, sums = suspension
         return [Emit(events.suspended_for_losses(session.terms.round, self._plan.names[who], sums))]
+
+    def _lift_suspensions(self, terms: Terms) -> None:
+        """Let the members in again that `Losses` and `CommonCause` suspend: a sum has failed even without them."""
+        self._losses.end()
+        self._common_cause.note_void(terms)
 
     def _note_spoiled(self, session: Session, *, is_far: bool) -> list[Effect]:
         """Tell `CommonCause` who was in a sum, and whether one of these members has spoiled it."""

@@ -1,7 +1,9 @@
 """Takes a peer on a fixed graph through one round at a time. `machine.py` decides whether a further round follows.
 
 In a round the peer trains, sends its model (an *update*) to its neighbors, waits for theirs, and averages. The rounds
-after training, in which it is *settling*, leave out the first step. They go on until all models agree (`settle.py`).
+after training, in which it is *settling*, leave out the first step. They go on until all models agree. To find that
+out, each update also reports the *spread*, the largest distance between neighbors' models that its sender knows of.
+`Settling` turns these reports into a bound for all models.
 
 The wait ends at a deadline. A neighbor that has lost its link, left, or missed a deadline is not waited for until its
 updates come in time again. Its weight in the average goes to the peer itself. So it costs at most one deadline.
@@ -9,26 +11,10 @@ updates come in time again. Its weight in the average goes to the peer itself. S
 
 from enum import Enum, auto
 
-from p2pfl.core.errors import (
-    Malformed,
-    OutOfTurn,
-)
+from p2pfl.core.errors import Malformed, OutOfTurn
 from p2pfl.core.ids import PeerId, Round, Seconds
-from p2pfl.core.machine import (
-    Adopt,
-    CancelTimer,
-    Effect,
-    Emit,
-    SendBulk,
-    SetTimer,
-    Train,
-    Trained,
-)
-from p2pfl.core.trace import (
-    Note,
-    RoundEnded,
-    State,
-)
+from p2pfl.core.machine import Adopt, CancelTimer, Effect, Emit, SendBulk, SetTimer, Train, Trained
+from p2pfl.core.trace import Note, RoundEnded, State
 from p2pfl.core.wire import Update
 from p2pfl.gossip.overlay.average import Average
 from p2pfl.gossip.overlay.own_model import OwnModel
@@ -51,7 +37,13 @@ class Stage(Enum):
 
 
 class Rounds:
-    """The rounds of one peer. Each method that may end the wait for updates asks for their average."""
+    """The rounds of one peer.
+
+    Args:
+        state: has the round's number, and what is known of each neighbor.
+        model: has the peer's vector, and computes the averages. Its flag `mixed` tells the trainer whether the vector
+            was averaged with a neighbor's in the last round.
+    """
 
     def __init__(self, state: PeerState, model: OwnModel) -> None:
         self._state = state
@@ -64,8 +56,9 @@ class Rounds:
 
     def _new_settling(self) -> Settling:
         """Return the state of settling for a peer that starts at, or has jumped to, its present round."""
-        step = max(0, self._state.round - self._plan.rounds)
-        return Settling(self._plan.diameter, members=len(self._plan.names), step=step, joined=step)
+        rounds_since_training = max(0, self._state.round - self._plan.rounds)
+        members = len(self._plan.names)
+        return Settling(self._plan.diameter, members, step=rounds_since_training, joined=rounds_since_training)
 
     def catch_up(self) -> list[Effect]:
         """Jump to the neighbors' round if it is far ahead, with the model that this peer has."""
@@ -73,9 +66,10 @@ class Rounds:
         if not state.is_behind:
             return []
         before = state.round
-        state.round = state.neighborhood.front()
+        state.round = state.neighborhood.front()  # the latest round that enough neighbors report
         self._settling = self._new_settling()
         skipped_training_rounds = max(0, min(state.round, self._plan.rounds) - before)
+        # The neighbors have trained on, so their averages may move this peer's model further than usual.
         self._model.bounds.skip(skipped_training_rounds)
         state.neighborhood.drop_updates_before(state.round)
         text = f"went from round {before} to {state.round}, where the neighbors are"
@@ -105,11 +99,11 @@ class Rounds:
         return [self.send_update(self._state.neighborhood.linked()), SetTimer(ROUND, deadline), *self.proceed()]
 
     def send_update(self, peers: tuple[PeerId, ...]) -> Effect:
-        """Send the model, and with it this peer's view of how far apart all models are."""
+        """Send the model, with the spread that this peer knows of, and whether all reports of it have arrived."""
         model = self._model
-        view = self._settling.claim
+        report = self._settling.claim
         header = Update(
-            self._plan.charter, self._state.round, model.vector.nbytes, view.spread, view.complete, model.weight
+            self._plan.charter, self._state.round, model.vector.nbytes, report.spread, report.complete, model.weight
         )
         return SendBulk(peers, header, model.vector)
 
@@ -133,6 +127,7 @@ class Rounds:
         return self._end_wait()
 
     def _end_wait(self) -> list[Effect]:
+        """Have the average computed in the background. It comes back in `on_averaged`."""
         self.stage = Stage.AVERAGING
         return [CancelTimer(ROUND), self._model.averaging()]
 
@@ -189,8 +184,11 @@ class Rounds:
 
     def _advance_settling(self, result: Average) -> None:
         """Tell `Settling` what this round has shown about the distances between the models."""
-        reports = [self._state.neighborhood.members[peer].updates[self._state.round].agreement for peer in result.heard]
-        # All neighbors of the original graph count: a bypassed member may still run, with another model.
+        neighbors = self._state.neighborhood.members
+        updates = [neighbors[peer].updates[self._state.round] for peer in result.heard]
+        reports = [update.agreement for update in updates]
+        # Peers replace a neighbor that seems dead by links to others. But it may still run, with another model. So the
+        # neighbors of the original graph count here, which are the keys of `plan.weights`.
         has_heard_all = set(self._plan.weights) <= set(result.heard)
         self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
 
@@ -198,7 +196,8 @@ class Rounds:
         """Return whether to stop settling: the models agree, nobody is left, or the rounds for it are used up."""
         verdict = self._settling.verdict()  # a bound on the distance between models, which comes every few rounds
         if verdict is not None and verdict.bound <= self._plan.tolerance:
-            self._state.agreed = verdict.proven  # False if a lost message leaves the bound in doubt for some members
+            # After a lost message the bound may not hold for all members. The peer stops, but reports no agreement.
+            self._state.agreed = verdict.proven
             return True
         alone = all(
             not neighbor.linked or neighbor.left_before(self._state.round) for _, neighbor in self._state.neighborhood
