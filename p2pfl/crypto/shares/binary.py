@@ -24,6 +24,8 @@ MANTISSA = 4
 HEAT_SIZES = (4, 8, 16)
 """How many candidates `best` compares with each other in one *heat*: in the tournament's first stage, its second, and
 all later ones. Gates grow with the square of the size, so heats are small while there are many."""
+_HAS_ONE = 0
+"""The first plane of a record in `logarithm`."""
 
 
 def each_and(x: Array, y: Array) -> Circuit[Array]:
@@ -69,21 +71,37 @@ def add(x: Array, y: Array) -> Circuit[Array]:
     propagates = x[:-1] ^ y[:-1]
     span = 1
     while span < len(generates):
-        # Of each block of 2 * span places, those of the upper half join the run that ends at the top of the lower half.
-        # With span 2, `upper` is 2, 3, 6, 7, ... and `lower` is 1, 1, 5, 5, ...
-        upper = np.flatnonzero(np.arange(len(generates)) & span)
-        lower = upper - upper % span - 1
+        upper, lower = _runs_to_join(len(generates), span)
         is_last_round = 2 * span >= len(generates)
-        if is_last_round:
+        if is_last_round:  # Nobody needs `propagates` any more, which saves half of the gates.
             generates[upper] ^= yield from both(propagates[upper], generates[lower])
         else:
-            handed_on = yield from each_and(propagates[upper], np.stack([generates[lower], propagates[lower]]))
-            generates[upper] ^= handed_on[0]
-            propagates[upper] = handed_on[1]
+            generates[upper], propagates[upper] = yield from _joined(generates, propagates, lower, upper)
         span *= 2
+    # Now each run begins at place 0, so `generates` has the carry into the next place.
     total: Array = x ^ y
     total[1:] ^= generates
     return total
+
+
+def _runs_to_join(places: int, span: int) -> tuple[Array, Array]:
+    """Return the places whose runs grow in one round of `add`, and for each the place of the lower run that it joins.
+
+    In each block of 2 * span places, those of the upper half join the top of the lower half. With the span 2, the
+    places 2, 3, 6, 7, ... join the places 1, 1, 5, 5, ...
+    """
+    upper = np.flatnonzero(np.arange(places) & span)
+    start_of_upper_half = upper - upper % span
+    return upper, start_of_upper_half - 1
+
+
+def _joined(
+    generates: Array, propagates: Array, lower: Array | slice, upper: Array | slice
+) -> Circuit[tuple[Array, Array]]:
+    """Join each run in `lower` with the one above it in `upper`; return whether the pairs generate, and propagate."""
+    factors = np.stack([generates[lower], propagates[lower]])
+    hands_on_lower_carry, both_propagate = yield from each_and(propagates[upper], factors)
+    return generates[upper] ^ hands_on_lower_carry, both_propagate
 
 
 def carry(x: Array, y: Array) -> Circuit[Array]:
@@ -100,9 +118,9 @@ def carry_of_runs(generates: Array, propagates: Array) -> Circuit[Array]:
     while len(generates) > 1:
         paired = len(generates) // 2 * 2
         lower, upper = slice(0, paired, 2), slice(1, paired, 2)
-        handed_on = yield from each_and(propagates[upper], np.stack([generates[lower], propagates[lower]]))
-        generates = np.concatenate([generates[upper] ^ handed_on[0], generates[paired:]])
-        propagates = np.concatenate([handed_on[1], propagates[paired:]])
+        pairs_generate, pairs_propagate = yield from _joined(generates, propagates, lower, upper)
+        generates = np.concatenate([pairs_generate, generates[paired:]])
+        propagates = np.concatenate([pairs_propagate, propagates[paired:]])
     return np.asarray(generates[0])
 
 
@@ -121,20 +139,22 @@ def logarithm(roles: Roles, x: Array, mantissa: int = MANTISSA) -> Circuit[Array
     is appended as the next higher bit of the place. The last record, without its first plane, is the result.
     """
     padded = np.concatenate([np.zeros((mantissa, *x.shape[1:]), np.uint8), x])
+    # For each place, the bits below it: x shifted up by `mantissa` places, by one place less, and so on down to one.
     mantissas = [padded[bit : bit + len(x)] for bit in range(mantissa)]
     records = np.stack([x, *mantissas])  # [field, run, ...]
     while records.shape[1] > 1:
         paired = records.shape[1] // 2 * 2
         lower, upper = records[:, 0:paired:2], records[:, 1:paired:2]
-        upper_has_one = upper[0]
+        upper_has_one = upper[_HAS_ONE]
         if_upper = upper.copy()
-        if_upper[0] = roles.ones  # It is chosen only if it has a 1.
+        if_upper[_HAS_ONE] = roles.ones  # It is chosen only if it has a 1.
         chosen = yield from choose(upper_has_one, if_upper, lower)
         joined = np.concatenate([chosen, upper_has_one[None]])
         # An odd run at the top has no partner. It counts as a lower half, so its place gets the bit 0.
         unpaired = widened(records[:, paired:], len(joined))
         records = np.concatenate([joined, unpaired], axis=1)
-    return records[1:, 0]
+    only_record = records[:, 0]
+    return only_record[_HAS_ONE + 1 :]
 
 
 def lookup(roles: Roles, table: Sequence[int] | Array, width: int, index: Array) -> Circuit[Array]:
@@ -167,15 +187,16 @@ def best(roles: Roles, items: Array, width: int) -> Circuit[Array]:
     """
     sizes = iter(HEAT_SIZES)
     while items.shape[1] > 1:
-        depth, candidates, groups = items.shape
-        size = min(next(sizes, HEAT_SIZES[-1]), candidates)
-        # Fillers have the score 0 and come last, so they never win.
-        filled = np.pad(items, ((0, 0), (0, -candidates % size), (0, 0)))
-        heats = filled.shape[1] // size
-        by_seat = filled.reshape(depth, heats, size, groups).swapaxes(1, 2)  # [planes, seats, heats, groups]
+        planes, candidates, groups = items.shape
+        seats = min(next(sizes, HEAT_SIZES[-1]), candidates)
+        fillers = -candidates % seats  # They complete the last heat. With the score 0 and the last seats, none wins.
+        filled = np.pad(items, ((0, 0), (0, fillers), (0, 0)))
+        heats = (candidates + fillers) // seats
+        by_seat = filled.reshape(planes, heats, seats, groups).swapaxes(1, 2)  # [planes, seats, heats, groups]
         # Each heat of each group becomes a lane, so that all are decided at once.
-        winners = yield from _winners(roles, pack(by_seat.reshape(depth, size, heats * groups)), width)
-        items = unpack(winners, heats * groups).reshape(depth, heats, groups)
+        lanes = heats * groups
+        winners = yield from _winners(roles, pack(by_seat.reshape(planes, seats, lanes)), width)
+        items = unpack(winners, lanes).reshape(planes, heats, groups)
     return items[:, 0]
 
 
@@ -189,7 +210,8 @@ def _winners(roles: Roles, heats: Array, width: int) -> Circuit[Array]:
     beats[later, earlier] = later_is_higher
     beats[earlier, later] = later_is_higher ^ roles.ones  # So a tie goes to the earlier seat.
     is_opponent = ~np.eye(seats, dtype=bool)
-    # Without the diagonal, and as [opponent, seat, bytes]: a seat wins if it beats all opponents.
-    wins = yield from all_of(beats[is_opponent].reshape(seats, seats - 1, size).swapaxes(0, 1))
-    only_winner = yield from each_and(wins, heats)  # Exactly one seat beats all others.
+    beats_others = beats[is_opponent].reshape(seats, seats - 1, size)  # [seat, opponent, bytes], without itself
+    wins = yield from all_of(beats_others.swapaxes(0, 1))  # [seat, bytes]
+    # Exactly one seat beats all others. The rest become zero, so the xor over the seats is the winner.
+    only_winner = yield from each_and(wins, heats)
     return np.asarray(np.bitwise_xor.reduce(only_winner, axis=1))
