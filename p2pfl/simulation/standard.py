@@ -3,6 +3,9 @@
 Its peers run the real protocol machines, but have no real model: "training" moves a peer's vector toward a fixed point
 of its own. A `Case` holds all settings that a run depends on. From it follow each peer's *plan*, which says with whom
 it averages (`case_plans.py`), and the *invariants* that watch the run (`case_checks.py`).
+
+Peers average either in random groups, or with their neighbors on a fixed graph. On a graph they need a second plan, for
+the *settling*: the plain gossip after training by which their models come to agree.
 """
 
 import math
@@ -28,18 +31,18 @@ from p2pfl.simulation.case_checks import invariants_of
 from p2pfl.simulation.case_plans import charter_of, plans_of
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Lie
-from p2pfl.simulation.invariants import (
-    Check,
-)
+from p2pfl.simulation.invariants import Check
 from p2pfl.simulation.lies import salts
 from p2pfl.simulation.simnet import Director, Disk, Network, PeerSpec, SimulatedKeyring
 
 __all__ = ["Case", "standard_network"]
 
 STEP_SECONDS = 0.05
+"""The virtual time of one local step."""
 STRICT_EVERY = 4
 """In every fourth seed, each message is encoded and decoded on its way. That takes a third more time."""
 SECRET = b"p2pfl/simulation"
+"""The seed of the peers' simulated signatures."""
 
 
 def standard_network(
@@ -62,13 +65,17 @@ def standard_network(
     Raises:
         InvalidConfig: there is no such topology, or it needs masks.
     """
-    plans, settling, weights = plans_of(case)
+    plans, settling_plans, weights = plans_of(case)
     salt_lies = [lie for lie in case.schedule().faults if isinstance(lie, Lie) and lie.how == "salts"]
     if salt_lies:  # This lie is told while the charter is signed, so it acts before the run.
         plans = tuple(replace(plan, beacon=_beacon_with(salt_lies[0], case)) for plan in plans)
-    initial = np.zeros(case.words, np.float32)
+    parameters = case.words
+    initial = np.zeros(parameters, np.float32)
     initial.flags.writeable = False
-    specs = [_spec(plan, settling[plan.me] if settling else None, weights[plan.me], initial, case) for plan in plans]
+    specs = []
+    for plan in plans:
+        settling = settling_plans[plan.me] if settling_plans else None
+        specs.append(_spec(plan, settling, weights[plan.me], initial, case))
     return Network(
         specs,
         case.schedule(),
@@ -85,8 +92,9 @@ def standard_network(
 def _beacon_with(lie: Lie, case: Case) -> bytes:
     """Return the beacon, the seed of all groups, after a liar has tried to influence it.
 
-    The beacon is a hash of one random salt from each member. The liar signs the charter last, and tries other salts to
-    be in its victim's group more often. That only works if the honest members sign the charter again.
+    The beacon is a hash of one random salt from each member, which the *charter*, their signed agreement, holds. The
+    liar signs last. It searches for a salt that puts it into its victim's group more often, and asks the others to sign
+    the charter again with that salt. If they refuse, as they should, the first draft stays in force.
     """
     draw = stream(case.seed, "salts")
     charter = charter_of(case)
@@ -94,14 +102,13 @@ def _beacon_with(lie: Lie, case: Case) -> bytes:
     victim = lie.against[0] if lie.against else (lie.peer + 1) % len(roster)
     honest_signers = [salts.Signer() for _ in range(len(roster) - 1)]
     draft = salts.with_salts(charter, draw)
-    return beacon_of(salts.in_force(draft, roster[lie.peer], roster[victim], honest_signers, draw))
+    signed_charter = salts.in_force(draft, roster[lie.peer], roster[victim], honest_signers, draw)
+    return beacon_of(signed_charter)
 
 
 def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, case: Case) -> PeerSpec:
-    """Return one peer for the network. `settling` is its plan for gossip on an overlay; None in groups."""
-    entropy = random.Random(f"{case.seed}/entropy/{plan.me}")  # noqa: S311 - a simulation must be repeatable
-    change_clip = CHANGE_CLIP if case.bits == 16 else None
-    masks = MaskTerms(suite("aes"), 32, CLIP, entropy.randbytes, change_clip) if case.masked else None
+    """Return one peer for the network. `settling` is None in groups."""
+    masks = _mask_terms(case, plan.me) if case.masked else None
     keyring = SimulatedKeyring(SECRET, plan.me, len(plan.roster))
 
     def build(disk: Disk) -> Machine:
@@ -114,10 +121,19 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
 
     peer = plan.roster[plan.me]
     others = tuple(plan.roster[place] for place in plan.neighbors)
-    # Each peer and each parameter has another optimum, so that a wrong summand or a misplaced chunk shows.
+    # Each peer and each parameter has another optimum, so that a wrong summand or a misplaced chunk shows: peer 3 has
+    # values from 3 to 4. They wrap around at `CLIP`, the largest value that a masked sum holds.
     optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
     train = partial(_train, optimum, case.clip_norm or math.inf)
     return PeerSpec(peer, plan.names[plan.me], build, train, others, STEP_SECONDS, keyring.sign)
+
+
+def _mask_terms(case: Case, place: int) -> MaskTerms:
+    """Return how a peer masks its vectors: whole models have 32 bits a value, and changes of the model have 16."""
+    entropy = random.Random(f"{case.seed}/entropy/{place}")  # noqa: S311 - a simulation must be repeatable
+    sums_changes = case.bits == 16
+    change_clip = CHANGE_CLIP if sums_changes else None
+    return MaskTerms(suite("aes"), bits=32, clip=CLIP, entropy=entropy.randbytes, change_clip=change_clip)
 
 
 def _train(

@@ -7,7 +7,15 @@ them out. Most effects belong to a *stage* of the round, such as "Vote". A `Plan
 - A *kill*. One member crashes after a given number of its effects in the round, and restarts.
 
 Members are named by their *place* in the roster. A round begins with an *enrollment*, which lists who takes part in its
-*session*, the secure sum. `cases.py` lists all stages and roles.
+*session*, the secure sum. Both have leaders, in an order that is drawn by a hash. A strike's victim has one of these
+*roles*:
+
+    anybody     a member that the strike names by a number
+    enroller    the first leader of the enrollment
+    proposer    the first leader of the session
+    last        the session's last member
+    deputy      the member after the first victim in the session, who checks that victim's part of the sum
+    charge      the member before the first victim, whose part that victim checks
 """
 
 import hashlib
@@ -27,6 +35,12 @@ from p2pfl.simulation.matrix.witness import Witness
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.simnet import Network
 from p2pfl.simulation.standard import Case
+
+_FIRST_ATTEMPT = 0
+"""If an enrollment fails, the members make further attempts. Roles refer to the first."""
+_STAGE_OF_PAYLOAD = {Part.UPLOAD: "chunk", Part.RESULT: "average"}
+_OTHER_PAYLOAD = ""
+"""The stage of any other large payload. No strike names it, but it counts towards a kill."""
 
 
 @dataclass(frozen=True)
@@ -80,9 +94,7 @@ class MatrixDirector:
             self._waiting.remove(strike)
             at = network.now + strike.delay
             self.victims.append(Victim(victim, strike, at))
-            first, last = indices[0], indices[-1]
-            effects_before = {"before": first, "amid": first + 1, "after": last + 1}[strike.moment]
-            faults.append(DueFault(effects_before, strike.fault(at, victim)))
+            faults.append(DueFault(_effects_before(strike.moment, indices), strike.fault(at, victim)))
         return sorted(faults, key=lambda due: due.effects_before)
 
     def _kill(self, now: float, place: int, effects: Sequence[Effect]) -> list[DueFault]:
@@ -99,19 +111,9 @@ class MatrixDirector:
                 continue
             self._effects_seen += 1
             if self._effects_seen == kill.effects:
-                # A `Victim` needs a strike, so describe the kill as one.
-                strike = Strike(
-                    name,
-                    moment="after",
-                    role="anybody",
-                    member=0,
-                    fate="back",
-                    delay=0.0,
-                    seconds=RESTART,
-                    silent=False,
-                )
-                self.victims.append(Victim(place, strike, now))
-                return [DueFault(index + 1, Crash(now, place, restart_after=RESTART, kept=int(kill.kept)))]
+                self.victims.append(Victim(place, _kill_as_strike(name), now))
+                kept_records = 1 if kill.kept else 0  # of those that were just being written to the disk
+                return [DueFault(index + 1, Crash(now, place, restart_after=RESTART, kept=kept_records))]
         return []
 
     def _victim(self, strike: Strike) -> int | None:
@@ -121,8 +123,8 @@ class MatrixDirector:
         unharmed = [place for place in range(self.plan.members) if place not in hit]
         if strike.role == "anybody":
             return unharmed[strike.member % len(unharmed)]
-        if strike.role == "enroller":  # the leader of the first attempt to enroll
-            return self._first_leader(unharmed, context=0)
+        if strike.role == "enroller":
+            return self._first_leader(unharmed, context=_FIRST_ATTEMPT)
 
         # The other roles exist only once a session has begun.
         first_session = self._first_session()
@@ -130,25 +132,35 @@ class MatrixDirector:
             return None
         session, members = first_session
         candidates = [place for place in members if place not in hit] or unharmed
-        if strike.role == "proposer":  # the leader of the session
+        if strike.role == "proposer":
             return self._first_leader(candidates, context=session)
-        if strike.role in ("deputy", "charge") and hit and hit[0] in members:
-            # Each member's part of the sum is checked by the next member in the session, its deputy. These two roles
-            # are the deputy of the first victim, and the member whose deputy the first victim is.
-            step = 1 if strike.role == "deputy" else -1
-            return members[(members.index(hit[0]) + step) % len(members)]
-        return candidates[-1]  # the role "last"; also the two above, if the session has no first victim
+        first_victim = hit[0] if hit else None
+        if strike.role in ("deputy", "charge") and first_victim is not None and first_victim in members:
+            offset = 1 if strike.role == "deputy" else -1
+            return members[(members.index(first_victim) + offset) % len(members)]
+        return candidates[-1]  # the role "last"; also the two above, if no first victim is in the session
 
     def _first_session(self) -> tuple[bytes, Sequence[int]] | None:
         """Return the id and the members of the session of the round's first attempt; None if it has not begun."""
         for session, enrollment in self.witness.enrollments.items():
-            if enrollment.round == self.plan.round and enrollment.attempt == 0:
+            if enrollment.round == self.plan.round and enrollment.attempt == _FIRST_ATTEMPT:
                 return session, enrollment.members
         return None
 
     def _first_leader(self, places: Sequence[int], context: bytes | int) -> int:
         """Return the one of these members whose turn to lead comes first in the plan's round; see `leader_rank`."""
         return min(places, key=lambda place: leader_rank(self.case, Round(self.plan.round), context, place))
+
+
+def _effects_before(moment: str, indices_of_stage: Sequence[int]) -> int:
+    """Return how many of a step's effects are carried out before a strike, by its moment within the stage."""
+    first, last = indices_of_stage[0], indices_of_stage[-1]
+    return {"before": first, "amid": first + 1, "after": last + 1}[moment]
+
+
+def _kill_as_strike(stage: str) -> Strike:
+    """Describe a kill for the list of victims: some member crashes after a stage, and comes back."""
+    return Strike(stage, "after", role="anybody", member=0, fate="back", delay=0.0, seconds=RESTART, silent=False)
 
 
 def leader_rank(case: Case, round: Round, context: bytes | int, place: int) -> bytes:
@@ -176,7 +188,7 @@ def stage_of(effect: Effect, place: int) -> tuple[str, int] | None:
             return name, record.round - 1
         return name, record.round
     if isinstance(effect, SendBulk) and isinstance(effect.message, Chunk):
-        return {Part.UPLOAD: "chunk", Part.RESULT: "average"}.get(effect.message.part, ""), effect.message.round
+        return _STAGE_OF_PAYLOAD.get(effect.message.part, _OTHER_PAYLOAD), effect.message.round
     if isinstance(effect, Send) and isinstance(effect.message, StatementMessage):
         statement = effect.message.statement
         if statement.signer == place:

@@ -38,7 +38,7 @@ class RevealedOnce(Check):
         if self._contents.setdefault((peer.place, content.session, type(content)), content) != content:
             raise InvariantViolated(f"{peer.name} unmasks twice in a session of round {content.round}")
         is_second = isinstance(content, SecondReveal | SecondReturnedShares)
-        survivors = self._witness.certificate(content.session, is_second=is_second)
+        survivors = self._witness.certified_by_vote(content.session, is_second=is_second)
         if survivors is None:
             raise InvariantViolated(f"{peer.name} unmasks in round {content.round} before a certificate")
         if not isinstance(content, Reveal):

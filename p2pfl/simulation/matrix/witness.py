@@ -1,12 +1,13 @@
 """Records what peers said, heard and wrote to disk in a case of the fault matrix.
 
 A case runs one simulated group in which chosen members fail or lie (`cases.py`). The simulator calls `Witness.see` at
-each step of a peer, and `judge.py` checks the record afterwards. Members are named by their *place* in the group. A
-*statement* is a signed message, and a member's *base* is its model after a round.
+each step of a peer, and `judge.py` checks the record afterwards. The record has only what can be seen from outside a
+peer, and the vector that each peer contributes.
 
-Except for the vectors that peers contribute, which masks hide, it does not look into the memory of any machine.
-A *session* is one attempt of the group to make a sum, and its *enrollment* names its members. They vote on the
-*survivors*, whose updates are in the sum.
+Members are named by their *place* in the group. A *statement* is a signed message, and a member's *base* is its model
+after a round. A *session* is one attempt of the group to make a sum, and its *enrollment* names its members. They vote
+on the *survivors*, whose updates are in the sum, and enough votes *certify* these. Then each survivor *reveals* what
+removes its masks. If a survivor is proven to have lied, the others vote and reveal a second time, without it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +35,7 @@ class Witness:
         heard: (session, signer, kind of statement) -> receiver -> the time at which it first received the statement.
         enrollments: by session.
         votes: session -> survivors -> the members that voted for them.
-        second_votes: the same for second votes, after a survivor was proven to have lied.
+        second_votes: the same for second votes.
         contributions: (session, place) -> float32 [parameters], the vector that the member uploaded.
         records: place -> for each round, how it ended for the member, and the member's base after it.
     """
@@ -74,24 +75,24 @@ class Witness:
             votes = self.second_votes if isinstance(content, SecondVote) else self.votes
             votes.setdefault(content.session, {}).setdefault(content.survivors, set()).add(statement.signer)
 
-    def certificate(self, session: bytes, *, is_second: bool | None = None) -> tuple[int, ...] | None:
-        """Return the survivors that enough members voted for; None if there are none.
+    def certificate(self, session: bytes) -> tuple[int, ...] | None:
+        """Return a session's final survivors: those of its second vote if that succeeded, else those of its first."""
+        return self.certified_by_vote(session, is_second=True) or self.certified_by_vote(session, is_second=False)
 
-        Args:
-            session: the session.
-            is_second: whether second votes count, or the first ones; None: second votes if there are enough.
+    def certified_by_vote(self, session: bytes, *, is_second: bool) -> tuple[int, ...] | None:
+        """Return the survivors that enough members chose in a session's first or second vote; None if there are none.
 
         Raises:
             InvariantViolated: there are two such sets.
         """
-        if is_second is None:
-            return self.certificate(session, is_second=True) or self.certificate(session, is_second=False)
-        members = self.enrollments[session].members if session in self.enrollments else ()
+        if session not in self.enrollments:
+            return None
+        members = self.enrollments[session].members
         votes = self.second_votes if is_second else self.votes
         sets = [
             survivors
-            for survivors, signers in votes.get(session, {}).items()
-            if members and len(signers & set(members)) >= votes_needed(len(members))
+            for survivors, voters in votes.get(session, {}).items()
+            if members and len(voters & set(members)) >= votes_needed(len(members))
         ]
         if len(sets) > 1:
             raise InvariantViolated(f"two sets of survivors are certified in one session: {sets}")
@@ -100,13 +101,16 @@ class Witness:
     def level(self, session: bytes, who: int, by: Iterable[int], until: float) -> int:
         """Return how far the member `who` had got in a session, as far as the members `by` knew at the time `until`.
 
-        `LEVELS` lists the statements that a member sends one after another. The result is the number, from 1, of the
-        last one that any of `by` had received; 0 for none. After a second vote, the last level needs a second reveal.
+        A member sends the statements in `LEVELS` one after another: Ready, Acknowledged, Vote, Reveal. Its level is 1
+        if its Ready had reached any of `by`, 2 if its Acknowledged had, and so on. It is 0 if none had.
         """
-        others = set(by)
-        for level in range(len(LEVELS), 0, -1):
-            needs_second_reveal = level == len(LEVELS) and self.certificate(session, is_second=True) is not None
-            heard = self.heard.get((session, who, "SecondReveal" if needs_second_reveal else LEVELS[level - 1]), {})
-            if any(at <= until for place, at in heard.items() if place in others):
-                return level
-        return 0
+        receivers = set(by)
+        kinds = list(LEVELS)
+        if self.certified_by_vote(session, is_second=True) is not None:
+            kinds[-1] = "SecondReveal"  # The first reveal does not complete the sum any more.
+        highest = 0
+        for level, kind in enumerate(kinds, start=1):
+            arrivals = self.heard.get((session, who, kind), {})
+            if any(at <= until for place, at in arrivals.items() if place in receivers):
+                highest = level
+        return highest
