@@ -13,8 +13,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.consortium.costs import RHO
 from p2pfl.node.consortium.budget_report import (
     missing_spending,
+    names_with_lower_budget,
     spending_with,
-    unlimited_names,
     unseen_jobs_without_noise,
 )
 from p2pfl.node.consortium.budgets import verify_budget_covers
@@ -51,7 +51,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
         notes.append(spending_with(file, job.dataset, kind.cost(as_approved)))
         warnings += unseen_jobs_without_noise(file, job.dataset.name)
     if not is_by_policy:  # A policy's author has chosen its data set, and `p2pfl doctor` gives this warning there.
-        warnings += unlimited_names(file, job.dataset.name)
+        warnings += names_with_lower_budget(file, job.dataset.name)
     try:
         kind.verify_members(job)
     except InvalidConfig as error:  # fewer may take part in the end, so only the start decides

@@ -1,13 +1,16 @@
-"""Tells a member what its data sets have spent of their privacy budgets, and warns of what that account may miss.
+"""Reports how much of each data set's privacy budget is spent, and warns where that figure may be too low.
 
-`budgets.py` adds up the costs of the jobs that the member has signed. That misses jobs without noise, and jobs under a
-name that cannot be tied to the data set. Commands and the page show `dataset_budgets`, and an approver reads the
-warnings. An approval is by a person or by a *policy*, a rule in `peer.toml`; policies have a limit of their own.
+A member runs jobs with differential privacy on its data sets. It first *approves* a job, by a person or by a *policy*
+(a rule in `peer.toml`), and then *signs* it. The *ledger*, the log of all jobs, records both, with the job's cost.
+
+`budgets.py` adds up these costs by the data set's name, and by its other names for the same file (`names_of`). That sum
+misses jobs without noise, and jobs under a name that can no longer be tied to any data set. The command line and the
+web page show `dataset_budgets`, and whoever approves a job reads the warnings.
 """
 
 import math
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.text import counted, rounded_up
@@ -20,8 +23,20 @@ from p2pfl.node.consortium.policy_total import CHARGE, policy_total
 from p2pfl.node.disk.dataset import Dataset
 
 
+class _ChargedJob(NamedTuple):
+    """A job that counts against this member's budget, or against the limit of its policies."""
+
+    approval: Approve
+    is_signed: bool
+
+    @property
+    def was_reviewed(self) -> bool:
+        """Whether a person has approved the job, and so has read the warnings of that time, and it is signed."""
+        return self.approval.policy is None and self.is_signed
+
+
 def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
-    """Return each data set's budget, what is spent of it, and the total of its policies, as plain values."""
+    """Return each data set's budget, what is spent of it, and the separate limit of its policies, for JSON."""
     budgets = []
     for name in file.home.dataset_names():
         costs = spent_on(file, name)
@@ -30,7 +45,11 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
         policies = None
         if total is not None:
             policies = {"epsilon": total.epsilon, "used": total.used, "unbounded": total.unbounded}
-        warnings = [*missing_spending(file, name), *unlimited_names(file, name), *pending_without_noise(file, name)]
+        warnings = [
+            *missing_spending(file, name),
+            *names_with_lower_budget(file, name),
+            *pending_without_noise(file, name),
+        ]
         budgets.append({
             "name": name,
             "budget": budget,
@@ -46,7 +65,10 @@ def dataset_budgets(file: LedgerFile) -> list[dict[str, Any]]:
 
 
 def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
-    """Return a line on what all noisy studies of a data set with a budget will have spent, with one more."""
+    """Return a line on what a data set will have spent if a further noisy study with this `cost` runs.
+
+    It gives two epsilons: against as many colluding members as the studies assume, and against all other members.
+    """
     costs = [*spent_on(file, dataset.name), cost]
     studies = studies_spent(costs)
     epsilons = f"{rounded_up(studies.epsilon)} and {rounded_up(studies.against_all)}"
@@ -57,40 +79,39 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
 def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:
     """Yield warnings of spending that may belong to a data set, and is not counted.
 
-    That is spending under a name that is gone, or from before this ledger begins. A person who has approved a job with
-    noise on this data set has read these warnings, so once that job is signed they are not repeated.
+    That is spending under a name that is gone, or from before this ledger begins. A warning is not repeated after a
+    person has read it, so only the time since the data set's last reviewed job matters.
     """
     if file.home.dataset(dataset).limits.epsilon is None and policy_total(file, dataset) is None:
         return
     names = names_of(file, dataset)
-    accounted_for = set(names)  # the names whose jobs count for some data set of today
-    for present in file.home.dataset_names():
-        accounted_for |= names_of(file, present)
-    orphaned: set[str] = set()  # the other names, as far as jobs have used them since a person's last approval
-    has_person_approved = False
-    for approval, sign in _charged_jobs(file):
-        is_signed_after_persons_approval = approval.policy is None and sign is not None
-        if approval.dataset not in accounted_for:
-            orphaned.add(approval.dataset)
-        elif approval.dataset in names and is_signed_after_persons_approval:
-            orphaned.clear()
-            has_person_approved = True
+    names_of_any_dataset = set(names)
+    for other in file.home.dataset_names():
+        names_of_any_dataset |= names_of(file, other)
+    lost_names = set()
+    has_reviewed_job = False
+    for job in reversed(list(_charged_jobs(file))):
+        if job.approval.dataset in names and job.was_reviewed:
+            has_reviewed_job = True
+            break
+        if job.approval.dataset not in names_of_any_dataset:
+            lost_names.add(job.approval.dataset)
     advice = "lower its epsilon, and the training_epsilon of its policies, by what is spent"
-    for name in sorted(orphaned):
+    for name in sorted(lost_names):
         yield (
             f"earlier jobs were charged to the data set {name}, which peer.toml no longer has; if {dataset} has the "
             f"same people, give it that name again, or {advice}"
         )
     first = file.ledger.first_version
-    if first > 1 and not has_person_approved:
+    if first > 1 and not has_reviewed_job:
         yield (
             f"this folder's ledger begins with version {first} of the charter; if the data set {dataset} took part "
             f"before, under another key or folder, {advice}"
         )
 
 
-def unlimited_names(file: LedgerFile, dataset: str) -> Iterator[str]:
-    """Yield a warning for each other name of a data set's file under which it has a lower privacy budget."""
+def names_with_lower_budget(file: LedgerFile, dataset: str) -> Iterator[str]:
+    """Yield a warning for each other data set that reads the same file, and has a lower privacy budget."""
     own = file.home.dataset(dataset).limits.epsilon
     for name in sorted(names_of(file, dataset) & {*file.home.dataset_names()}):
         budget = file.home.dataset(name).limits.epsilon
@@ -117,8 +138,9 @@ def unseen_jobs_without_noise(file: LedgerFile, dataset: str) -> list[str]:
     There are none once such a study was approved by a person and signed, because that person has read them.
     """
     names = names_of(file, dataset)
-    for approval, sign in _charged_jobs(file):
-        if RHO in approval.conditions and approval.dataset in names and approval.policy is None and sign is not None:
+    for job in _charged_jobs(file):
+        is_noisy_study = RHO in job.approval.conditions  # Only these state their cost as a rho (zero-concentrated DP).
+        if is_noisy_study and job.approval.dataset in names and job.was_reviewed:
             return []
     warnings = list(pending_without_noise(file, dataset))
     if jobs := jobs_without_noise(file, dataset):
@@ -129,8 +151,8 @@ def unseen_jobs_without_noise(file: LedgerFile, dataset: str) -> list[str]:
     return warnings
 
 
-def _charged_jobs(file: LedgerFile) -> Iterator[tuple[Approve, Sign | None]]:
-    """Yield this member's approval and signature of each job that has cost it something, the oldest first."""
+def _charged_jobs(file: LedgerFile) -> Iterator[_ChargedJob]:
+    """Yield the jobs that have cost this member some privacy, in the order of its approvals."""
     for entry in file.ledger.entries:
         approval = entry.body.content
         if entry.author != file.me or not isinstance(approval, Approve):
@@ -139,5 +161,7 @@ def _charged_jobs(file: LedgerFile) -> Iterator[tuple[Approve, Sign | None]]:
         if job is None:
             continue
         sign = job.first(Sign, file.me)
-        if CHARGE in approval.conditions or (sign is not None and sign.cost):
-            yield approval, sign
+        is_charged_to_policies = CHARGE in approval.conditions
+        is_charged_to_budget = sign is not None and bool(sign.cost)
+        if is_charged_to_policies or is_charged_to_budget:
+            yield _ChargedJob(approval, is_signed=sign is not None)
