@@ -1,4 +1,11 @@
-"""All that a script takes from the member's folder and from its peer: the terms, the requests, and the last average."""
+"""Connects a user's training script, which has called `p2pfl.join`, to the member's peer and folder.
+
+The script trains the model. The *peer* is another process, which averages models with the other members. The two speak
+in turns: the script greets, and from then on the peer sends a *request*, such as to train from an average, and the
+script answers it. The *charter* is the file with the settings that all members have signed.
+
+A script may run as several processes, called *ranks*, as under torchrun. Only the first rank then has a `PeerLink`.
+"""
 
 import fcntl
 import json
@@ -27,7 +34,7 @@ from p2pfl.node.script.job_peer import JobPeer
 from p2pfl.node.script.peer_process import PeerProcess
 
 LOCK_FILE = "script.lock"
-"""In the run folder."""
+"""The file in the member's run folder that a script locks, so that no second script trains at the same time."""
 SILENT_SECONDS = 60
 """After waiting so long for its peer, a script says so, once."""
 
@@ -37,13 +44,13 @@ Load = Callable[[Mapping[str, RawTensor]], None]
 
 @dataclass(frozen=True)
 class Terms:
-    """The charter that holds now, and what its initial model is like. JSON can hold each field.
+    """The current charter, and the layout of its initial model. JSON can hold each field.
 
     Attributes:
         charter_text: the charter's TOML.
         initial: the path of the initial model, for messages.
         shapes: the shapes of its tensors, by name.
-        buffers: the names of those that are no parameters.
+        buffers: the names of the tensors that are not trained, such as the statistics of batch norm.
     """
 
     charter_text: str
@@ -58,16 +65,19 @@ class Terms:
 
 
 class Link(Protocol):
-    """A script's way to its peer: a `PeerLink`, or with several processes a `ranks.link.RanksLink`."""
+    """A script's connection to its peer: a `PeerLink`, or with several ranks a `ranks.link.RanksLink`."""
 
     def terms(self) -> Terms:
-        """Return the terms that hold now."""
+        """Return the current terms, which change if the members sign a new charter."""
 
     def connect(self) -> bool:
         """Connect to the peer. Return False if it has completed all rounds."""
 
     def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
-        """Send an answer. Load the tensors of the peer's next request, and return that; None if the peer has ended."""
+        """Send the greeting, or the answer to the last request. Return the next request; None if the peer has ended.
+
+        The request's tensors are first copied into the script's model with `load`.
+        """
 
     def load_last_average(self, load: Load) -> Mapping[str, RawTensor]:
         """Load the model with which the peer has ended, and return it. Of several ranks, only the first returns it."""
@@ -83,21 +93,24 @@ class Link(Protocol):
 def open_link(folder: Path, job: str | None) -> Iterator["PeerLink"]:
     """Yield the link of the one process that trains for a member. Afterwards stop the peer, if it was started for that.
 
+    With the id of a `job`, the script trains for that job of a running `p2pfl serve`. With None, it trains for the
+    folder's own charter, and starts a peer if none runs.
+
     Raises:
         InvalidConfig: the folder or the job does not fit, or another script trains for this member.
     """
     peer = PeerProcess(folder) if job is None else JobPeer(folder, job)
     link = PeerLink(peer)
-    with ExitStack() as ends:
-        _lock(peer.home().run_path, ends)
-        ends.callback(peer.close)
-        ends.callback(link.disconnect)
+    with ExitStack() as cleanup:
+        _lock(peer.home().run_path, cleanup)
+        cleanup.callback(peer.close)
+        cleanup.callback(link.disconnect)
         yield link
 
 
-def _lock(run: Path, ends: ExitStack) -> None:
+def _lock(run: Path, cleanup: ExitStack) -> None:
     make_folder(run)
-    file = ends.enter_context((run / LOCK_FILE).open("w"))
+    file = cleanup.enter_context((run / LOCK_FILE).open("w"))
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, the workers of a loader do not inherit it
     except OSError as error:
@@ -116,7 +129,7 @@ class PeerLink:
         self._has_told_of_waiting = False
 
     def terms(self) -> Terms:
-        """Return the terms that hold now.
+        """Return the current terms, which change if the members sign a new charter.
 
         Raises:
             InvalidConfig: the charter or its initial model cannot be read.
@@ -139,7 +152,7 @@ class PeerLink:
         return self._channel is not None
 
     def exchange(self, answer: Mapping[str, Any], load: Load) -> dict[str, Any] | None:
-        """Send an answer. Load the tensors of the peer's next request, and return that; None if the peer has ended."""
+        """See `Link.exchange`."""
         if self._channel is None:
             return None
         try:
@@ -179,7 +192,7 @@ class PeerLink:
             ) from error
         load(tensors)
         if warning := model_warning(run):  # Such as that it is an earlier average, which the others do not have.
-            warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # the user's `for`
+            warnings.warn(f"p2pfl.join: {warning}", stacklevel=3)  # points at the script's loop over the rounds
         return tensors
 
     def initial_model(self) -> Mapping[str, RawTensor]:

@@ -1,13 +1,14 @@
-"""Warns if a script's training or the federation's is lost, in any framework. `Joined` shows it each round's models.
+"""Detects two faults that silently waste the training of a user's script, so that `p2pfl.join` can warn of them.
 
-It keeps only *samples*, a few thousand values of a model, and looks for two faults:
+In each round, the script should start from the average of all members' models, and train. `ProgressWatch` keeps
+*samples*, a few thousand values, of the model before and after that. It looks for these faults:
 
-* The script ignores each average, and trains on from its own weights (`_follows_own_weights`).
-* The last model has fallen back to the initial one (`has_fallen_back`). Members that do not train follow each average
-  only as far as their norm bound allows. If they are the majority, all end with their model.
-
-One round cannot show the first fault: where members' data differ, honest training also returns to where it was. So the
-rule compares the moves from round to round. It rather misses a fault than blames an honest script.
+* The script ignores each average, and trains on from its own weights (`trains_alone`). One round cannot show that: if
+  members' data differ, honest training also returns to where it was. So the moves from round to round are compared.
+  The rule would rather miss a fault than blame an honest script.
+* The last model is nearly the initial one again (`has_fallen_back`). A member follows an average only by a few times
+  the length of its own updates. So members that hardly train stay near the initial model. If they are the majority,
+  all members end there.
 """
 
 import math
@@ -50,7 +51,7 @@ class _Round(NamedTuple):
 
 
 class ProgressWatch:
-    """Watches the rounds of one script. A rank that gets no tensors sees no fault."""
+    """Watches the rounds of one script. If that has several processes, those that get no tensors see no fault."""
 
     def __init__(self) -> None:
         self._rounds: list[_Round] = []
@@ -69,7 +70,7 @@ class ProgressWatch:
             self._rounds = []
         self._rounds = [*self._rounds[-2:], _Round(number, _samples(average, watched), _samples(trained, watched))]
         with np.errstate(all="ignore"):  # A training may have diverged.
-            is_suspicious = len(self._rounds) > 1 and _follows_own_weights(self._rounds)
+            is_suspicious = len(self._rounds) > 1 and _follows_own_weights(_moves_in(self._rounds))
         self._suspicious_rounds = self._suspicious_rounds + 1 if is_suspicious else 0
 
     @property
@@ -85,51 +86,77 @@ class ProgressWatch:
             return False
         average = self._rounds[-1].average
         names = [name for name in average if name in last and name in initial]
-        names = [name for name in names if last[name].shape == initial[name].shape]  # A personal one may differ.
+        names = [name for name in names if last[name].shape == initial[name].shape]  # An unshared tensor may differ.
         start, before, end = _vectors(_samples(initial, names), average, _samples(last, names))
         with np.errstate(all="ignore"):
             return _length(end - start) < _length(before - start) / 2
 
 
-def _follows_own_weights(rounds: list[_Round]) -> bool:
-    """Return whether the last of two or three rounds has gone on from the script's own weights.
+class _Moves(NamedTuple):
+    """Differences between samples, in the values that members average.
 
-    Three moves are compared: of the trained weights in this round, of those in the round before, and of the average.
+    Attributes:
+        own: from the last round's trained weights to this round's.
+        earlier_own: the same, one round before.
+        average: from the last round's average to this round's.
+        update: from this round's average to its trained weights.
+    """
+
+    own: Vector
+    earlier_own: Vector
+    average: Vector
+    update: Vector
+
+
+def _moves_in(rounds: list[_Round]) -> _Moves:
+    """Return the moves up to the last of two or three rounds."""
+    previous, present = rounds[-2:]
+    # With only two rounds, no earlier trained weights are known. The average before them takes their place.
+    earlier = rounds[0].trained if len(rounds) == 3 else previous.average
+    earlier_trained, previous_average, previous_trained, average, trained = _vectors(
+        earlier, previous.average, previous.trained, present.average, present.trained
+    )
+    is_averaged = average != previous_trained  # Values that the member does not share come back unchanged.
+    return _Moves(
+        own=(trained - previous_trained)[is_averaged],
+        earlier_own=(previous_trained - earlier_trained)[is_averaged],
+        average=(average - previous_average)[is_averaged],
+        update=(trained - average)[is_averaged],
+    )
+
+
+def _follows_own_weights(moves: _Moves) -> bool:
+    """Return whether a round seems to have started from the script's own weights, and not from the average.
+
     Honest training starts from the average, and so its result moves with that. The limits were chosen on simulated
     trainings; docs/gpus-and-trainers.md says what they find.
     """
-    previous, present = rounds[-2:]
-    oldest = rounds[0].trained if len(rounds) == 3 else previous.average
-    vectors = _vectors(oldest, previous.average, previous.trained, present.average, present.trained)
-    earlier_trained, old_average, old_trained, average, trained = vectors
-    is_averaged = average != old_trained  # unlike personal values
-    if np.count_nonzero(is_averaged) < _FEWEST_VALUES:
+    if moves.own.size < _FEWEST_VALUES:
         return False
-    move = (trained - old_trained)[is_averaged]
-    earlier_move = (old_trained - earlier_trained)[is_averaged]
-    move_of_average = (average - old_average)[is_averaged]
-    update = (trained - average)[is_averaged]
-
     # A tiny move is that of a training that has converged, and would end there from any start.
-    ends_near_old_weights = 0.02 * _length(update) < _length(move) < 0.9 * _length(update)
-    keeps_direction = _cosine(move, earlier_move) > 0.25
-    drops_the_others = _share_of_others(move, earlier_move, move_of_average) < 0.1
-    if not (ends_near_old_weights and keeps_direction and drops_the_others):
+    ends_near_old_weights = 0.02 * _length(moves.update) < _length(moves.own) < 0.9 * _length(moves.update)
+    keeps_direction = _cosine(moves.own, moves.earlier_own) > 0.25
+    ignores_others = _share_of_others(moves) < 0.1
+    if not (ends_near_old_weights and keeps_direction and ignores_others):
         return False
-    # All that is also true of honest training that forgets quickly. But that neither outruns the average, nor leaves
-    # its direction.
-    outruns_average = _length(move) > 1.25 * _length(move_of_average)
-    leaves_average = _cosine(move, earlier_move) > _cosine(move, move_of_average) + 0.1
-    return outruns_average or (leaves_average and move.size >= _MANY_VALUES)
+    # All that is also true of honest training whose result hardly depends on its start. But that neither moves faster
+    # than the average, nor leaves the average's direction.
+    outruns_average = _length(moves.own) > 1.25 * _length(moves.average)
+    leaves_average = _cosine(moves.own, moves.earlier_own) > _cosine(moves.own, moves.average) + 0.1
+    return outruns_average or (leaves_average and moves.own.size >= _MANY_VALUES)
 
 
-def _share_of_others(move: Vector, earlier_move: Vector, move_of_average: Vector) -> float:
-    """Return how much a move has of what the others have added: the average's move, at right angles to the own one."""
-    along_own = earlier_move * (move_of_average @ earlier_move) / (earlier_move @ earlier_move)
-    of_others = move_of_average - along_own
-    if _length(of_others) <= 1e-3 * _length(move_of_average):  # only errors of rounding
+def _share_of_others(moves: _Moves) -> float:
+    """Return how much of the other members' contribution is in the script's own move: 0 for none, and 1 for all.
+
+    Their contribution is the part of the average's move that is orthogonal to the script's earlier move.
+    """
+    earlier = moves.earlier_own
+    of_script = earlier * (moves.average @ earlier) / (earlier @ earlier)
+    of_others = moves.average - of_script
+    if _length(of_others) <= 1e-3 * _length(moves.average):  # only errors of rounding
         return 0.0
-    return float(move @ of_others / (of_others @ of_others))
+    return float(moves.own @ of_others / (of_others @ of_others))
 
 
 def _cosine(one: Vector, other: Vector) -> float:
