@@ -1,7 +1,13 @@
-"""Rules that bring ids of different notations into one: a country code, a date, or a hash that only some members hold.
+"""Rewrites people's ids into one notation, so that members who write them differently can match their rows.
 
-The label holder proposes them, and each member applies them to its own ids before these are cleaned. As a term, a rule
-is a text such as `+86`, `md5` or `2:date`. The number is the place of the column in an id of several, by default 1.
+An id consists of one or more columns. The member that proposes a job can give rules for them with `--id-rule`, and each
+member applies these to its own ids:
+
+    +86       the column has telephone numbers, from which this country code is removed
+    date      the column has dates, which become 2024-07-02
+    md5       some members hold only hashes of the column, so the others hash it too
+
+A rule is for the id's first column, unless it has a prefix: `2:date` is for the second.
 """
 
 import re
@@ -71,15 +77,17 @@ def national_number(text: str, country_code: str) -> str:
 def iso_dates(texts: Sequence[str], order: str | None) -> list[str]:
     """Return dates of any notation as 2024-07-02, and "" for what is no date. A month alone is its first day.
 
-    `order` is `day-first` or `month-first`, for 01/02/2024. Without it, the other texts must prove one.
+    `order` is `day-first` or `month-first`, for 01/02/2024. Without it, a text such as 25/02/2024 must prove it.
 
     Raises:
         InvalidConfig: the order is needed, and is not known.
     """
     distinct = list(dict.fromkeys(texts))
     dates = read_dates([_with_separators(text) for text in distinct])
-    if order is None and dates.proves_day_first.any() != dates.proves_month_first.any():
-        order = "day-first" if dates.proves_day_first.any() else "month-first"
+    is_day_first = dates.proves_day_first.any()
+    is_month_first = dates.proves_month_first.any()
+    if order is None and is_day_first != is_month_first:  # Exactly one order is proven.
+        order = "day-first" if is_day_first else "month-first"
     has_two_readings = np.abs(dates.day_first - dates.month_first) > 0
     if order is None and has_two_readings.any():
         raise InvalidConfig(
@@ -122,14 +130,13 @@ def hashed(text: str, hash_name: str) -> str:
     digest = _hash_in(text)
     if digest is None:
         return HASHES[hash_name].digest(text.encode()).hex()
-    of_missing = _hashes_of_missing(hash_name)
-    digits = len(next(iter(of_missing)))
+    digits = HASHES[hash_name].digits
     if len(digest) != digits:
         raise InvalidConfig(
             f"the id has {len(digest)} hexadecimal digits, and a hash by {hash_name} has {digits}; the job needs "
             "another --id-rule"
         )
-    return "" if digest in of_missing else digest
+    return "" if digest in _hashes_of_missing(hash_name) else digest
 
 
 @cache

@@ -1,14 +1,16 @@
-"""Joint scoring without I/O: a partner's table of values, blind look-ups in it, and the scores that follow.
+"""Scores people with a vertical model, whose columns belong to several members. This is the logic, without I/O.
 
-A partner learns how many people are scored, and not who. docs/design/matching.md has the argument. If leaves are
-shared, the values are encrypted, and `shared_scoring.py` turns them into scores.
+The *label holder*, the member that scores, needs a *record* from each *partner* for each person: the partner's score in
+a linear model, or its answers (left or right) to the trees' splits on its columns. A partner learns how many people are
+scored, and not who. docs/design/matching.md has the argument.
 
-The table (`crypto/tag_table.py`) is an array of *cells* that look random. A person's *tag*, a hash of the id under the
-partner's key, picks some cells, which give that person's 64-bit *words*. The first word is 0, and the others hold a
-*record*: the partner's score, or its answers to the trees' splits. A stranger's tag gives random words, so the first
-word shows whether the partner knows the person. Under shared leaves, a record holds encrypted *entries* of answers.
+A partner calls `scoring_table`, which hides all its records in an array of random-looking *cells*. A person's *tag*, a
+hash of the id under the partner's key, picks some cells, which together give that person's 64-bit *words*. The first
+word is 0, and the others hold the record. A stranger's tag gives random words, so the first word shows whether the
+partner knows the person. The label holder calls `score`, whose `Lookup` obtains tags and reads the table.
 
-A partner calls `scoring_table`. The label holder calls `score`, whose `Lookup` obtains tags and reads the table.
+Some trees have *shared leaves*, whose values are secret-shared between the two members. A record then holds the answers
+packed into encrypted *entries*, and `shared_scoring.py` turns them into scores.
 """
 
 import math
@@ -44,13 +46,13 @@ ENTRY_KEY_BYTES = 4 * KEY_WORDS
 
 @dataclass(frozen=True)
 class ScoringTable:
-    """A partner's values for all its people.
+    """A partner's table with the records of all its people, and its keys.
 
     Attributes:
-        salt: of the ids' points. It also names the table.
-        secret: of the partner's `Key`, which serves no other table.
-        entry_secrets: `EncryptedAnswers.secrets`; without rows unless the leaves are shared.
-        entry_keys: `EncryptedAnswers.keys`; likewise.
+        salt: random bytes that are hashed with each id. They also identify the table.
+        secret: the secret of the key under which tags are computed. It serves no other table.
+        entry_secrets: the secret key of each encrypted entry; without rows unless the leaves are shared.
+        entry_keys: the public key of each entry; likewise.
         cells: uint64 [cells, words].
     """
 
@@ -79,12 +81,12 @@ def table_bytes(cells: int, words: int, entries: int) -> int:
 
 
 def fits_into_table(people: int, words: int, entries: int) -> bool:
-    """Return whether a `ScoringTable` for so many people, with these `Part.words` and `Part.entries`, is allowed."""
+    """Return whether a `ScoringTable` is small enough, with so many people, and words and entries for each."""
     return SALT_BYTES + table_bytes(table_cells(people), words, entries) <= MAX_TABLE_BYTES
 
 
 def answers_fit_into_table(people: int, questions: int, *, has_open_leaves: bool) -> bool:
-    """Return whether a partner with so many people can score with trees that ask it so many questions."""
+    """Return whether a table can hold so many people's answers to so many splits. Open leaves are not shared."""
     if has_open_leaves:
         return fits_into_table(people, words_for(questions), entries=0)
     entries = math.ceil(questions / ENTRY_BITS)
@@ -92,7 +94,7 @@ def answers_fit_into_table(people: int, questions: int, *, has_open_leaves: bool
 
 
 def keys_and_cells(data: Array, words: int, entries: int) -> tuple[Array, Array]:
-    """Return these two arrays from their bytes, uint8 [`table_bytes`]."""
+    """Return a table's `entry_keys` and `cells` from their bytes, uint8 [`table_bytes`]."""
     keys, cells = np.split(data, [entries * ENTRY_KEY_BYTES])
     return keys.view("<u4").reshape(entries, KEY_WORDS), cells.view("<u8").reshape(-1, words)
 
@@ -132,8 +134,9 @@ def _records(suite: Suite, salt: bytes, part: Part, x: Array, entropy: Entropy) 
     """Return each row's record for the table. Only under shared leaves is it encrypted, and comes with keys."""
     if part.turn is not None:  # the partner's part of trees with shared leaves
         return encrypt_answers(suite, salt, part.turn, x, entropy)
-    given = part.of(x).T
-    records = np.packbits(given, 1) if part.score is None else given.astype("<f8")  # A bit for an answer, or a score.
+    given = part.of(x).T  # [rows, answers or scores]
+    is_part_of_trees = part.score is None
+    records = np.packbits(given, axis=1) if is_part_of_trees else given.astype("<f8")
     return EncryptedAnswers(np.empty((0, N), np.int8), np.empty((0, KEY_WORDS), np.uint32), records)
 
 
@@ -146,10 +149,11 @@ def answers_in(cells: Array, tags: Array, model: Model, partner: str) -> Answers
     values = read_table(cells, tags)
     is_known = values[:, 0] == 0
     words = values[:, 1:].copy()
-    words[~is_known] = 0  # A stranger's random words could be no number.
+    words[~is_known] = 0  # A stranger's random words could read as NaN.
     if isinstance(model.together, Trees):
         data = np.frombuffer(words.tobytes(), np.uint8).reshape(len(words), WORD_BYTES * words.shape[1])
-        return Answers(is_known, np.unpackbits(data, 1, model.widths[partner]).T.astype(bool))
+        questions = model.widths[partner]
+        return Answers(is_known, np.unpackbits(data, axis=1, count=questions).T.astype(bool))
     scores = words.view("<f8")
     if not np.isfinite(scores).all():
         raise Malformed("a score is no number")
@@ -164,7 +168,7 @@ class Scores:
         values: the predicted number, or the probability of the second class; NaN if the row cannot be read.
         models: `together` or `alone`; empty if the row cannot be read.
         notes: why the model trained alone was used, or why the row cannot be read; else empty.
-        given: each partner's `Part.of` for the rows that are scored together; empty if there are none.
+        given: each partner's scores or answers for the rows that are scored together; empty if there are none.
     """
 
     values: Array
@@ -184,16 +188,21 @@ Lookup = Callable[[Sequence[bytes], Array], Mapping[str, Answers | str]]
 def score(model: Model, x: Array, ids: Sequence[bytes], problems: Mapping[int, str], look_up: Lookup) -> Scores:
     """Score rows by the joint model where all partners know the person, and else by the one trained alone.
 
-    `ids` are cleaned, or empty. Nobody is asked about rows that have `problems`.
+    Args:
+        model: the label holder's model.
+        x: its own columns, [columns, rows].
+        ids: each row's cleaned id; empty if it has none.
+        problems: by row, why it cannot be read. Nobody is asked about such rows.
+        look_up: asks the partners.
     """
     scores = Scores(model.predict(x), [ALONE] * len(ids), [""] * len(ids))
-    has_partners = bool(model.widths)  # A model from a transfer has none.
+    has_partners = bool(model.widths)  # `widths` has the number of values that each partner gives.
     if has_partners:
         rows = []
         for row, row_id in enumerate(ids):
             if not row_id:
                 scores.notes[row] = "the row has no id"
-            elif row_id.decode() in model.placeholders:  # A partner's row with that id is a stranger's.
+            elif row_id.decode() in model.placeholders:  # such as a code for "unknown", which names nobody
                 scores.notes[row] = "the id is a placeholder"
             elif row not in problems:
                 rows.append(row)

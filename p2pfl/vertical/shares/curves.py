@@ -1,19 +1,20 @@
-"""Functions of shared margins, by a table for each row: the sigmoid with its slope, and the log loss.
+"""Computes the sigmoid, its slope and the log loss of secret-shared numbers, by table look-ups.
 
 Two members, the *label holder* and a *partner*, each have a random *share* of a number; the shares add up to it, modulo
 a power of two. They get shares of f(number) without learning the number, by a look-up in a table of f. If their shares
 are a and b, the label holder rotates the table by a. Then its entry b is f(a + b), and the partner picks that entry by
-oblivious transfer, which hides b. Both members run each function here; a `Circuit` is a generator that yields where
-they exchange messages.
+oblivious transfer, which hides b.
 
-A *margin* is a logit, as a shared uint32 with `fraction` bits behind the point. Its size must be below `MAX_MARGIN`,
-and its shares must be uniform (`words.reshare`), or the rounding has a bias. Both functions take these steps:
+Both members run each function here; a `Circuit` is a generator that yields where they exchange messages. For inputs
+that only the label holder has, such as labels and weights, the partner passes any array of the same shape.
 
-1. The margin is rounded at random to a step of the table (`words.shift`), and brought into the table's span from -16 to
-   16. Only margins beyond 8 are moved, and they stay beyond 8, where both functions are taken as flat.
-2. The label holder *turns* the table by its share of the margin, so that the partner's share is the index of the right
-   entry. It multiplies the table by the row's sample weight, and rounds it at random.
-3. `choice.choose_shares` gives shares of that entry, which are widened to 32 bits.
+The numbers are *margins*, or logits, in fixed point: shared uint32 with `fraction` bits behind the point. Their size
+must be below `MAX_MARGIN`, and their shares must be uniform (`words.reshare`), or the rounding has a bias. Both
+`sigmoid` and `log_loss` take these steps:
+
+1. `_table_index` rounds each margin at random to a step of the table, which spans the margins from -16 to 16.
+2. The label holder rotates the table for each row, multiplies it by the row's sample weight, and rounds it at random.
+3. `_entries` gives shares of the entry that the partner picks, which are then widened to 32 bits.
 
 The partner sees only uniform words, and the label holder only the uniform flags of oblivious transfers.
 """
@@ -31,10 +32,9 @@ from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import shift, widen
 
 MAX_MARGIN = 124
-"""`_table_index` computes a margin's *fours*, the margin divided by 4 and rounded, in 6 bits: from -32 to 31. Rounding
-may add 1, so the margin must stay below 4 * 31."""
+"""Margins must be smaller than 4 * 31, because `_table_index` rounds margin / 4 to a signed number of 6 bits."""
 PROBABILITY_UNIT = 127
-"""What `sigmoid` returns for a probability of 1. It is the largest byte whose top bit is 0, as `widen` needs it."""
+"""What `sigmoid` returns for a probability of 1. It is the largest byte whose top bit is 0, which `widen` requires."""
 SLOPE_UNIT = 4 * PROBABILITY_UNIT
 """What it would return for a slope of 1. The steepest slope is 1/4."""
 LOSS_UNIT = 1024
@@ -44,16 +44,18 @@ FLAT_FROM = 8
 
 _SPAN = 32
 """A table has the margins from -16 to below 16."""
-_FOURS = 64
-"""The number of values that a margin's fours can have."""
-_KEPT_FOURS = 3
-"""A margin keeps at most this many fours, in either direction. The rest is its *excess*, and is subtracted."""
+_COARSE_UNIT_BITS = 2
+"""A *coarse margin* is a margin divided by 4, and rounded. It tells how far outside the table a margin lies."""
+_COARSE_VALUES = 64
+"""Coarse margins go from -32 to 31."""
+_MAX_COARSE = 3
+"""What a coarse margin has beyond this size is its *excess*. A margin without excess is within the table."""
 _EXCESS_BITS = 4
-"""The bits of a shared excess. Few suffice: it matters only modulo the table's span, which is 8 fours."""
+"""The bits of a shared excess. Few suffice: it matters only modulo the table's span, which is 8 coarse units."""
 _LOSS_STEP_BITS = 4
-"""The table of the loss has steps of 1/16. With steps of 1, its noise would drown what ten late trees gain."""
+"""The table of the loss has steps of 1/16. With steps of 1, rounding would hide the small gains late in a training."""
 _PIECE_BYTES = 1 << 23
-"""The tables of a *piece* of the rows have at most so many bytes. That bounds the memory, whatever the rows."""
+"""Rows are looked up in *pieces*, whose tables have at most so many bytes together. That bounds the memory."""
 
 
 def relative_weights(weights: Array) -> Array:
@@ -66,7 +68,7 @@ def sigmoid(party: Party, margins: Array, fraction: int, weights: Array) -> Circ
 
     Both are rounded at random, at margins that are rounded at random to whole numbers. So one result is coarse. Its
     mean is off by at most 0.007 in p, and by 0.002 over margins that are spread over a unit. Near the margin 0 the
-    slope is 3 % too low, since its sharpened peak does not fit into the table.
+    slope is 3 % too low, since the table's entries are capped at `PROBABILITY_UNIT`.
 
     Args:
         party: this member.
@@ -75,7 +77,7 @@ def sigmoid(party: Party, margins: Array, fraction: int, weights: Array) -> Circ
         weights: w, the label holder's own [rows], from 0 to 1.
     """
     index = yield from _table_index(party, margins, fraction, step_bits=0, dtype=np.uint8)
-    tables = _turned(_sigmoid_table())  # [label holder's share, partner's share, function]
+    tables = _rotated(_sigmoid_table())  # [label holder's share, partner's share, function]
     return (yield from _weighted_entries(party, lambda rows: tables[index[rows]], index, weights, np.uint8))
 
 
@@ -86,8 +88,8 @@ def log_loss(party: Party, margins: Array, fraction: int, labels: Array, weights
     from 5 to 20; the other arguments are those of `sigmoid`.
     """
     index = yield from _table_index(party, margins, fraction, _LOSS_STEP_BITS, dtype=np.uint16)
-    tables = _turned_loss_tables()
-    own_labels = party.public(labels, np.uint8)
+    tables = _rotated_loss_tables()
+    own_labels = party.public(labels, np.uint8)  # zeros at the partner
     losses = yield from _weighted_entries(
         party, lambda rows: tables[own_labels[rows], index[rows]], index, weights, np.uint16
     )
@@ -99,52 +101,63 @@ def _signed_range(entries: int) -> Array:
     return np.asarray((np.arange(entries) + entries // 2) % entries - entries // 2)
 
 
-def _turned(table: Array) -> Array:
+def _rotated(table: Array) -> Array:
     """Return all rotations of a table [entries, k], as [entries, entries, k]: [a, b] is the table's entry a + b."""
     indices = np.arange(len(table))
     return np.asarray(table[(indices[:, None] + indices) % len(table)])
 
 
 def _sigmoid_table() -> Array:
-    """Return float32 [`_SPAN`, 2]: the sigmoid and its slope in their units, sharpened.
+    """Return float32 [`_SPAN`, 2]: the sigmoid and its slope in their units, corrected for the bias of rounding.
 
     Rounding the margin at random interpolates a table linearly. On average over a step, that adds a twelfth of the
     function's second difference. So as much is taken off beforehand.
     """
-    margins = _signed_range(_SPAN)[:, None] + np.array([-1, 0, 1])  # [entry, neighbor]
-    p = expit(margins)
-    before, at, after = np.stack([PROBABILITY_UNIT * p, SLOPE_UNIT * p * (1 - p)]).T  # each [entry, function]
-    sharpened = at - (before - 2 * at + after) / 12
-    return np.asarray(sharpened.clip(0, PROBABILITY_UNIT), np.float32)
+
+    def exact(margins: Array) -> Array:
+        p = expit(margins)
+        return np.column_stack([PROBABILITY_UNIT * p, SLOPE_UNIT * p * (1 - p)])
+
+    margins = _signed_range(_SPAN)
+    second_difference = exact(margins - 1) - 2 * exact(margins) + exact(margins + 1)
+    corrected = exact(margins) - second_difference / 12
+    return np.asarray(corrected.clip(0, PROBABILITY_UNIT), np.float32)
 
 
 @cache
-def _turned_loss_tables() -> Array:
+def _rotated_loss_tables() -> Array:
     """Return float32 [label, label holder's share, partner's share, 1]."""
     steps = 1 << _LOSS_STEP_BITS
     margins = (_signed_range(_SPAN * steps) / steps).clip(-FLAT_FROM, FLAT_FROM)
     by_label = LOSS_UNIT * np.logaddexp(0, [margins, -margins])
-    return np.stack([_turned(losses[:, None]) for losses in by_label.astype(np.float32)])
+    return np.stack([_rotated(losses[:, None]) for losses in by_label.astype(np.float32)])
 
 
 def _table_index(party: Party, margins: Array, fraction: int, step_bits: int, dtype: type) -> Circuit[Array]:
     """Return shares of each margin's index in a table with steps of 2^-step_bits, modulo the table's entries.
 
-    A margin can be far outside the table, so it is first moved into it. A look-up in a small table gives its excess,
-    which is subtracted. For example, 41 has 10 fours and an excess of 7, and becomes 41 - 4 * 7 = 13. The functions
-    are flat there, so their value stays the same.
+    A margin can be far outside the table, so its excess is subtracted first. For example, 41 has the coarse margin 10
+    and the excess 10 - 3 = 7, and becomes 41 - 4 * 7 = 13. The functions are flat there, so their value stays the same.
 
-    The fours and the steps are rounded from the same shares, so they differ by less than 4. The result thus stays below
-    16 in size, and is beyond 8 if anything was subtracted.
+    Both roundings start from the same shares, so they differ by less than 4. The result thus stays below 16 in size,
+    and is beyond `FLAT_FROM` if anything was subtracted.
     """
-    fours = shift(party, margins, fraction + 2, np.uint8) % _FOURS
-    steps = shift(party, margins, fraction - step_bits, dtype)
-    all_fours = _signed_range(_FOURS)
-    excess_table = (all_fours - all_fours.clip(-_KEPT_FOURS, _KEPT_FOURS)).astype(np.uint8)
-    tables = _turned(excess_table[:, None])
-    excess = yield from _entries(party, lambda rows: tables[fours[rows]], fours, _EXCESS_BITS)
-    excess_steps = excess[:, 0].astype(dtype) << (2 + step_bits)
-    return np.asarray((steps - excess_steps) % (_SPAN << step_bits))
+    # `shift` drops so many low bits of a shared number, which rounds it at random.
+    coarse = shift(party, margins, fraction + _COARSE_UNIT_BITS, np.uint8) % _COARSE_VALUES
+    margin_in_steps = shift(party, margins, fraction - step_bits, dtype)
+    excess = yield from _excess(party, coarse)
+    excess_in_steps = excess.astype(dtype) << (_COARSE_UNIT_BITS + step_bits)
+    table_length = _SPAN << step_bits
+    return np.asarray((margin_in_steps - excess_in_steps) % table_length)
+
+
+def _excess(party: Party, coarse: Array) -> Circuit[Array]:
+    """Return the excess of shared coarse margins as shared uint8 [rows], by a look-up in a small table of its own."""
+    all_coarse = _signed_range(_COARSE_VALUES)
+    table = (all_coarse - all_coarse.clip(-_MAX_COARSE, _MAX_COARSE)).astype(np.uint8)
+    tables = _rotated(table[:, None])
+    excess = yield from _entries(party, lambda rows: tables[coarse[rows]], coarse, _EXCESS_BITS)
+    return excess[:, 0]
 
 
 def _weighted_entries(
@@ -152,11 +165,12 @@ def _weighted_entries(
 ) -> Circuit[Array]:
     """Return shared uint32 [rows, k]: like `_entries`, for tables of float32 that are weighted and rounded first.
 
-    The entries must stay below half the ring of `dtype`.
+    The rounded entries have the type `dtype`, and their top bit must stay 0.
     """
     if party.is_holder and not ((weights >= 0) & (weights <= 1)).all():
         raise ValueError("weights must be from 0 to 1")
-    # With 16 random bits, 127 plus the largest of these is still exact in a float32, and so stays below 128.
+    # Adding a uniform number from [0, 1) and then truncating rounds at random. The number has only 16 bits, so that
+    # its sum with 127 is exact in a float32, and stays below 128.
     dither = party.random(index.shape, np.uint16) / np.float32(1 << 16)
 
     def rounded_tables_of(rows: slice) -> Array:
@@ -174,8 +188,8 @@ def _entries(
 ) -> Circuit[Array]:
     """Return shared words [rows, k]: of each row's table the entry at the partner's share of `index`.
 
-    `tables_of` returns the label holder's turned tables [rows, entries, k] for some of the rows. `width` is that of
-    `choice.choose`.
+    `tables_of` returns the label holder's rotated tables [rows, entries, k] for some of the rows; k is the number of
+    functions. With a `width`, only so many low bits of each entry are sent.
     """
     no_tables = tables_of(slice(0))  # Empty: it only shows the tables' shape and dtype.
     _, entries, k = no_tables.shape

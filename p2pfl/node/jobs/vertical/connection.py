@@ -4,11 +4,11 @@ In a vertical model, members have different columns about the same people. To sc
 a *partner's* part of the model gives for that person, and must not show whom it asks about. One *exchange* has these
 steps; `lookups.py` has their messages:
 
-* The label holder fetches the partner's *table*, which has an encrypted entry for each of the partner's people.
+* The label holder fetches the partner's *table*, an array of *cells* that hides a record for each of its people.
 * It sends its ids as blinded curve points, and the partner applies its secret key to them. Unblinded, each gives a
-  *tag*, with which that person's entry can be read. This is one *look-up*.
-* For most models the entry is the answer. For `SharedTrees`, whose leaves are secret-shared between the two members,
-  they then compute each row's score in a two-party computation, a *circuit*.
+  *tag*, with which that person's record can be read from the cells. This is one *look-up*.
+* For most models the record is the answer. The leaves of `SharedTrees` are secret-shared between the two members. Their
+  records hold encrypted *entries*, from which the two get each row's score in a two-party computation, a *circuit*.
 """
 
 import os
@@ -59,9 +59,9 @@ Tell = Callable[[str], None]
 
 
 class Partner:
-    """What the label holder asks one partner, and what it keeps from one exchange to the next.
+    """Makes the exchanges with one partner, one at a time, and keeps what the next exchange can use again.
 
-    It makes one exchange at a time. Each has a thread to itself, so it may compute.
+    An exchange has a thread to itself, so its long computations block no other task.
     """
 
     def __init__(self, job: OwnJob[VerticalCharter], model: Model, name: str) -> None:
@@ -69,10 +69,10 @@ class Partner:
         self._folder = job.folder
         self._model = model
         self._suite = suite(job.charter.security.suite)
-        self._words = model.words_of(name)  # This and the next determine the layout of the partner's table.
-        self._entries = model.entries_of(name)
-        # These two are used only for `SharedTrees`.
-        self._sessions = Sessions(self._suite, model.run)
+        self._words = model.words_of(name)  # the width of a cell, in 64-bit words
+        # The rest is used only for `SharedTrees`.
+        self._entries = model.entries_of(name)  # the number of entries in a record
+        self._sessions = Sessions(self._suite, model.run)  # runs circuits, and keeps their setup for the next one
         self._reader: EntryReader | None = None
 
     async def exchange(self, stream: DuplexStream, ids: Sequence[bytes], x: Array, tell: Tell) -> Answers | str:
@@ -89,7 +89,7 @@ class Partner:
         ready = await self._open(stream, len(asked), tell)
         if isinstance(ready, Refused):
             return f"{self.name} refuses: {ready.reason}"
-        keys, cells = await self._table(stream, ready)
+        entry_keys, cells = await self._table(stream, ready)
         tags = (await self._tags(stream, asked, ready.salt, tell))[person_of_row]
         if not isinstance(joint_model, SharedTrees):
             return answers_in(cells, tags, self._model, self.name)
@@ -98,20 +98,26 @@ class Partner:
             if done < len(ids):
                 tell(f"{self.name} has scored {done:,} of {len(ids):,} rows")
 
-        reader = self._reader_for(ready, keys)
+        reader = self._reader_for(ready, entry_keys)
         trees_with_partner = joint_model.turns[self.name]
-        circuit = holder_sums(trees_with_partner, reader, read_table(cells, tags), x, progress)
-        is_known, sums = await self._sessions.lead(stream, circuit)
-        return Answers(is_known, joint_model.scores_of(sums))
+        records = read_table(cells, tags)
+        circuit = holder_sums(trees_with_partner, reader, records, x, progress)
+        is_known, sums_of_leaves = await self._sessions.lead(stream, circuit)
+        return Answers(is_known, joint_model.scores_of(sums_of_leaves))
 
-    def _reader_for(self, ready: Ready, keys: Array) -> EntryReader:
-        """Return the reader of the table that `ready` names. It is kept until the partner has another table."""
-        if self._reader is None or (self._reader.salt, self._reader.size) != (ready.salt, ready.cells):
-            self._reader = EntryReader(self._suite, ready.salt, ready.cells, keys, os.urandom)
+    def _reader_for(self, ready: Ready, entry_keys: Array) -> EntryReader:
+        """Return the reader of the encrypted entries. It is kept until the partner has another table."""
+        salt = ready.salt
+        cell_count = ready.cells
+        if self._reader is None or (self._reader.salt, self._reader.size) != (salt, cell_count):
+            self._reader = EntryReader(self._suite, salt, cell_count, entry_keys, os.urandom)
         return self._reader
 
     async def _open(self, stream: DuplexStream, people: int, tell: Tell) -> Ready | Refused:
-        """Announce the number of look-ups, and wait until the partner has its table ready or refuses."""
+        """Announce the number of look-ups, and wait until the partner has its table ready or refuses.
+
+        `Ready` has the table's number of cells, and its *salt*: random bytes that are new for each table.
+        """
         await send(stream, Open(bytes.fromhex(self._model.run), people))
         with trio.fail_after(PREPARING):
             while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):
@@ -120,7 +126,7 @@ class Partner:
         return outcome
 
     async def _table(self, stream: DuplexStream, ready: Ready) -> tuple[Array, Array]:
-        """Return the keys and the cells of the partner's table; see `ScoringTable`.
+        """Return the partner's table: the public keys of its entries, if it has any, and its cells.
 
         The whole table is fetched, because asking for single cells would tell the partner who is scored. The copy in
         the job's folder begins with the table's salt, and is used until the partner names another salt for a new table.

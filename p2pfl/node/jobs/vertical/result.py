@@ -1,4 +1,9 @@
-"""What a member has after a vertical job: its report, and a model that scores files and single applicants."""
+"""The Python interface to a member's result of a vertical job: its report, and scoring with its model.
+
+In a *vertical* job, members have different columns about the same people. The job may only count or match these people,
+or train a joint model. Then no member has the whole model. The *label holder*, which has the target column, stores a
+`Model`, and scores people by asking the others. Each of those *partners* stores a `Part` for its own columns.
+"""
 
 import json
 import os
@@ -26,10 +31,12 @@ from p2pfl.vertical.terms import VerticalCharter
 from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 KNOWN_ENDINGS = (".csv", ".xlsx", ".xls", ".parquet", ".json", ".onnx", ".safetensors", ".pt", ".pkl", ".pmml", ".ubj")
-"""Endings of files that name a format. A file with any other name gets the part's own format."""
+"""File endings that imply a format. `export` refuses those that it cannot write, and accepts any unknown one."""
 
 
 class _Triple(NamedTuple):
+    """The attributes of a `Score` that are also the items of its tuple."""
+
     value: float
     model: str
     note: str
@@ -70,7 +77,7 @@ class VerticalResult:
 
     @property
     def common_file(self) -> Path | None:
-        """The CSV file with the common ids, as this member writes them; None after a count."""
+        """The CSV file with the ids that the members have in common; None if the job has only counted them."""
         return path if (path := self._job.folder / files.COMMON).exists() else None
 
     @cached_property
@@ -127,6 +134,8 @@ class VerticalResult:
         if isinstance(rows, str | os.PathLike):
             return scorer.score_file(Path(rows), tell, deadline=end, reasons=reasons)
         records = rows.to_dict("records") if hasattr(rows, "to_dict") else list(rows)
+        # Rows in memory are read like a file, which messages call `GIVEN_ROWS`. Their numbers have decimal points, even
+        # if the member's files have commas.
         read = decimal_points(scorer.options)
         return scorer.score_file(GIVEN_ROWS, tell, read=read, deadline=end, reasons=reasons, given=records)
 
@@ -152,18 +161,19 @@ class VerticalResult:
             result.positive = self.model.classes[1]
         if self.scorer.scale is not None:
             result.points = float(row["points"])
-        if ranks := [rank for rank in range(1, reasons + 1) if row.get(f"reason {rank}")]:
+        ranks = [rank for rank in range(1, reasons + 1) if row.get(f"reason {rank}")]  # A row may have fewer reasons.
+        if ranks:
             result.reasons = tuple(Reason(str(row[f"reason {rank}"]), float(row[f"effect {rank}"])) for rank in ranks)
         return result
 
     @cached_property
     def part(self) -> Model | Part:
-        """What this member keeps of the model, also if it is a partner and cannot score.
+        """What this member has of the model: the label holder's `Model`, or a partner's `Part`.
 
         Raises:
             InvalidConfig: this member has nothing.
         """
-        return files.load_model(self._job.folder) or self.model  # Without a file, `self.model` says why.
+        return files.load_model(self._job.folder) or self.model  # Without a file, `self.model` raises the error.
 
     def scorecard(self) -> Card:
         """Return this member's part of a scorecard: the points of each bin of its columns.
@@ -180,7 +190,10 @@ class VerticalResult:
         return card
 
     def export(self, path: Path) -> None:
-        """Write this member's part: the label holder's trees for XGBoost, and else a table of points or questions.
+        """Write this member's part of the model for other programs.
+
+        The label holder's trees become a file for XGBoost. Any other part becomes a table: of the points that a linear
+        model gives for each column, or of the trees' splits on a partner's columns.
 
         Raises:
             InvalidConfig: this member has none, the leaves of its trees are shared, the file's ending names another
