@@ -1,16 +1,17 @@
-"""Copies between the CPU and a GPU that run beside other work. On other devices than CUDA, each copy is waited for.
+"""Copies tensors between the CPU and a CUDA GPU while both go on computing. Other devices get ordinary copies.
 
-They go through pinned memory, on a side stream. Whatever is queued on the current stream after a function of this
-module has returned runs after its copies, so no model, optimizer or task needs to know of streams.
+`send` moves a minibatch to the GPU, `upload` and `download` move a model's flat vector, and `fetch` takes a snapshot of
+tensors. The data is *staged* in pinned (page-locked) memory, and copied on a *side stream*. Whatever is queued on the
+current stream after such a function has returned runs after its copies, so no other code needs to know of streams.
 
 The code relies on these rules of torch:
 
 1. A stream runs its work in order, and different streams in any order, unless `Stream.wait_stream` makes future work
    wait for what another stream has got so far ("CUDA semantics", section "CUDA streams").
 2. A copy with `non_blocking=True` from or to pinned memory returns before it is done ("Use pinned memory buffers"). The
-   CPU may touch that memory after `Event.synchronize` for an event that was recorded behind the copy.
+   CPU may touch that memory after `Event.synchronize` for an event that was recorded after the copy.
 3. Freed memory of a device is reused at once on the stream that allocated it. So that stream must have waited for all
-   others that used it, or they must be named with `Tensor.record_stream` (see there).
+   others that used it, or they must be registered with `Tensor.record_stream`.
 4. Freed pinned memory is reused only when its copies are done ("HostAllocator design" in CachingHostAllocator.h).
 """
 
@@ -31,7 +32,7 @@ PIECE = 1 << 22
 _BUFFERS = 2
 """The pieces take turns in so many buffers of pinned memory: one travels, while the CPU works on the other."""
 MAX_PINNED = 1 << 31
-"""The most bytes that one call pins, which the system cannot swap; a guess. Copies beyond it are waited for."""
+"""The most bytes that one call pins, since the system cannot swap them; a guess. Further copies are ordinary ones."""
 
 
 def has_streams(device: torch.device) -> bool:
@@ -40,7 +41,7 @@ def has_streams(device: torch.device) -> bool:
 
 
 def send(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return examples on a device. They are copied while it computes what was queued before, such as the last step."""
+    """Return a tensor on a device. It is copied while the device still works on its queue, such as the last step."""
     is_plain = tensor.is_cpu and tensor.layout == torch.strided and not tensor.requires_grad
     if not (has_streams(device) and is_plain and 0 < _pinned_size(tensor) <= MAX_PINNED):
         return tensor.to(device)
@@ -56,7 +57,7 @@ def send(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def upload(vector: NDArray[np.float32], device: torch.device) -> Tensor:
-    """Return a vector, float32 [size], on a device with streams. The CPU stages a piece while the last one travels.
+    """Copy a vector, float32 [size], to a device with streams. The CPU stages a piece while the one before travels.
 
     The vector may be read-only, and may change as soon as this returns.
     """
@@ -68,12 +69,12 @@ def upload(vector: NDArray[np.float32], device: torch.device) -> Tensor:
                 events.pop(0).synchronize()  # rule 2
             staged.numpy()[:] = vector[place]
             target[place].copy_(staged, non_blocking=True)
-            events.append(_recorded(device))
+            events.append(_event_after_copies(device))
     return target
 
 
 def download(source: Tensor) -> NDArray[np.float32]:
-    """Return a vector, float32 [size], on the CPU, which takes a piece in while the next one travels."""
+    """Copy a vector, float32 [size], to the CPU. The CPU reads a staged piece while the next one travels."""
     if not has_streams(source.device):
         return source.cpu().numpy()
     vector = np.empty(len(source), np.float32)
@@ -87,7 +88,7 @@ def download(source: Tensor) -> NDArray[np.float32]:
     with _on_side_stream(source.device):
         for place, staged in _pieces(len(source)):
             staged.copy_(source[place], non_blocking=True)
-            traveling.append((place, staged, _recorded(source.device)))
+            traveling.append((place, staged, _event_after_copies(source.device)))
             if len(traveling) == _BUFFERS:
                 receive_oldest()
     while traveling:
@@ -100,26 +101,26 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
 
     Args:
         tensors: on any devices.
-        device: one with streams. The copies from there are not waited for.
+        device: a device with streams. Tensors on it are copied in the background, and all others at once.
 
     Returns:
-        A function for any thread that waits for the copies, and returns them.
+        A function that waits for the copies, and returns them. Any thread may call it.
     """
     copies = []
-    later = []  # pinned memory, and the tensor that the side stream copies into it
+    background = []  # pinned memory, and the tensor that the side stream copies into it
     room = MAX_PINNED
     for tensor in map(Tensor.detach, tensors):
         if tensor.device == device and 0 < (size := _pinned_size(tensor)) <= room:
             room -= size
             copy = _pinned(tensor.shape, tensor.dtype)
             copies.append(copy)
-            later.append((copy, tensor))
+            background.append((copy, tensor))
         else:
             copies.append(tensor.to("cpu", copy=True))
     with _on_side_stream(device):
-        for copy, tensor in later:
+        for copy, tensor in background:
             copy.copy_(tensor, non_blocking=True)
-        event = _recorded(device)
+        event = _event_after_copies(device)
 
     def wait() -> list[Tensor]:
         event.synchronize()  # rule 2
@@ -130,16 +131,16 @@ def fetch(tensors: Sequence[Tensor], device: torch.device) -> Callable[[], list[
 
 @contextmanager
 def _on_side_stream(device: torch.device) -> Iterator[None]:
-    """Queue copies of the current stream's tensors: after its work so far, and before its future work (rules 1, 3)."""
+    """Switch to the side stream. Its work runs after the current stream's earlier work, and before its later work."""
     runtime = RUNTIMES[device.type]
     side = _side_stream(device)
     current = runtime.current_stream(device)
-    side.wait_stream(current)
+    side.wait_stream(current)  # rule 1
     try:
         with runtime.stream(side):
             yield
     finally:
-        current.wait_stream(side)
+        current.wait_stream(side)  # rules 1 and 3
 
 
 @cache
@@ -148,8 +149,8 @@ def _side_stream(device: torch.device) -> Any:
     return RUNTIMES[device.type].Stream(device)
 
 
-def _recorded(device: torch.device) -> Any:
-    """Return an event behind the copies so far. A thread that waits for it blocks, and leaves its core to the masks."""
+def _event_after_copies(device: torch.device) -> Any:
+    """Return an event for the copies so far. With `blocking`, a thread that waits for it sleeps, freeing its core."""
     return _side_stream(device).record_event(RUNTIMES[device.type].Event(blocking=True))
 
 

@@ -8,10 +8,13 @@ the argument `mixed` is false.
 
 The vector that is averaged has up to three sections:
 
-1. The model, without the tensors that members do not share (`shared_part.py`).
+1. The *shared* values of the model: all but those of *personal* tensors, which stay with the peer (`shared_part.py`).
 2. For gradient tracking and K-GT, the *tracker*: a mean gradient, from which each member corrects its own gradients.
 3. With a tracker, and if the charter asks for it, one more value: the *alarm*. It tells all members to let their
    corrections *fade*, because one of them suspects a false update (`fading.py`).
+
+The suspicion arises if an average moves the model further than honest training could. The peer's protocol then
+*clears* the tracker in that average, that is sets it to zero, before it calls `train`.
 """
 
 import math
@@ -63,8 +66,8 @@ class AlgorithmTrainer(Trainer):
         algorithm: the algorithm to run.
         task: see `Trainer`.
         data: see `Trainer`.
-        has_alarm: whether vectors with a tracker end in one more value, which tells all members that corrections fade.
-            If only some members' did, the model would come to fit only their data.
+        has_alarm: whether a vector with a tracker ends in the alarm. Without it, corrections may fade at only some
+            members, which biases the model.
         terms: see `Trainer`. `clip_norm` limits the distance between the model that is averaged and the one before the
             steps.
 
@@ -168,7 +171,7 @@ class AlgorithmTrainer(Trainer):
 
     def _propose(self, state: State, round: int, until: float) -> Trained:
         """Let the algorithm do its local work, and clip the model that it wants averaged."""
-        start = self._shared.masked(state["x"])  # a copy, because the steps may overwrite the state
+        start = self._shared.masked(state["x"])  # a copy, which the steps cannot overwrite; personal values are 0
         local = self._round_work(round, until, self._work.rate, self._local_steps)
         with seeded(round_seed(self._seed, round), self._device), self._constant_check.during(round):
             state, request = self._algorithm.propose(state, local, self._space)
@@ -190,10 +193,13 @@ class AlgorithmTrainer(Trainer):
         return Trained(self._join(vectors), local.loss, norm, clipped=clipped, steps=local.count)
 
     def _round_work(self, round: int, until: float, lr: float, count: int) -> RoundWork:
-        """Return what makes the algorithm's steps in a round. None starts after the time `until`, but the first."""
+        """Return the object through which the algorithm computes gradients and makes local steps.
 
-        def backward(again: bool) -> float:
-            return self._task_steps.backward(round, again=again)
+        The first step is always made, and further ones only before the clock time `until`.
+        """
+
+        def backward(reuses_minibatch: bool) -> float:
+            return self._task_steps.backward(round, again=reuses_minibatch)
 
         model = LocalModel(self._model, self._trainable)
         return RoundWork(model, backward, partial(self._steps, round, until), lr, count)
@@ -206,17 +212,21 @@ class AlgorithmTrainer(Trainer):
 
     def _state_after(self, vector: Vector, mixed: bool) -> State:
         """Return the algorithm's state after the last round. If `mixed`, `vector` is that round's average."""
-        parts = self._shared.split(self._fading.without_alarm(vector))
-        model = parts[0]
+        averages = self._shared.split(self._fading.without_alarm(vector))  # the model, and perhaps the tracker
+        model = averages[0]
+
+        def with_personal_values_of(own: Tensor) -> Tensor:
+            return self._shared.merge(own, model)
+
         proposed = self._proposed
         if proposed is None:  # before the first round
-            return self._algorithm.init(self._shared.merge(self._initial, model), self._space)
+            return self._algorithm.init(with_personal_values_of(self._initial), self._space)
         if not proposed.vectors:  # the last round only wrote statistics
-            return {**proposed.state, "x": self._shared.merge(proposed.state["x"], model)}
+            return {**proposed.state, "x": with_personal_values_of(proposed.state["x"])}
         # `apply` and `missed` make no steps. They read only the learning rate and the number of steps.
         local = self._round_work(round=0, until=0.0, lr=proposed.lr, count=proposed.count)
         if mixed and not self._is_tracker_cleared(vector):  # the ordinary case
-            state = self._algorithm.apply(proposed.state, Request(parts), local, self._space)
+            state = self._algorithm.apply(proposed.state, Request(averages), local, self._space)
             x = state["x"]
             if self._is_shared_buffer is not None:  # buffers take the plain average, whatever the algorithm does
                 x = torch.where(self._is_shared_buffer, model, x)
@@ -225,15 +235,15 @@ class AlgorithmTrainer(Trainer):
         # `missed` takes the states before and after the proposal. No algorithm here reads the first, so it is not kept.
         request = Request(proposed.vectors)
         state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
-        return {**state, "x": self._shared.merge(state["x"], model)}
+        return {**state, "x": with_personal_values_of(state["x"])}
 
     def _is_tracker_cleared(self, vector: Vector) -> bool:
-        """Return whether the tracker in an average is all zeros. The norm bound clears it in an average beyond it."""
+        """Return whether an average has a tracker, and the protocol has cleared it to all zeros."""
         proposed = self._proposed
         tracker = vector[self._shared.width :]
         if proposed is None or len(proposed.vectors) <= 1:
             return False
-        has_nonzero = tracker[::1024].any() or tracker.any()  # The sample usually saves reading all values.
+        has_nonzero = tracker[::1024].any() or tracker.any()  # Every 1024th value usually suffices, which is faster.
         return not has_nonzero
 
     # What a checkpoint holds
@@ -261,8 +271,10 @@ class AlgorithmTrainer(Trainer):
 
 
 def _space(model: nn.Module) -> Space:
+    """Return the layout of a model's tensors in a flat vector. A `Space` holds `n` peers' models; here one."""
     order = layout(model)
-    return Space(1, tuple(Block(name, shape, shape) for name, shape in zip(order.names, order.shapes, strict=True)))
+    blocks = [Block(name, shape, stored=shape) for name, shape in zip(order.names, order.shapes, strict=True)]
+    return Space(n=1, blocks=tuple(blocks))
 
 
 def _trainable(model: nn.Module, space: Space) -> list[tuple[nn.Parameter, slice]]:
