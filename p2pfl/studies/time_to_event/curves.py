@@ -46,11 +46,11 @@ class Curve(NamedTuple):
 
 
 class _Influence(NamedTuple):
-    """How a row of weight 1 moves a sum over the times of a life table. Both arrays have an entry for each time.
+    """What a row of weight 1 adds at each point to one of the two running sums of its influence.
 
     Attributes:
-        at_risk: what it adds by being at risk.
-        by_status: what it adds by ending there with each status, [statuses, times].
+        at_risk: what it adds by being at risk there, [points].
+        by_status: what it adds by ending there with each status, [statuses, points].
     """
 
     at_risk: Array
@@ -126,8 +126,8 @@ class _Spans(NamedTuple):
         weights: the root of the sum of its rows' squared weights, because influences are squared.
     """
 
-    missed: Array
-    seen: Array
+    first: Array
+    end: Array
     status: Array
     weights: Array
 
@@ -151,8 +151,13 @@ def _spans(group: FollowUp, times: Array) -> _Spans:
 def _variance(group: FollowUp, table: LifeTable, share: Array, direct: _Influence) -> Sums[Array]:
     """Return for each point the sum of all members' squared influences on the curve `share`.
 
-    No array [spans, points] is built, so the time is linear in both. For that, an influence is written as a dot product
-    of factors that depend only on the point, and values that depend only on the span; `_squares` sums such products.
+    At the point t, each of the two running sums of a span is its weight times
+
+        at_risk_before[t + 1] - at_risk_before[first]             from its first point until before its last
+        at_risk_before[end] - at_risk_before[first] + ending      from its last point on
+
+    In both phases, the influence is thus a dot product of *factors* that depend only on t, and *values* that depend
+    only on the span. `_squares` sums such products without an array [spans, points], so the time is linear in both.
     """
     points = len(table.times)
     first, end, status, weights = _spans(group, table.times)
@@ -165,13 +170,13 @@ def _variance(group: FollowUp, table: LifeTable, share: Array, direct: _Influenc
     at_risk_before = np.array([np.r_[0, part.at_risk.cumsum()] for part in parts])  # [2, points + 1]
     before_entry = at_risk_before[:, first]  # [2, spans]
 
-    # Before its last point, a span has the influence of a row at risk from the start, less that before its entry.
+    # First phase. The terms at_risk_before[t + 1] depend only on t, so together they are a third factor.
     from_the_start = (factors * at_risk_before[:, 1:]).sum(0)  # [points]
     factors_at_risk = np.vstack([from_the_start, factors])  # [3, points]
     values_at_risk = np.vstack([weights, -weights * before_entry])  # [3, spans]
     squares = _squares(factors_at_risk, values_at_risk, first, last)
 
-    # From its last point on, a span's two running sums are complete, and only the factors change.
+    # Second phase. The two running sums are complete, so they are the values.
     endings = np.array([_of_ending(part, status, end) for part in parts])  # [2, spans]
     final_values = weights * (at_risk_before[:, end] - before_entry + endings)
     squares += _squares(factors, final_values, last, np.full_like(last, points))
