@@ -1,12 +1,17 @@
-"""What every request must pass before a screen sees it, in this order.
+"""Authenticates each request to a member's web page, before the page's routes, called *screens*, see it.
+
+A request must pass these checks, in this order:
 
 1. It names the page's host and path.
 2. Unless it only reads, it comes from one of the page's own forms.
-3. It comes from a person: by a session's cookie, or by the name that the trusted proxy gives. See `access.py`.
+3. It comes from a known person (`access.py`).
 4. Its form arrives whole, and is not too long.
 
-An address is `PATH/SESSION/LANGUAGE/SCREEN`. PATH is that of `page.url`. SESSION is a session's random path, and is
-left out if the proxy names the people. The screens get only `/LANGUAGE/SCREEN`.
+The page is reached on localhost, or through a reverse proxy with HTTPS. Such a proxy may sign people in, and name them
+in a header. Otherwise each person gets a one-time *link* with a secret *ticket*, and opening it sets a session cookie.
+
+An address is `PATH/SESSION/LANGUAGE/SCREEN`. PATH is the page's path at the proxy. SESSION is a session's random path,
+and is left out if the proxy names the people. The screens get only `/LANGUAGE/SCREEN`.
 """
 
 from collections.abc import Callable
@@ -25,7 +30,7 @@ from p2pfl.web.rendering import door_screen, style_sheet
 from p2pfl.web.roles import Person
 
 COOKIE = "p2pfl-{session}"
-"""Named by the session's random path. Else another program on this host could set one that hides it."""
+"""The cookie's name. It has a random part, so that no other program on this host can set a cookie of the same name."""
 MAX_BODY = 1 << 20
 """A form with all 2,000 columns of a study has about a tenth of this size."""
 BODY_SECONDS = 30
@@ -66,7 +71,7 @@ class Admission:
 
 
 class _Refused(Exception):
-    """A request gets no further than the guard."""
+    """A request has failed a check. The guard answers it with a `door_screen`, which shows only this text."""
 
     def __init__(self, status: int, text: str) -> None:
         self.status, self.text = status, text
@@ -77,7 +82,8 @@ class Guard:
 
     def __init__(self, access: Access, screens: ASGIApp) -> None:
         self._access = access
-        self._place = access.place
+        self._page = access.place  # the page's address, and the settings of its proxy
+        self._is_behind_proxy = bool(self._page.url)
         self._screens = screens
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -92,7 +98,7 @@ class Guard:
             try:
                 answer = await self._answer_to(Request(scope, receive))
             except _Refused as refusal:
-                answer = door_screen(self._place.path, refusal.status, refusal.text)
+                answer = door_screen(self._page.path, refusal.status, refusal.text)
             await answer(scope, receive, with_headers)
 
     async def _answer_to(self, request: Request) -> ASGIApp:
@@ -102,34 +108,35 @@ class Guard:
             self._verify_origin(request)
         if path == "/style.css":
             return style_sheet()
-        if self._place.user_header:
+        if self._page.user_header:
             return await self._admit_by_proxy(request)
-        return await self._admit_by_session(request, path[1:].partition("/")[0])
+        session, _, _ = path[1:].partition("/")
+        return await self._admit_by_session(request, session)
 
     def _path_below_page(self, request: Request) -> str:
         """Return what follows the page's own path. A foreign host is refused, because it may be DNS rebinding."""
         host = request.headers.get("host", "").lower()
-        is_ours = host == self._place.host if self._place.url else is_own_host(host, ADDRESS)
+        is_ours = host == self._page.host if self._is_behind_proxy else is_own_host(host, ADDRESS)
         path: str = request.scope["path"]
-        if not is_ours or not f"{path}/".startswith(f"{self._place.path}/"):
+        if not is_ours or not f"{path}/".startswith(f"{self._page.path}/"):
             raise _Refused(403, WRONG_ADDRESS)
-        return path.removeprefix(self._place.path)
+        return path.removeprefix(self._page.path)
 
     def _verify_origin(self, request: Request) -> None:
         """Refuse cross-site request forgery, also from another port of the same host."""
-        scheme = "https" if self._place.url else "http"
+        scheme = "https" if self._is_behind_proxy else "http"
         if request.headers.get("origin") != f"{scheme}://{request.headers['host'].lower()}":
             raise _Refused(403, FOREIGN_FORM)
 
     async def _admit_by_proxy(self, request: Request) -> ASGIApp:
-        names = request.headers.getlist(self._place.user_header)
+        names = request.headers.getlist(self._page.user_header)
         if len(names) != 1:  # with two, the proxy has added its own to one that the browser sent
             raise _Refused(403, NO_PERSON)
         name = names[0].encode("latin-1").decode("utf-8", "replace")
         person_now = partial(self._access.person, name)
         if (person := person_now()) is None:
             raise _Refused(403, NO_PERSON)
-        return self._admitted(request, Admission(person, self._place.path, await _body(request), person_now, None))
+        return self._admitted(request, Admission(person, self._page.path, await _body(request), person_now, None))
 
     async def _admit_by_session(self, request: Request, session: str) -> ASGIApp:
         cookie = request.cookies.get(COOKIE.format(session=session), "")
@@ -137,25 +144,31 @@ class Guard:
         if (person := person_now()) is None:
             return await self._open_link(request, session)
         sign_out = partial(self._access.leave, session, cookie)
-        root = f"{self._place.path}/{session}"
+        root = f"{self._page.path}/{session}"
         return self._admitted(request, Admission(person, root, await _body(request), person_now, sign_out))
 
     async def _open_link(self, request: Request, session: str) -> Response:
-        """Turn a link into a session."""
+        """Answer a request without a session. If it has a valid ticket, set the cookie, and redirect to the screens."""
         ticket = request.query_params.get("ticket", "")
         if request.method == "HEAD" or not self._access.is_link(session, ticket):
             raise _Refused(401, NO_SESSION)
-        # Filters of mail and previews in chats fetch every link that they can reach, and would use it up.
-        if self._place.url and request.method != "POST":
-            return door_screen(self._place.path, 200, SIGN_IN, has_button=True)
+        # Mail filters and chat previews fetch every link that they can reach, and would use up the ticket. So behind a
+        # proxy, a GET only shows a button, which posts to the same link.
+        if self._is_behind_proxy and request.method != "POST":
+            return door_screen(self._page.path, 200, SIGN_IN, has_button=True)
         cookie = await trio.to_thread.run_sync(self._access.enter, session, ticket)
         if cookie is None:
             raise _Refused(401, NO_SESSION)
-        root = f"{self._place.path}/{session}"
+        root = f"{self._page.path}/{session}"
         response = RedirectResponse(f"{root}/", 303)
-        name = COOKIE.format(session=session)
         response.set_cookie(
-            name, cookie, SECONDS[SESSION], path=root, secure=bool(self._place.url), httponly=True, samesite="lax"
+            COOKIE.format(session=session),
+            cookie,
+            max_age=SECONDS[SESSION],
+            path=root,
+            secure=self._is_behind_proxy,
+            httponly=True,
+            samesite="lax",
         )
         return response
 
