@@ -6,30 +6,27 @@ liar delays honest members, so that a session begins with only a few, whose upda
 A member comes by signing an *advert*. Then a leader proposes the members of a session, in an *enrollment*. Usually it
 proposes all who came. If that session does not begin, all advert again in the next *attempt*.
 
-A member that has come is left out for these reasons. "If spared" means: only if enough others remain for a session.
+A member that has come is left out of the session if it is
 
-    reason       the member                                                left out
-    suspect      broke the protocol in this round                          always
-    outvoted     proposed to leave out members that the others began with  of all later attempts
-    silent       did not get ready in an earlier attempt                   of the last attempt
-    other base   did not adopt the same last average (*base*) as most      if spared, where updates have a bound
-    mismatch     may have lied about the length of its update              if spared
-    standstill   has its turn to pause, after rounds without a sum         if spared
-    unready      kept the sessions of earlier rounds from beginning        of the first attempt, if spared and T remain
+    a suspect   It broke the protocol in this round.
+    barred      It cannot take part in this round, or earlier rounds have suspended it (`barring.py`).
+    outvoted    In an earlier attempt, it proposed to leave out members that the others began with.
+    silent      It did not get ready in an earlier attempt. It is left out of the last attempt only.
+    unready     It kept the sessions of earlier rounds from beginning. It is left out of the first attempt only.
 
-T is three quarters of the members; see `rules.threshold`. Earlier rounds decide on the last three reasons, and hand
-them over in `Context.suspended`. Members left out for another base, a mismatch or a standstill are *barred*: they do
-not lead either.
+`terms.may_begin` says whether some members are enough for a session, and `threshold(n)` is three quarters of n.
 """
 
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from p2pfl.core.statements import MAX_ATTEMPTS, Advert, Deal, Enrollment, Ready
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Wait
+from p2pfl.gossip.round.enrolling.barring import awaits_replacement, barred_members, unfit_members
 from p2pfl.gossip.round.rules import threshold
+
+_FIRST_ATTEMPT = 0
 
 
 class Gathered(NamedTuple):
@@ -72,7 +69,10 @@ class Attendance:
 
     @property
     def is_strict(self) -> bool:
-        """Whether members refuse an enrollment that leaves out anybody whom they would have proposed."""
+        """Whether members refuse an enrollment that leaves out anybody whom they would have proposed.
+
+        The charter turns this on. It never holds in a group with a center, whose other members do not see each other.
+        """
         return self.context.terms.guards.enrolls_all and self.context.terms.center is None
 
     def begin_attempt(self, attempt: int) -> None:
@@ -97,7 +97,7 @@ class Attendance:
         if self.gathered is None:
             adverts = self.context.statements.signed(Advert, self.attempt)
             self.gathered = Gathered(self.context.deadlines.now, frozenset(adverts))
-            self.has_gathered_first |= self.attempt == 0
+            self.has_gathered_first |= self.attempt == _FIRST_ATTEMPT
 
     # Who is awaited
 
@@ -119,35 +119,18 @@ class Attendance:
 
     @property
     def is_closed(self) -> bool:
-        """Whether no more adverts are waited for."""
+        """Whether the deadline for adverts has passed, and also the later one if `late` members are missing."""
         deadlines = self.context.deadlines
-        late_and_unheard = self.late.difference(self.context.statements.signed(Advert, 0))
+        late_and_unheard = self.late.difference(self.context.statements.signed(Advert, _FIRST_ATTEMPT))
         return deadlines.is_due(Wait.CLOSE) and (not late_and_unheard or deadlines.is_due(Wait.CLOSE_FOR_LATE))
 
     @property
     def awaits_more(self) -> bool:
         """Whether the first attempt waits beyond its usual deadline, because a liar may be delaying members."""
-        came = self.context.statements.signed(Advert, 0).keys() - self.context.suspects
-        return self._awaits_replacement or (self.attempt == 0 and self.leaves_many_behind(came))
-
-    @property
-    def _awaits_replacement(self) -> bool:
-        """Whether this peer waits for more adverts, so that a session can do without the member that has to pause.
-
-        It waits if the adverts so far are too few without that member, but would be enough with those of all linked
-        members. Otherwise a liar would never have to pause: it could keep another member busy in the previous round,
-        and so make itself indispensable.
-        """
-        context = self.context
-        may_begin = context.terms.may_begin
-        pausing = context.suspended.for_standstill
-        if pausing is None or self.attempt > 0 or context.deadlines.is_due(Wait.HELD_BACK):
+        if self.attempt > _FIRST_ATTEMPT:
             return False
-        came = set(context.statements.signed(Advert, 0))
-        may_come = came | context.linked
-        left_out = context.suspects | self.unfit(context.suspended.for_mismatch) | {pausing}
-        are_enough_now = may_begin(came - left_out)
-        return not are_enough_now and may_begin(may_come - left_out)
+        came = self.context.statements.signed(Advert, self.attempt).keys() - self.context.suspects
+        return awaits_replacement(self.context, self.attempt) or self.leaves_many_behind(came)
 
     def leaves_many_behind(self, members: Collection[int]) -> bool:
         """Return whether a session of these members would begin without too many who are still on their way.
@@ -171,9 +154,10 @@ class Attendance:
     def _awaited_after_failure(self) -> set[int]:
         """Return who should come from an attempt or a round that has just failed; nobody if none has."""
         context = self.context
-        if self.attempt > 0:
-            came_first = context.linked.intersection(context.statements.signed(Advert, 0))
+        if self.attempt > _FIRST_ATTEMPT:  # All who came to the first attempt, unless they seem to have died since.
+            came_first = context.linked.intersection(context.statements.signed(Advert, _FIRST_ATTEMPT))
             return {who for who in came_first if context.is_here(who) or context.is_ahead(who)}
+        # After a failed round: all expected members, for as long as a liar can keep one of them busy in that round.
         if context.suspended.follows_failure and not context.deadlines.is_due(Wait.HELD_BACK):
             return set(self.expected)
         return set()
@@ -181,55 +165,24 @@ class Attendance:
     # Who is left out
 
     def barred(self) -> frozenset[int]:
-        """Return who has no part in the session and does not lead: the `unfit`, and who pauses for a standstill."""
-        context = self.context
-        unfit = self.unfit(context.suspended.for_mismatch)
-        pausing = context.suspended.for_standstill
-        if pausing is None:
-            return unfit
-        # The member pauses only if enough others remain. Those that are still expected count as remaining. Otherwise
-        # a liar could escape its pause by proposing a session before their adverts arrive.
-        candidates = set(context.statements.signed(Advert, self.attempt))
-        if not self.is_closed:
-            candidates |= self.expected
-        remaining = candidates - context.suspects - unfit - {pausing}
-        can_spare_it = self._awaits_replacement or context.terms.may_begin(remaining)
-        return unfit | {pausing} if can_spare_it else unfit
+        """Return the members that may neither be in the session nor lead; see `barring.py`."""
+        still_expected = frozenset[int]() if self.is_closed else self.expected
+        return barred_members(self.context, self.attempt, still_expected)
 
     def unfit(self, for_mismatch: frozenset[int]) -> frozenset[int]:
-        """Return who has come and is left out for another base or for a mismatch, as far as they can be spared.
-
-        If the charter bounds the length of updates (`max_update`), members prove how far their models are from a common
-        base. A member with another base cannot do so. It sits the round out, and has the common base again once it
-        adopts the average. Honest members join no session with unfit members, even if a leader proposes one.
-
-        Args:
-            for_mismatch: who is suspended, to find out who lies about the length of its update; see `elimination.py`.
-        """
-        context = self.context
-        adverts = context.statements.of(Advert, self.attempt)
-        mismatched = for_mismatch & adverts.keys()
-        with_another_base = frozenset[int]()
-        if context.terms.max_update:
-            with_another_base = _with_another_base({who: each.base for who, each in adverts.items()})
-        came = adverts.keys() - context.suspects
-        # Leave out both kinds if the sum can spare them, else one kind.
-        for left_out in (with_another_base | mismatched, with_another_base, mismatched):
-            if context.terms.may_begin(came - left_out):
-                return left_out
-        return frozenset()
+        """Return `barring.unfit_members` for this attempt."""
+        return unfit_members(self.context, self.attempt, for_mismatch)
 
     def to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of the members that came: all that no reason leaves out."""
         context = self.context
         barred = self.barred()
         members = {who for who in came if not self.is_out_for_silence(who)} - context.suspects - barred - self.outvoted
-        # The member that kept earlier sessions from beginning is left out of the first attempt, if the others suffice
-        # for a session and are three quarters of all who could take part.
+        # The unready member is left out only if the rest suffice, and are three quarters of all who could take part.
         without_unready = members - {context.suspended.unready}
         eligible = self.expected.union(members) - barred
         can_spare_it = context.terms.may_begin(without_unready) and len(without_unready) >= threshold(len(eligible))
-        return without_unready if self.attempt == 0 and can_spare_it else members
+        return without_unready if self.attempt == _FIRST_ATTEMPT and can_spare_it else members
 
     def is_out_for_silence(self, who: int) -> bool:
         """Return whether this is the last attempt, and the member did not get ready in an earlier one."""
@@ -245,16 +198,12 @@ class Attendance:
         return signers.intersection(enrollment.members)
 
     def common_base(self, members: Sequence[int]) -> bytes:
-        """Return the digest of the base whose changes these members sum; empty if they have several, or none."""
+        """Return the digest of the *base*, the last average, if these members all have the same and sum their changes.
+
+        Otherwise they sum whole models, and the result is empty.
+        """
         if self.context.base is None:
             return b""
         adverts = self.context.statements.of(Advert, self.attempt)
         bases = {adverts[member].base for member in members}
         return bases.pop() if len(bases) == 1 else b""
-
-
-def _with_another_base(bases: Mapping[int, bytes]) -> frozenset[int]:
-    """Return the members that do not have the base that most have; a tie goes to the lowest digest."""
-    count = Counter(bases.values())
-    usual = min(count, key=lambda base: (-count[base], base), default=b"")
-    return frozenset(who for who, base in bases.items() if base != usual)

@@ -46,12 +46,14 @@ class Leading:
         barred = attendance.barred()
         self._await_leaders(len(adverts))
         if context.terms.me in barred:
-            # Members can disagree on who is barred. So unless they join a session, they may be waiting for this peer.
+            # This peer does not lead. But others may not count it as barred, and wait for it in vain. So if they have
+            # joined no session after all turns, it goes on to the next attempt with them.
             is_in_vain = not self._have_others_joined() and deadlines.is_due(Wait.ENROLLMENT)
             return try_again() if is_in_vain else []
         leaders = sorted(adverts.keys() - barred, key=lambda who: context.rank(attendance.attempt, who))
-        deadlines.set(Wait.LEAD, leaders.index(context.terms.me) * deadlines.stage)
-        if deadlines.is_due(Wait.ENROLLMENT):
+        turns_before = leaders.index(context.terms.me)
+        deadlines.set(Wait.LEAD, turns_before * deadlines.stage)
+        if deadlines.is_due(Wait.ENROLLMENT):  # All turns have passed.
             return try_again()
         return self._propose() if deadlines.is_due(Wait.LEAD) else []
 
@@ -60,7 +62,7 @@ class Leading:
         attendance = self.attendance
         context = self.context
         if attendance.is_strict and attendance.attempt > 0:
-            # Nobody may be left out without cause. So all who came to the first attempt are expected in later ones.
+            # In a strict group, nobody may be left out without cause. So all who came first are expected again.
             came_first = context.linked.intersection(context.statements.signed(Advert, 0))
             expected |= came_first - {context.terms.me}
         attendance.expected = expected
@@ -77,10 +79,11 @@ class Leading:
             return False
         if attendance.attempt == 0:
             deadlines.set(Wait.CLOSE, terms.patience)
-            deadlines.set(Wait.CLOSE_FOR_LATE, terms.patience + LONGEST_SUM * deadlines.stage)
+            deadlines.set(Wait.CLOSE_FOR_LATE, self._longest_wait_for_adverts())  # for members in an earlier round
         else:
-            deadlines.set(Wait.CLOSE, 2 * deadlines.stage)
-        knows_whom_to_await = terms.center in (None, terms.me)  # If one center sums for all, only it knows.
+            deadlines.set(Wait.CLOSE, self._longest_wait_for_adverts())
+        # If the group has a center that sums for all, only that member has links to all others.
+        knows_whom_to_await = terms.center in (None, terms.me)
         are_all_here = knows_whom_to_await and attendance.expected - attendance.barred() <= set(adverts)
         is_wait_over = are_all_here or attendance.is_closed
         if not is_wait_over or not attendance.are_enough or attendance.awaits_more:
@@ -88,22 +91,26 @@ class Leading:
         attendance.stop_waiting()
         return True
 
-    def _await_leaders(self, leaders: int) -> None:
-        """Set the deadline for an enrollment: each of so many possible leaders has a stage for its turn."""
-        terms = self.context.terms
+    def _longest_wait_for_adverts(self) -> float:
+        """Return the seconds for which a member waits at most for the adverts of this attempt."""
+        stage = self.context.deadlines.stage
+        if self.attendance.attempt > 0:
+            return 2 * stage
+        # A member may still be in the previous round, which a death can prolong by `LONGEST_SUM` stages.
+        return self.context.terms.patience + LONGEST_SUM * stage
+
+    def _await_leaders(self, leader_count: int) -> None:
+        """Set the deadline by which all possible leaders have had their turns, with one stage to spare."""
         deadlines = self.context.deadlines
-        seconds = (leaders + 1) * deadlines.stage
-        if self.attendance.is_strict and leaders > self._leader_count:  # A new advert has come, so the wait restarts.
-            # Others may still wait for a member that has not adverted. Their turns begin only when that wait ends.
-            if not self.attendance.unheard:
-                wait_for_adverts = 0.0
-            elif self.attendance.attempt == 0:
-                wait_for_adverts = terms.patience + LONGEST_SUM * deadlines.stage
-            else:
-                wait_for_adverts = 2 * deadlines.stage
-            deadlines.restart(Wait.ENROLLMENT, seconds + wait_for_adverts)
-        self._leader_count = leaders
-        deadlines.set(Wait.ENROLLMENT, seconds)
+        all_turns = (leader_count + 1) * deadlines.stage
+        has_new_advert = leader_count > self._leader_count
+        self._leader_count = leader_count
+        if self.attendance.is_strict and has_new_advert:
+            # While an advert is missing, others may wait for it. Their turns begin only when that wait ends.
+            until_first_turn = self._longest_wait_for_adverts() if self.attendance.unheard else 0.0
+            deadlines.restart(Wait.ENROLLMENT, all_turns + until_first_turn)
+        else:
+            deadlines.set(Wait.ENROLLMENT, all_turns)
 
     def _have_others_joined(self) -> bool:
         """Return whether so many members have joined one proposed session that one of them is honest."""

@@ -9,10 +9,12 @@ returns the messages to send as effects. The details of each are in a file of `p
    has all deals (`dealing.py`), it signs `Ready`. When all have signed the same, the session begins (`readiness.py`).
 
 If a member does not get ready, the others enroll anew without it (`blame.py`), in the next *attempt*; nothing of
-anybody's vector has left by then. A peer may `go_back` to a session that it gave up, or `follow` one that it is not in.
+anybody's vector has left by then. A peer may `go_back` to a session that it gave up (`given_up.py`). It may also
+`follow` a session that it is not in, only to get its average.
 
 The charter says how many members may collude, so any larger set has an honest one. `terms.guards` says which defenses
-against them are on; older charters have fewer. Members are named by their index.
+against them are on; older charters have fewer. Members are named by their index. `Wait` lists the deadlines, and a
+*stage* is also the measured time for one step of the protocol.
 """
 
 from p2pfl.core.machine import Effect
@@ -24,6 +26,7 @@ from p2pfl.gossip.round.enrolling.adverts import Adverts
 from p2pfl.gossip.round.enrolling.attendance import Attendance
 from p2pfl.gossip.round.enrolling.blame import Blame
 from p2pfl.gossip.round.enrolling.dealing import take_deals
+from p2pfl.gossip.round.enrolling.given_up import GivenUp, have_enough_uploaded
 from p2pfl.gossip.round.enrolling.judge import Judge
 from p2pfl.gossip.round.enrolling.leading import Leading
 from p2pfl.gossip.round.enrolling.readiness import Readiness
@@ -45,8 +48,7 @@ class Enroll:
         began: the proof that the session began; None before, and for a session that this peer only follows.
         secrets: this peer's secrets in this attempt; None without masks.
         training_ends: when this peer expects to have trained; None while that is too far away to say so.
-        given_up: the sessions of earlier attempts that this peer had joined, each with its secrets. Others may begin
-            them all the same.
+        given_up: the sessions of earlier attempts that this peer had joined. Others may begin them all the same.
     """
 
     def __init__(self, context: Context) -> None:
@@ -56,7 +58,7 @@ class Enroll:
         self.blame = Blame(self.attendance)
         self._adverts = Adverts(context)
         self.training_ends: float | None = None
-        self.given_up: list[tuple[Enrolled, Secrets | None]] = []
+        self.given_up: list[GivenUp] = []
 
         # Each attempt begins these anew.
         self.enrolled: Enrolled | None = None
@@ -66,7 +68,8 @@ class Enroll:
         self._joined_at: float | None = None
         self._leading = Leading(self.attendance, self.judge)
         self._readiness = Readiness(self.attendance)
-        context.deadlines.set(Wait.LATE, context.terms.patience)
+
+        context.deadlines.set(Wait.LATE, context.terms.patience)  # see `_note_lagging`
 
     @property
     def attempt(self) -> int:
@@ -75,9 +78,10 @@ class Enroll:
 
     @property
     def is_short(self) -> bool:
-        """Whether too few members adverted for a sum, though the group's patience is over."""
+        """Whether the wait for adverts is over, and too few have come for a sum."""
         if self.enrolled is not None:
             return False
+        # With very few adverts, the usual wait never even starts. `Wait.ALONE` ends that case.
         is_over = self.attendance.is_closed or self.context.deadlines.is_due(Wait.ALONE)
         return is_over and not self.attendance.are_enough and not self.attendance.awaits_more
 
@@ -112,7 +116,7 @@ class Enroll:
     def show_suspects(self) -> list[Effect]:
         """Send the group the evidence against members that broke the protocol, while they can still be left out."""
         context = self.context
-        evidence = context.grounds
+        evidence = context.grounds  # the statements that have made members suspects since the last call
         context.grounds = []
         if self.began is not None or not context.terms.guards.proves_lies:
             return []
@@ -130,14 +134,17 @@ class Enroll:
             lagging: those of them that are in an earlier round, together with their group.
         """
         if self.attempt == 0:
-            # Lagging members get more time for their adverts. Once the deadline has passed, no more are added to them.
-            if self.context.deadlines.is_due(Wait.LATE):
-                self.attendance.late &= expected
-            else:
-                self.attendance.late = lagging
+            self._note_lagging(expected, lagging)
         if self.enrolled is not None or self._follow_attempts():
             return []
         return self._leading.advance(expected, self._try_again)
+
+    def _note_lagging(self, expected: frozenset[int], lagging: frozenset[int]) -> None:
+        """Give lagging members more time for their adverts, by noting them as `attendance.late`."""
+        if self.context.deadlines.is_due(Wait.LATE):  # From now on, none is added. Those that are gone are removed.
+            self.attendance.late &= expected
+        else:
+            self.attendance.late = lagging
 
     # Step 3: getting ready
 
@@ -150,24 +157,25 @@ class Enroll:
             return []
         self.attendance.note_arrivals()
         for leader, enrollment in context.by_rank(Enrollment, self.attempt):
-            is_mine = context.terms.me in enrollment.members and self.judge.has_adverts_of(enrollment)
-            if is_mine and self.judge.counts(leader, enrollment) and not self._may_be_refused(enrollment):
+            if context.terms.me not in enrollment.members or not self.judge.has_adverts_of(enrollment):
+                continue
+            if self.judge.counts(leader, enrollment) and not self._may_be_refused(enrollment):
                 return self._join(context.enrolled(enrollment))
         return []
 
     def _may_be_refused(self, enrollment: Enrollment) -> bool:
-        """Return whether this peer should not yet join an enrollment of its own that leaves somebody out.
+        """Return whether this peer should wait before it joins a session that it has proposed, and that omits members.
 
         A member can join only one session in an attempt, and honest members may refuse this one. So this peer stays
         free for a later leader's session until an honest member *backs* this one, by joining it or proposing the same.
         """
         terms = self.context.terms
         backers = self.judge.backers(enrollment)
-        if terms.me not in backers or len(enrollment.members) == len(terms.group):
-            return False
-        other_backers = len(backers) - 1
-        may_all_be_liars = other_backers <= self.attendance.most_liars
-        return may_all_be_liars and len(backers) < len(enrollment.members)
+        is_own_proposal = terms.me in backers  # It has not joined yet, so it can be a backer only as a proposer.
+        omits_members = len(enrollment.members) != len(terms.group)
+        has_honest_backer = len(backers - {terms.me}) > self.attendance.most_liars
+        is_backed_by_all = len(backers) >= len(enrollment.members)
+        return is_own_proposal and omits_members and not has_honest_backer and not is_backed_by_all
 
     def _join(self, enrolled: Enrolled) -> list[Effect]:
         """Join a session, and deal under masks."""
@@ -199,6 +207,7 @@ class Enroll:
         if self.began is not None:
             self._await_uploads(enrolled)
             return effects
+        # If a member has uploaded, the session has begun for it. Then a later attempt must not draw this peer away.
         if not readiness.has_credible_upload(enrolled) and self._follow_attempts():
             return effects
         if readiness.is_in_vain(enrolled):
@@ -253,7 +262,7 @@ class Enroll:
         """Give up this attempt, and begin a later one."""
         self.blame.note_failure()
         if self.context.terms.guards.enrolls_all and self.enrolled is not None and self.is_member:
-            self.given_up.append((self.enrolled, self.secrets))
+            self.given_up.append(GivenUp(self.enrolled, self.secrets))
         self.attendance.begin_attempt(attempt)
         self.enrolled = None
         self.is_member = False
@@ -262,7 +271,7 @@ class Enroll:
         self._joined_at = None
         self._leading = Leading(self.attendance, self.judge)
         self._readiness = Readiness(self.attendance)
-        self.context.deadlines.keep_only(Wait.SKIP)
+        self.context.deadlines.keep_only(Wait.SKIP)  # That deadline is for the whole round, not for one attempt.
 
     def go_back(self) -> list[Effect]:
         """Return to a session that others began after this peer had given it up: they need its vote."""
@@ -271,32 +280,16 @@ class Enroll:
         if self.began is not None or is_following:
             return []
         for enrolled, secrets in self.given_up:
-            if self.enrolled is None and context.terms.me not in context.statements.of(Ready, enrolled.id):
-                # Get ready after all. Otherwise the others would blame this peer for a deal that came late.
-                deals = self._take_deals(enrolled, secrets)
-                if deals is not None:
-                    return context.publish(Ready(context.terms.round, enrolled.id, deals))
-            if self._have_enough_uploaded(enrolled) and self._readiness.find_began(enrolled) is not None:
+            owes_ready = self.enrolled is None and context.terms.me not in context.statements.of(Ready, enrolled.id)
+            deals = self._take_deals(enrolled, secrets) if owes_ready else None
+            if deals is not None:
+                # The missing deals have come since. Sign `Ready` late, or the others would blame this peer.
+                return context.publish(Ready(context.terms.round, enrolled.id, deals))
+            if not have_enough_uploaded(self.attendance, enrolled, self.given_up, is_in_other_session=self.is_member):
+                continue
+            if self._readiness.find_began(enrolled) is not None:
                 return self._rejoin(enrolled, secrets)
         return []
-
-    def _have_enough_uploaded(self, enrolled: Enrolled) -> bool:
-        """Return whether so many members have uploaded in a session that was given up that this peer returns to it.
-
-        Liars could upload only to lure some members back to one session, and some to another. So as a rule this needs
-        more uploaders than there can be liars. But a liar that signs the last `Ready` chooses when each member begins,
-        and can keep the honest uploaders few. So one fewer is enough if a return risks little: this peer is in no other
-        session, and some uploader is in none of the later sessions that this peer has joined.
-        """
-        uploaders = self.context.statements.signed(Commitments, enrolled.id).keys() & enrolled.members
-        in_later_sessions: set[int] = set()
-        for later, _ in self.given_up:
-            if later.attempt > enrolled.attempt:
-                in_later_sessions.update(later.members)
-        may_be_lure = self.is_member or uploaders <= in_later_sessions
-        if may_be_lure:
-            return len(uploaders) > self.attendance.most_liars
-        return len(uploaders) >= self.attendance.most_liars
 
     def _rejoin(self, enrolled: Enrolled, secrets: Secrets | None) -> list[Effect]:
         """Become a member of a session again that was given up, and show its members that it has begun."""
@@ -315,5 +308,5 @@ class Enroll:
         self.began = None
         self.secrets = None
         self.attendance.late = frozenset()
-        self.context.deadlines.keep_only()
-        self.context.deadlines.restart(Wait.REPEAT)
+        self.context.deadlines.keep_only()  # cancels all deadlines
+        self.context.deadlines.restart(Wait.REPEAT)  # Ask for that session's statements at once.
