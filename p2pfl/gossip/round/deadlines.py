@@ -75,7 +75,7 @@ class Wait(StrEnum):
     # is a group in which one center sums everything, for its leaves.
     CHECKSUMS = "The other survivors need this peer's checksums, so it signs those that it has."
     CHALLENGERS_GONE = "Survivors that have not signed a challenge were gone for a whole stage."
-    TELLERS_GONE = "Survivors that have not signed their checksums were gone for a whole stage."
+    CHECKSUMMERS_GONE = "Survivors that have not signed their checksums were gone for a whole stage."
     OTHERS_ADOPTED = "More members than may collude have ended their check, and missing checksums had a stage to come."
     VERDICTS = "Missing checksums will not come any more, so the check of a result stays incomplete."
     RECOUNT = "The others need to know what this peer found when it compared results with the uploads."

@@ -1,6 +1,8 @@
-"""The exchange of checksums: what this peer signs and computes for the check of a sum, and how long it waits.
+"""The exchange of checksums: what this peer signs and computes for the check of a sum.
 
-Vectors are summed in chunks, and a chunk's signed sum is its *result*. The members in the sum are its *survivors*.
+Vectors are summed in chunks. A chunk's *result* is its sum, signed by the chunk's *aggregator* or, if that fails, by
+its *deputy*. The members whose vectors are in the sum are its *survivors*.
+
 `check.py` drives one `Exchange` through at most two *runs*; the second is for results that replace refuted ones.
 Once the results of a run are here, it has three steps:
 
@@ -17,9 +19,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pfl.core.machine import Compute, Effect
-from p2pfl.core.statements import DIGEST_BYTES, Adopted, Content, Products, Result
+from p2pfl.core.statements import DIGEST_BYTES, Content, Products, Result
 from p2pfl.crypto.masking.masked_vector import MaskedVector
-from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, RECOUNTS, Finding, challenge_key, verdict_of
+from p2pfl.gossip.round.audit import CHALLENGES, CHECKSUMS, Finding, challenge_key, verdict_of
+from p2pfl.gossip.round.checks.checksum_wait import are_silent_gone, is_waiting_useless
 from p2pfl.gossip.round.checks.checksum_work import checksum_work
 from p2pfl.gossip.round.chunks import Checksums
 from p2pfl.gossip.round.deadlines import VERDICT_STAGES, Wait
@@ -30,7 +33,7 @@ from p2pfl.gossip.round.steps import Step
 FIRST_RUN, SECOND_RUN = 0, 1
 
 MULTIPLY = Step.MULTIPLY, Step.MULTIPLY_AGAIN
-"""By run, the name of its computations."""
+"""By run, the name of its computations. `CHALLENGES` and `CHECKSUMS` likewise have its kinds of statements."""
 
 CHECKSUM_STAGES = 6
 """Stages after which a survivor signs the checksums that it has, even if it could not compute all of them."""
@@ -57,10 +60,15 @@ class Exchange:
         self._computed: dict[int, dict[int, Checksums]] = {FIRST_RUN: {}, SECOND_RUN: {}}
         """By run and chunk, the checksums that this peer has computed."""
         self._of_second_run: set[int] = set()
-        """Chunks that the others check in their second run and this peer, which came later, in its first."""
+        """At a peer that is not in the sum: the chunks whose first result it has missed. It checks the replacement in
+        its own first run, against the statements of the survivors' second run."""
 
     def begin_run(self, chunks: set[int], waited: float) -> None:
-        """Begin to check these chunks. Others may get the results as much later as this peer has `waited` for them."""
+        """Begin to check these chunks, and set the deadlines.
+
+        `waited` is the seconds for which this peer has waited for the results. Other members may wait as long again, so
+        the deadlines are later by that much.
+        """
         self.chunks = chunks
         for wait, stages in ((Wait.CHECKSUMS, CHECKSUM_STAGES), (Wait.VERDICTS, VERDICT_STAGES)):
             seconds = waited + stages * self.context.deadlines.stage
@@ -98,16 +106,24 @@ class Exchange:
         kind = CHALLENGES[self.run]
         if self._has_signed(kind):
             return []
-        signed = context.statements.signed(Result, session)
-        # A bit for each chunk whose result here is not signed by its aggregator.
-        by_deputy = sum(1 << chunk for chunk, each in signed.items() if each.signer != self.enrolled.holders(chunk)[0])
-        challenge = kind(context.terms.round, session, self.holdings.results.digests(), bytes(DIGEST_BYTES), by_deputy)
+        digests = self.holdings.results.digests()
+        challenge = kind(context.terms.round, session, digests, nonce=bytes(DIGEST_BYTES), by_deputy=self._by_deputy())
         if context.masks is None:
-            # A sum in the clear has no source of entropy. But nobody can predict a signature that is never sent.
+            # A sum in the clear has no source of entropy. So sign the challenge while its nonce is still zeros: that
+            # signature is never sent, and nobody can predict it.
             nonce = hashlib.sha256(context.sign(challenge).signature).digest()
         else:
             nonce = context.masks.entropy(DIGEST_BYTES)
         return context.publish(replace(challenge, nonce=nonce))
+
+    def _by_deputy(self) -> int:
+        """Return a bit mask: bit i is set if the result of chunk i that this peer has is signed by the deputy."""
+        bits = 0
+        for chunk, result in self.context.statements.signed(Result, self.enrolled.id).items():
+            aggregator, _ = self.enrolled.holders(chunk)
+            if result.signer != aggregator:
+                bits |= 1 << chunk
+        return bits
 
     def _has_signed(self, kind: type[Content]) -> bool:
         return self.context.terms.me in self.context.statements.signed(kind, self.enrolled.id)
@@ -117,19 +133,20 @@ class Exchange:
         effects: list[Effect] = []
         for chunk in sorted(pending - self.signers.keys()):
             key_and_signer = self._key_and_signer(chunk, self.run)
-            if key_and_signer is None and not is_in_sum:  # The others may be in their second run.
+            if key_and_signer is None and not is_in_sum:  # The survivors may be in their second run already.
                 key_and_signer = self._key_and_signer(chunk, SECOND_RUN)
                 if key_and_signer is not None:
                     self._of_second_run.add(chunk)
             if key_and_signer is None:
                 continue
-            if self.holdings.awaits_center():  # This peer needs the upload of a star's center for its checksums.
+            # If one center sums for the whole group, one other member computes the checksum of the center's vector.
+            if self.holdings.awaits_center():  # This peer is that member, and the vector has not come yet.
                 continue
             key, signer = key_and_signer
             self.signers[chunk] = signer
-            size = 2 * self.holdings.results.unchecked[chunk].nbytes
+            bytes_read = 2 * self.holdings.results.unchecked[chunk].nbytes  # the result, and this peer's own chunk
             work = checksum_work(self.holdings, chunk, key, signer, masked, self._secrets)
-            effects.append(Compute(self.context.key(MULTIPLY[self.run], chunk), work, size))
+            effects.append(Compute(self.context.key(MULTIPLY[self.run], chunk), work, bytes_read))
         return effects
 
     def _key_and_signer(self, chunk: int, run: int) -> tuple[bytes, int] | None:
@@ -154,13 +171,14 @@ class Exchange:
         if self._has_signed(kind):
             return []
         is_time_over = self.context.deadlines.is_over(Wait.CHECKSUMS, self.run)
-        is_late = is_time_over or self._are_silent_gone(Wait.CHALLENGERS_GONE, CHALLENGES[self.run])
+        is_late = is_time_over or are_silent_gone(self.holdings, CHALLENGES[self.run], Wait.CHALLENGERS_GONE, self.run)
         are_all_computed = computed.keys() >= pending
         if not are_all_computed and not is_late:
             return []
         by_chunk = [computed.get(chunk, Checksums()) for chunk in self.holdings.chunks]  # empty if not computed
         own = tuple(each.own for each in by_chunk)
-        of_signers = tuple(each.signer for each in by_chunk)  # what this peer computes in place of results' signers
+        # A result's signer could fit its own checksum to a false sum, so another holder of its chunk computes that.
+        of_signers = tuple(each.signer for each in by_chunk)
         return self.context.publish(kind(self.context.terms.round, self.enrolled.id, own, of_signers))
 
     # What the checksums show
@@ -184,51 +202,10 @@ class Exchange:
         other = self.holdings.other_holder(chunk, signer)
         return verdict_of(bits, chunk, signer, other, self.holdings.survivors, products, of_result)
 
-    # The wait for the others' checksums
-
     def is_time_over(self, *, is_in_sum: bool) -> bool:
-        """Return whether checksums that are still missing are waited for no more."""
-        kind = CHECKSUMS[self.run]
+        """Return whether this peer stops waiting for the checksums that are still missing."""
         if self.context.deadlines.is_over(Wait.VERDICTS, self.run):
             return True
-        if is_in_sum and not self._has_signed(kind):
+        if is_in_sum and not self._has_signed(CHECKSUMS[self.run]):  # The others still need this peer's own.
             return False
-        return (
-            self._are_silent_gone(Wait.TELLERS_GONE, kind) or self._have_others_adopted() or self._do_others_recount()
-        )
-
-    def _are_silent_gone(self, wait: Wait, kind: type[Content]) -> bool:
-        """Return whether all survivors that have not signed this kind of statement were gone for a stage."""
-        signed = self.context.statements.signed(kind, self.enrolled.id)
-        silent = [who for who in self.holdings.survivors if who not in signed and who != self.context.terms.me]
-        return self.context.are_gone(silent, wait, self.run)
-
-    @property
-    def _follows_faster_members(self) -> bool:
-        """Whether the charter's protections let this peer cut its wait short when faster members have moved on."""
-        return self.context.is_recounted and self.context.terms.guards.keeps_step
-
-    def _have_others_adopted(self) -> bool:
-        """Return whether more members than may collude signed what they adopted at least a stage ago.
-
-        Their stages may be much shorter than this peer's, and they would begin the next session without it.
-        """
-        context = self.context
-        terms = self.context.terms
-        adopters = context.statements.of(Adopted, self.enrolled.id).keys() & self.enrolled.members
-        are_enough = self._follows_faster_members and len(adopters) > max(1, terms.colluders)
-        return context.deadlines.lasts(Wait.OTHERS_ADOPTED, are_enough, context.deadlines.stage, self.run)
-
-    def _do_others_recount(self) -> bool:
-        """Return whether only one survivor's checksums are missing, and another member has already recounted.
-
-        That member may have much shorter stages than this peer, and would give up a result that this peer is too slow
-        to confirm.
-        """
-        if not self._follows_faster_members:
-            return False
-        statements = self.context.statements
-        session = self.enrolled.id
-        silent = set(self.holdings.survivors) - statements.signed(CHECKSUMS[self.run], session).keys()
-        recounters = statements.signed(RECOUNTS[self.run], session).keys()
-        return len(silent) == 1 and bool(recounters - silent)
+        return is_waiting_useless(self.holdings, self.run)
