@@ -49,18 +49,21 @@ _RESULT_STAGES = 10
 """For how many stages a peer waits for the members to begin summing."""
 _MAX_VALUE_BYTES = 8
 """An upper bound on the bytes that a chunk has for each value of the vector."""
+_IN_LATER_ROUND = -math.inf
+"""What `Context.heard_at` returns for a member that has gone on to a later round."""
 
 
 class Context:
-    """What the stages of one round share. Stages do not know each other; they meet in what is signed and held.
+    """What the stages of one round share. Stages do not call each other, but read and write this state.
 
     Attributes:
         terms: what the charter fixes for this peer's group in this round.
         masks: how vectors are masked; None if they are summed in the clear.
-        base: this peer's base, float32 [parameters], if the charter sums changes; None if it sums whole models.
-        last_average: the same vector, if members compare their bases by the digests in their adverts; else None. They
-            do so to sum changes, to end after training, to prove the length of updates, and if they may stop training.
-        base_digest: the hash of `last_average`; empty if that is None, and None until it is computed.
+        base: this peer's base, float32 [parameters], as needed to compute a change. None if whole models are summed.
+        last_average: this peer's base, as needed to compare it with the others' bases. None if members do not compare
+            them. They do if they sum changes, prove the length of updates, may stop training, or have finished it.
+        base_digest: the hash of `last_average` for this peer's advert. None until a worker has computed it; empty if
+            there is no `last_average`.
         statements: all signed statements of the round.
         traffic: payloads under way.
         deadlines: all waits, with the current time and the measured patience.
@@ -69,7 +72,7 @@ class Context:
         convictions: the suspects that are proven to have lied, in this round or before.
         suspended: whom this round leaves out or waits for.
         linked: the members of the group that have a link to this peer, and this peer.
-        heard_at: when a member last gave a sign of life in this round; minus infinity if it is in a later round.
+        heard_at: a function that returns when a member last gave a sign of life, or `_IN_LATER_ROUND`.
     """
 
     def __init__(
@@ -84,10 +87,10 @@ class Context:
     ) -> None:
         self.terms = terms
         self.masks = masks
-        self.base = None if masks is None or masks.change_clip is None else base
-        are_bases_compared = terms.after_training or terms.max_update or terms.may_stop
-        self.last_average = base if are_bases_compared else self.base
-        # Without a last average there is nothing to hash, so the digest is known at once.
+        sums_changes = masks is not None and masks.change_clip is not None
+        are_bases_compared = sums_changes or terms.max_update or terms.may_stop or terms.after_training
+        self.base = base if sums_changes else None
+        self.last_average = base if are_bases_compared else None
         self.base_digest: bytes | None = b"" if self.last_average is None else None
         self.statements = Statements()
         self.traffic = Traffic(now)
@@ -97,8 +100,7 @@ class Context:
         self.convictions: dict[int, Conviction] = {}
         self.suspended = suspended if self.remembers_unready else replace(suspended, unready=None)
         self.linked = frozenset(terms.group)
-        # Until the machine gives its own function, everybody counts as here.
-        self.heard_at: Callable[[int], float] = dict.fromkeys(terms.group, math.inf).__getitem__
+        self.heard_at: Callable[[int], float] = lambda _: math.inf  # All count as here until `Session` replaces this.
         self._keyring = keyring
         self._ranks: dict[tuple[bytes | int, int], bytes] = {}
         self._sessions: dict[Enrollment, Enrolled] = {}
@@ -130,7 +132,7 @@ class Context:
 
     @property
     def remembers_unready(self) -> bool:
-        """Whether members leave out one that has kept earlier sessions from beginning."""
+        """Whether sessions leave out `suspended.unready`, the member that has kept earlier ones from beginning."""
         return self.masks is not None and self.terms.guards.suspends_for_failures and not self.terms.after_training
 
     def lacks_base(self, enrolled: Enrolled) -> bool:
@@ -167,7 +169,7 @@ class Context:
 
     def is_ahead(self, who: int) -> bool:
         """Return whether a member is in a later round."""
-        return self.heard_at(who) == -math.inf
+        return self.heard_at(who) == _IN_LATER_ROUND
 
     def are_gone(self, members: Collection[int], wait: Wait, run: int = 0) -> bool:
         """Return whether none of these members gave a sign of life for a whole stage; False if there are none.
@@ -187,7 +189,8 @@ class Context:
     @property
     def reached(self) -> frozenset[int]:
         """The members whose statements reach this peer: in a star the center passes on those of all others."""
-        return frozenset(self.terms.group) if self.terms.center in self.linked else self.linked
+        is_linked_to_center = self.terms.center in self.linked
+        return frozenset(self.terms.group) if is_linked_to_center else self.linked
 
     # Who has broken the protocol
 
@@ -277,7 +280,7 @@ class Context:
         return [Send(terms.roster[who], each) for who in members if who != terms.me for each in messages]
 
     def show(self, kinds: Iterable[type[Content]], session: bytes, members: Collection[int]) -> list[Effect]:
-        """Send members all statements of these kinds, so that they notice if somebody has signed others for them."""
+        """Send members all statements of these kinds, so that they notice if a signer has sent them different ones."""
         held = (each for kind in kinds for each in self.statements.signed(kind, session).values())
         return self.pass_on(held, members) if members else []
 
@@ -285,6 +288,6 @@ class Context:
         """Send a chunk or a result to a member."""
         if who == self.terms.me:  # This happens in a group of one, where the peer has every role.
             return []
-        self.traffic.sent.add((who, part, chunk))
+        self.traffic.sent.add((who, part, chunk))  # A request that crosses this payload gets no second copy.
         message = Chunk(self.terms.charter, self.terms.round, session, part, chunk, payload.nbytes)
         return [SendBulk((self.terms.roster[who],), message, payload)]

@@ -15,10 +15,11 @@ A comment above a check names the attack that it prevents.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.statements import Adopted, Enrollment, Result, SecondVote, Statement, Vote
-from p2pfl.gossip.round.enrolled import Enrolled
+from p2pfl.gossip.round.enrolled import Enrolled, session_id
 from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.keyring import Keyring
 from p2pfl.gossip.round.release import NO_RESULTS, Released, adopters, released_base, results_digest
@@ -39,11 +40,7 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
     votes = statements.signed(SecondVote if certificate.is_second else Vote, enrolled.id)
     enrollments = statements.signed(Enrollment, enrolled.attempt).values()
     # One attempt can have rival enrollments. The proof needs one that describes this very session.
-    of_session = [
-        each
-        for each in enrollments
-        if Enrolled.of(enrolled.terms, None, content_as(Enrollment, each)).id == enrolled.id
-    ]
+    of_session = [each for each in enrollments if session_id(terms, content_as(Enrollment, each)) == enrolled.id]
     equal_votes = [
         votes[who]
         for who in members
@@ -65,7 +62,7 @@ def verified_release(
     """Return the average that these statements prove. Without such a proof, no peer accepts an average from another.
 
     Args:
-        sessions: the terms of all groups or stars in the round of the proof.
+        sessions: one `Terms` for each group in the round of the proof. It has the group's members and rules.
         keyring: checks the signatures.
         statements: the result of `Output.proof` at the peer that sent them. An enrollment comes first, unless nothing
             was summed.
@@ -75,7 +72,7 @@ def verified_release(
         RemoteError: the statements do not prove an average.
     """
     first = statements[0].content if statements else None
-    if isinstance(first, Adopted) and first.results == NO_RESULTS:
+    if isinstance(first, Adopted) and first.results == NO_RESULTS:  # Nothing was summed.
         return _verified_base(sessions, keyring, statements, first)
     if not isinstance(first, Enrollment):
         raise Malformed("sent an average without its enrollment")
@@ -85,10 +82,38 @@ def verified_release(
     if terms is None or first.round != terms.round:
         raise Malformed("sent an average of members that are not a group of its round")
     enrolled = Enrolled.of(terms, masks, first)
-    votes: dict[int, Vote] = {}
-    digests: dict[int, bytes] = {}
-    adopted: dict[int, bytes] = {}
-    for statement in statements[1:]:
+    signed = _verified_contents(enrolled, keyring, statements[1:])
+    certificate = Certificate.find(enrolled, signed.votes)
+    chunk_count = len(enrolled.aggregators)
+    # Forged average: too few votes, or a chunk that neither of its two members has signed.
+    if certificate is None or len(signed.digests) != chunk_count:
+        raise Malformed("sent an average that is not certified")
+    digests = tuple(signed.digests[chunk] for chunk in range(chunk_count))
+    if terms.guards.signs_adoption:
+        _verify_adoption(terms, digests, signed.adopted)
+    proof = tuple(statements)
+    return Released(first.round, enrolled.id, members, certificate.survivors, digests, enrolled.format, proof)
+
+
+class _Contents(NamedTuple):
+    """What the statements after a proof's enrollment say.
+
+    Attributes:
+        votes: by signer.
+        digests: by chunk, the hash of its sum.
+        adopted: by signer, the hash over all the results that it has adopted.
+    """
+
+    votes: dict[int, Vote]
+    digests: dict[int, bytes]
+    adopted: dict[int, bytes]
+
+
+def _verified_contents(enrolled: Enrolled, keyring: Keyring, statements: Sequence[Statement]) -> _Contents:
+    """Check that members have signed these statements in this session, and sort them by kind."""
+    members = enrolled.members
+    contents = _Contents({}, {}, {})
+    for statement in statements:
         content = statement.content
         signer = statement.signer
         # Splicing: votes or results of another session, or of strangers.
@@ -96,29 +121,28 @@ def verified_release(
             raise Malformed("sent an average with a statement that does not belong to it")
         keyring.verify(signer, statement.body, statement.signature)
         if isinstance(content, Vote):
-            votes[signer] = content
+            contents.votes[signer] = content
         elif isinstance(content, Adopted):
-            adopted[signer] = content.results
+            contents.adopted[signer] = content.results
         elif content.chunk < len(enrolled.aggregators) and signer in enrolled.holders(content.chunk):
-            digests[content.chunk] = content.digest
-    certificate = Certificate.find(enrolled, votes)
-    # Forged average: too few votes, or a chunk that none of its holders has signed.
-    if certificate is None or len(digests) != len(enrolled.aggregators):
-        raise Malformed("sent an average that is not certified")
-    in_order = tuple(digests[chunk] for chunk in range(len(enrolled.aggregators)))
-    adoptions = list(adopted.values()).count(results_digest(in_order))
-    # False sum: an aggregator signs another result for a member that catches up, and cannot check it.
-    if terms.guards.signs_adoption and adoptions <= terms.colluders:
+            contents.digests[content.chunk] = content.digest
+    return contents
+
+
+def _verify_adoption(terms: Terms, digests: tuple[bytes, ...], adopted: dict[int, bytes]) -> None:
+    """Check that an honest member has adopted exactly these results, and that they make a whole average."""
+    adoptions = list(adopted.values()).count(results_digest(digests))
+    # False sum: a chunk's signer signs another result for a member that catches up, and cannot check it.
+    if adoptions <= terms.colluders:
         raise Malformed("sent an average that too few members have adopted")
-    if terms.guards.signs_adoption and NO_RESULTS in in_order:  # That is what members sign for a lost chunk.
+    if NO_RESULTS in digests:  # Members also sign these zeros in place of the hash of a chunk that is lost.
         raise Malformed("sent an average of which a chunk is lost")
-    proof = tuple(statements)
-    return Released(first.round, enrolled.id, members, certificate.survivors, in_order, enrolled.format, proof)
 
 
 def _verified_base(
     sessions: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
 ) -> Released:
+    """Check the proof of a common base, whose statements must all say the same as the first one, `adopted`."""
     signers = {statement.signer for statement in statements}
     terms = next((each for each in sessions if each.after_training and signers <= set(each.group)), None)
     # False last model: colluders alone vouch for a base.

@@ -17,7 +17,8 @@ it can by then. The stages do no I/O, but return *effects*, such as messages to 
     lengths     check that no survivor's update is too long
     adoption    accept a result for which enough other members vouch
 
-Each stage is made when it is first needed, so most of them are None at first.
+Each stage is made when it is first needed, so most of them are None at first. The wait for results is *hopeless* once
+no member is left that could sum the missing chunks.
 """
 
 from p2pfl.core.machine import Effect
@@ -89,6 +90,7 @@ class Summation:
         return effects + self._check_results(reduce, masks)
 
     def _accept_vouched_results(self) -> None:
+        """Accept the results that this peer cannot check itself, if more members than may collude vouch for them."""
         if self.context.terms.guards.signs_adoption:
             self.adoption = self.adoption or Adoption(self.context, self.holdings, self.check.rulings)
             self.adoption.settle()
@@ -140,11 +142,12 @@ class Summation:
         In a *star*, one member, the center, sums all uploads. Nobody else would see the center's own upload, so before
         the sum it sends that to one other member, the *witness*, who checks it.
         """
-        summing = reduce.sums.sum(masks, self._add_own_upload)
-        witness = self.holdings.own_witness
-        if summing and witness is not None:
-            return self._upload.send_again(self.holdings, STAR_CHUNK, witness) + summing
-        return summing
+        effects = reduce.sums.sum(masks, self._add_own_upload)
+        starts_summing = bool(effects)
+        witness = self.holdings.own_witness  # None unless this peer is a center
+        if starts_summing and witness is not None:
+            return self._upload.send_again(self.holdings, STAR_CHUNK, witness) + effects
+        return effects
 
     def _add_own_upload(self, chunk: int) -> list[Effect]:
         """Put a chunk of this peer's own vector among the uploads, for a stage that has to sum that chunk."""
@@ -171,13 +174,9 @@ class Summation:
         if self.recount is None:
             kind = Recount if context.terms.center is None else StarRecount
             self.recount = kind(context, self.holdings, certificate, self.check.rulings)
-        to_take_off: tuple[Mask, ...] | None
-        if not is_in_sum:  # This peer compares nothing, and goes by the others' word.
-            to_take_off = None
-        elif context.masks is None:  # The sum is in the clear.
-            to_take_off = ()
-        else:
-            to_take_off = masks
+        masks_in_sum = () if context.masks is None else masks
+        # Given None, this peer sums nothing and only reads the others' findings. So it is while the masks are unknown.
+        to_take_off = masks_in_sum if is_in_sum else None
         return self.recount.advance(to_take_off, self._add_own_upload) + self._decode()
 
     def _check_lengths(
@@ -185,11 +184,11 @@ class Summation:
     ) -> list[Effect]:
         """Go on with the proof that no update in the sum is too long. `masked` is this peer's, if it is in the sum."""
         no_more_results_come = self.context.deadlines.is_over(Wait.RESULTS) or reduce.is_hopeless()
-        # Once the results are called final, one that is still being checked would count as lost.
+        # With `are_final`, `lengths` gives up every result that is not accepted yet. So let running checks end first.
         are_final = no_more_results_come and not self._is_checking()
         effects = lengths.advance(masked, are_unmasked=are_unmasked, are_final=are_final)
         if self.adoption is not None and not lengths.is_open:
-            self.adoption.settle()  # Others may have adopted already what this peer has just given up.
+            self.adoption.settle()  # A result that `lengths` has just given up still counts if others vouch for it.
         return effects + self._decode()
 
     def _is_checking(self) -> bool:
@@ -210,7 +209,7 @@ class Summation:
             return False  # No result is missing that could still come.
         if context.deadlines.is_over(Wait.RESULTS):
             return False
-        return self.reduce is not None and not self.reduce.is_hopeless()  # hopeless: nobody can sum the missing chunks
+        return self.reduce is not None and not self.reduce.is_hopeless()
 
     def retire(self) -> None:
         """Forget the secrets, and all that only the sum itself needed."""

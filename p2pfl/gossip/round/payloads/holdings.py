@@ -53,12 +53,11 @@ class Forwarding:
 class Recounts:
     """The uploads that this peer fetches for recounts.
 
-    A star's center shows one upload at a time. There the uploader's position stands for the chunk in the pairs below.
-
     Attributes:
         chunks: those whose uploads this peer needs.
-        asked: each (chunk, member) such that this peer has asked that member for the chunk's uploads.
-        answered: each (chunk, member) such that they have come, which they may only once.
+        asked: the open requests, each as (number, asked member). The number is that of a chunk, all of whose uploads
+            are requested. A star's center sends one upload at a time, so there it is the uploader's index.
+        answered: the requests that have been answered. This peer does not make them again.
         shown: by uploader, what the center of a star has shown as its upload.
     """
 
@@ -75,7 +74,7 @@ class Holdings:
         enrolled: the session: its members, and the holders of each chunk.
         is_member: whether this peer takes part; else it only follows the session to get its average.
         certificate: who is in the sum; None until that is certified.
-        is_closed: whether this peer has signed its acknowledgement, and takes only survivors' uploads now.
+        is_closed: whether this peer has signed its acknowledgement. It then takes only the survivors' uploads.
         is_deputy: whether it stands in for an aggregator, and needs all uploads of that chunk, too.
         summing: the chunks that it sums, or has summed.
     """
@@ -150,29 +149,28 @@ class Holdings:
         return uploader in self.certificate.survivors and (chunk, uploader) not in self.uploads.hashed
 
     def is_for_me(self, chunk: int, uploader: int) -> bool:
-        """Return whether this peer is to hold this uploader's chunk.
-
-        A deputy always holds its aggregator's own chunk, which nobody else could give if the aggregator died.
-        """
+        """Return whether this peer is to hold this uploader's chunk."""
         me = self.context.terms.me
         aggregator, deputy = self.enrolled.holders(chunk)
-        if chunk in self.recounts.chunks or (uploader == aggregator and self.is_witness):
+        if aggregator == me or chunk in self.recounts.chunks:
             return True
-        return aggregator == me or (deputy == me and (uploader == aggregator or self.is_deputy))
+        if uploader == aggregator:  # Nobody else would have this upload, to check it or to replace a dead aggregator.
+            return deputy == me or self.is_witness
+        return deputy == me and self.is_deputy
 
     def wanted(self) -> list[tuple[int, int]]:
-        """Return every (chunk, uploader) that this peer is to hold."""
+        """Return every (chunk, uploader) that this peer is to hold, whether it has arrived or not."""
         if self.is_witness:
             return [(STAR_CHUNK, self.enrolled.aggregators[STAR_CHUNK])]
         key = self.is_deputy, frozenset(self.recounts.chunks)  # The answer changes only with these.
         if key not in self._wanted:
-            chunks = dict.fromkeys((*self.enrolled.own_chunks, *sorted(self.recounts.chunks)))
+            chunks = dict.fromkeys((*self.enrolled.own_chunks, *sorted(self.recounts.chunks)))  # each once, in order
             pairs = [(chunk, who) for chunk in chunks for who in self.enrolled.members]
             self._wanted[key] = [each for each in pairs if self.is_for_me(*each)]
         return self._wanted[key]
 
     def lacking(self) -> list[tuple[int, int]]:
-        """Return every (chunk, uploader) that this peer still needs from others for its acknowledgement, or to sum."""
+        """Return those of `wanted` that others have yet to send, for this peer's acknowledgement or for its sums."""
         if self.certificate is not None:
             uploaders = set(self.certificate.survivors)
         elif self.is_closed:  # Between acknowledgement and certificate, it is open whose uploads will be needed.
@@ -193,8 +191,9 @@ class Holdings:
 
     def forget(self, chunk: int) -> None:
         """Forget this peer's own upload of a chunk and the others' uploads, once the chunk's result is here."""
-        # The check may still need this peer's upload. A masked one can be computed again, so only a plain one is kept.
-        if self.context.masks is not None or not self.results.awaits_verdict(chunk):
+        # The check of the result needs this peer's upload. A masked one can be computed again, and a plain one cannot.
+        must_keep_own = self.context.masks is None and self.results.awaits_verdict(chunk)
+        if not must_keep_own:
             self.uploads.sent.pop(chunk, None)
         self.forget_uploads(chunk)
 
@@ -204,7 +203,7 @@ class Holdings:
             self.uploads.forget(chunk)
             return
         if self.context.masks is None or self.context.are_uploads_shown:
-            return  # A recount may need all of them.
+            return  # In a plain sum or a star, this peer may have to send all of them to members that recount.
         # If the chunk's other holder signs the result, this peer computes the checksum of that holder's upload.
         self.uploads.forget(chunk, but_of=self.enrolled.other_holder(chunk, self.context.terms.me))
 

@@ -8,6 +8,10 @@ and passes them to `receive` once they are here. Hashing runs in the background,
     RESULT      the sum of one chunk over all members
     SUMMANDS    the uploads behind a result, which this peer has asked for to check that sum
     FORWARDED   a third member's upload, which `stages/forward.py` asks for and receives
+
+A chunk is summed by its *aggregator*, or else by that one's *deputy*; these are its two *holders*. In a *star*, one
+member, the center, sums the whole vector as a single chunk, and sends SUMMANDS one upload at a time. `Chunk.chunk` then
+is no chunk's number, but the index of the uploader among the session's members.
 """
 
 from collections.abc import Sequence
@@ -52,12 +56,11 @@ def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
 
 
 def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
-    # In a group, the uploads of all members in the sum come together. The center of a star shows one at a time.
-    uploads = 1
-    if not holdings.context.are_uploads_shown and holdings.certificate:
-        uploads = len(holdings.certificate.survivors)
-    is_asked = (chunk.chunk, sender) in holdings.recounts.asked and chunk.length == uploads * holdings.size(chunk.chunk)
-    return None if is_asked else "this peer did not ask for it"
+    is_from_center = holdings.context.are_uploads_shown
+    upload_count = 1 if is_from_center or holdings.certificate is None else len(holdings.survivors)
+    was_asked = (chunk.chunk, sender) in holdings.recounts.asked
+    is_answer = was_asked and chunk.length == upload_count * holdings.size(chunk.chunk)
+    return None if is_answer else "this peer did not ask for it"
 
 
 def _result_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
@@ -79,6 +82,7 @@ def _upload_refusal(holdings: Holdings, sender: int, number: int) -> str | None:
         return "the chunk is already summed"
     if holdings.uploads.has(number, sender):
         return "it has already arrived"
+    # Once this peer has signed whose uploads it has, it takes only those that it lacks for the agreed sum.
     if holdings.is_closed and not holdings.is_missing(number, sender):
         return "this peer has already signed its acknowledgement"
     return None if holdings.is_for_me(number, sender) else "it is for another aggregator"
@@ -94,21 +98,26 @@ def receive(holdings: Holdings, sender: int, chunk: Chunk, payload: Block) -> li
         holdings.results.copies[number, sender] += 1
         return [Compute(context.key(Step.RESULT, number), lambda: (data, digest(data)), data.nbytes)]
     if chunk.part is Part.SUMMANDS:
-        return _receive_summands(holdings, sender, number, data)
+        holdings.recounts.asked.discard((number, sender))
+        holdings.recounts.answered.add((number, sender))
+        if context.are_uploads_shown:
+            return _hash_upload_from_center(holdings, uploader_index=number, data=data)
+        return _hash_summands(holdings, sender, number, data)
     holdings.uploads.hashing.add((number, sender))
     key = context.key(Step.UPLOAD, number, sender)
     return [Compute(key, lambda: (data, holdings.uploads.commitment_to(data)), data.nbytes)]
 
 
-def _receive_summands(holdings: Holdings, sender: int, number: int, data: Payload) -> list[Effect]:
+def _hash_upload_from_center(holdings: Holdings, uploader_index: int, data: Payload) -> list[Effect]:
+    key = holdings.context.key(Step.SHOWN, STAR_CHUNK, holdings.enrolled.members[uploader_index])
+    return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
+
+
+def _hash_summands(holdings: Holdings, sender: int, number: int, data: Payload) -> list[Effect]:
+    """Return the work that hashes each of the unmasked uploads in `data`. One with impossible values gets None."""
     context = holdings.context
-    holdings.recounts.asked.discard((number, sender))
-    holdings.recounts.answered.add((number, sender))
-    if context.are_uploads_shown:  # A star's center has sent one upload, and `number` is the position of its uploader.
-        key = context.key(Step.SHOWN, STAR_CHUNK, holdings.enrolled.members[number])
-        return [Compute(key, lambda: (data, digest(data)), data.nbytes)]
     values = holdings.enrolled.format.size(number) // _FLOAT32_BYTES
-    uploads = np.asarray(data, np.float32).reshape(-1, values)
+    uploads = np.asarray(data, np.float32).reshape(-1, values)  # [members in the sum, values]
     min_weight = context.terms.min_weight
     key = context.key(Step.SUMMANDS, number, sender)
     return [Compute(key, lambda: tuple((each, sane_digest(each, min_weight)) for each in uploads), data.nbytes)]
@@ -117,6 +126,7 @@ def _receive_summands(holdings: Holdings, sender: int, number: int, data: Payloa
 def take_result(holdings: Holdings, chunk: int, payload: Payload, commitment: bytes) -> None:
     """Keep a result that has been hashed."""
     holdings.results.hashing.discard(chunk)
+    # If both holders have signed a result, use the signature that belongs to this payload.
     holdings.choice.prefer_payload(chunk, commitment, holdings.certificate)
     holdings.results.arrived[chunk] = Hashed(payload, commitment)
 
@@ -130,6 +140,7 @@ def take_summands(holdings: Holdings, chunk: int, summands: Sequence[tuple[Paylo
         return
     committed = holdings.context.statements.of(Commitments, holdings.enrolled.id)
     for who, (payload, commitment) in zip(holdings.survivors, summands, strict=False):
-        # Otherwise a signer could show invented uploads that add up to its false sum.
-        if commitment and who in committed and committed[who].digests[chunk : chunk + 1] == (commitment,):
+        signed = committed[who].digests if who in committed else ()  # by chunk; a liar's list may be too short
+        # Without this check, a result's signer could show invented uploads that add up to its false sum.
+        if commitment and chunk < len(signed) and signed[chunk] == commitment:
             holdings.uploads.hashed[chunk, who] = Hashed(payload, commitment)

@@ -22,6 +22,9 @@ from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.results import Results
 from p2pfl.gossip.round.statement_store import content_as
 
+_NO_SUMMANDS = b""
+"""What a result has in place of that hash, in sessions whose results do not name their summands."""
+
 
 class ResultChoice:
     """Which signed results one peer takes, has set aside, or has rejected.
@@ -30,7 +33,8 @@ class ResultChoice:
         spare: by chunk, the statement of the other member that may sign it, which is not in use.
         rejected: the (chunk, signer) of the results that no longer count.
         settled: by chunk, the hash of the result that counts because enough others have adopted it.
-        differing: the signers whose result names other summands than this peer expects, until it answers them.
+        differing: the signers whose result names other summands than this peer expects. `stages/sums.py` sends them
+            what the survivors have signed for this peer, and empties the set.
     """
 
     def __init__(self, context: Context, enrolled: Enrolled, results: Results, *, is_member: bool) -> None:
@@ -47,7 +51,8 @@ class ResultChoice:
     def counts(self, content: Result, signer: int, certificate: Certificate | None) -> bool:
         """Return whether a signed result counts: the aggregator's, or its deputy's once the aggregator is late.
 
-        The certificate names the survivors; it is None until the members have voted on them.
+        The certificate names the survivors; it is None until the members have voted on them. A signer whose result
+        names other summands is added to `differing`.
         """
         chunk = content.chunk
         if content.session != self._enrolled.id or chunk not in range(len(self._enrolled.aggregators)):
@@ -58,28 +63,32 @@ class ResultChoice:
         # The signer of a false result gets no second try.
         if (chunk, signer) in self.rejected or self._results.is_lost(chunk):
             return False
-        if not self._is_member:
+        if not self._is_member:  # This peer has no uploads or deadlines by which to judge.
             return signer in (aggregator, deputy)
         expected = self.summands(chunk, certificate)
+        if expected is None:  # The result cannot be judged yet.
+            return False
         if content.summands != expected:
-            if expected:
+            if expected != _NO_SUMMANDS:
                 self.differing.add(signer)
             return False
+        if signer == aggregator:
+            return True
         # A deputy must wait, or it could sign first to put its own sum in place of the aggregator's.
-        if signer == deputy and deputy != aggregator:
-            is_late = self._context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self._context.linked
-            return is_late or self._is_checked_by_others(content)
-        return signer == aggregator
+        return signer == deputy and (self._is_late(aggregator) or self._is_checked_by_others(content))
+
+    def _is_late(self, aggregator: int) -> bool:
+        """Return whether the deadline for an aggregator's result has come or is near, or it has no link."""
+        return self._context.deadlines.is_near(Wait.DEPUTY) or aggregator not in self._context.linked
 
     def summands(self, chunk: int, certificate: Certificate | None) -> bytes | None:
-        """Return the hash by which a chunk's result must name its summands.
+        """Return the hash by which a chunk's result must name its summands; None while its inputs are missing.
 
-        Returns:
-            The hash; empty bytes if results carry none under this charter; None while the certificate or a survivor's
-            signed commitments have not arrived.
+        These are the certificate, and each survivor's signed `Commitments`: the hashes of its chunks. Some charters add
+        its signed `Headers`, the few masked numbers before each chunk.
         """
         if not self._context.is_recounted or not self._context.terms.guards.proves_false_sums:
-            return b""
+            return _NO_SUMMANDS
         statements = self._context.statements
         session = self._enrolled.id
         commitments = statements.of(Commitments, session)
@@ -118,7 +127,9 @@ class ResultChoice:
         So if both members have signed a result, the one counts whose payload arrives first.
         """
         spare = self.spare.get(chunk)
-        if spare is None or self._results.has(chunk) or chunk in self._results.verdicts:
+        if spare is None or self._results.has(chunk):
+            return
+        if chunk in self._results.verdicts:  # The check of this chunk is over.
             return
         result = content_as(Result, spare)
         if result.digest == digest and self.counts(result, spare.signer, certificate):
