@@ -40,15 +40,19 @@ whose models are far apart would never meet again."""
 class NormBound:
     """What the charter says of the steps of honest members.
 
+    Besides trained parameters, a vector can hold *statistics*: values that are measured, and have a bound of their own.
+    They are either *table statistics*, which describe the members' data, come with the first average, and lie between
+    -1 and 1; or *running statistics*, which each local step changes, such as those of batch norm.
+
     Attributes:
-        step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding.
+        step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding. If the
+            charter gives no C, this is only the noise and rounding, and `OwnSteps` measures the rest.
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
-        has_statistics: whether the first average brings statistics of the members' tables, each between -1 and 1.
-        local_steps: the steps of a round, if the charter has no C, so that `OwnSteps` measures one; else 0.
-        has_tracker: whether the second half of a vector is the tracker of gradient tracking. The algorithm's
-            corrections would keep a false one for ever.
-        statistics: where the vector holds values that are measured and not trained, which have a bound of their own;
-            None if nowhere. They are the tables' statistics if `has_statistics`, and else `running` ones.
+        has_statistics: whether the vector has table statistics.
+        local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
+        has_tracker: whether the second half of a vector is a *tracker*, the estimate of the mean gradient that
+            gradient tracking keeps. A false one would stay in that algorithm's corrections for ever.
+        statistics: where the vector has statistics of either kind; None if it has none.
     """
 
     step: float
@@ -60,35 +64,28 @@ class NormBound:
 
     @classmethod
     def of(cls, charter: Charter, step: float, values: int) -> "NormBound | None":
-        """Return a charter's bound, for a `step` C that does not yet allow for noise and rounding; None if it is 0."""
+        """Return the bound of a charter whose C, before noise and rounding, is `step`; None for 0, which means no C."""
         return cls._with_errors(charter, step, values) if step else None
 
     @classmethod
     def by_own_steps(cls, charter: Charter, values: int) -> "NormBound | None":
-        """Return the bound of a charter without a C; None under noise, which would not hide the measured length."""
+        """Return the bound of a charter without a C, under which each peer measures its own steps instead.
+
+        Under differential privacy there is none: the bound would depend on the peer's data, and no noise hides that.
+        """
         if noise_of(charter) is not None:
             return None
         training = charter.training
         bound = cls._with_errors(charter, 0.0, values)
-        algorithm = (training.options or {}).get("inner", training.algorithm)
+        algorithm = (training.options or {}).get("inner", training.algorithm)  # One algorithm may wrap another.
         has_tracker = algorithm in ("k-gt", "gradient-tracking")
         return replace(bound, local_steps=training.local_steps, has_tracker=has_tracker)
 
     @classmethod
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":
         """Return the bound for a step that is longer by what rounding and noise add to an average."""
-        averaging = charter.averaging
-        noise = noise_of(charter)
-        error = 0.0
-        if averaging.masks == "on":
-            members = min(len(charter.members), MAX_GROUP)
-            deviation = 0.0 if noise is None else noise.deviation
-            # Masked sums are in fixed point, with 32 bits for models or 16 bits for changes. `word` is the value of
-            # their lowest bit. Dividing by the smallest weight, in units of 1 / WEIGHT_ONE, enlarges that error.
-            word = max(averaging.clip / 2**31, (averaging.max_change or 0.0) / 2**15) * members
-            rounding = word * WEIGHT_ONE / min_weight(averaging)
-            error = rounding + deviation / math.sqrt(min_survivors(charter))  # in one value of an average
-        return cls(step + error * math.sqrt(values), values, has_statistics=charter.task.all_member_rounds > 0)
+        error_norm = _error_of_one_value(charter) * math.sqrt(values)
+        return cls(step + error_norm, values, has_statistics=charter.task.all_member_rounds > 0)
 
     def radius(self, rounds: float) -> float:
         """Return k L for so many rounds."""
@@ -96,7 +93,7 @@ class NormBound:
 
     @property
     def running(self) -> Statistics | None:
-        """The statistics that local steps change, such as those of batch norm. They are no part of a step's length."""
+        """Where the vector has running statistics; None if it has none."""
         return None if self.has_statistics else self.statistics
 
     def length(self, vector: Vector, base: Vector) -> float:
@@ -104,13 +101,30 @@ class NormBound:
 
         Running statistics do not count: undoing false ones is a long step, with which a liar would widen the bound.
         """
-        weights = vector if self.running is None else self.running.replaced(vector, base)
-        return rough_distance(weights[: self.values], base[: self.values])
+        if self.running is not None:
+            vector = self.running.replaced(vector, base)  # a copy that has the base's statistics
+        return rough_distance(vector[: self.values], base[: self.values])
 
     def without_tracker(self, limited: Vector) -> Vector:
-        """Return an average that was beyond the bound with zeros for its tracker, which the trainer looks for."""
+        """Return a clipped average with zeros for its tracker. The trainer takes them as the sign of a lie."""
         half = len(limited) // 2
         return np.pad(limited[:half], (0, len(limited) - half)) if self.has_tracker else limited
+
+
+def _error_of_one_value(charter: Charter) -> float:
+    """Return by how much rounding and noise move one value of an average; 0 without masks."""
+    averaging = charter.averaging
+    noise = noise_of(charter)
+    if averaging.masks != "on":
+        return 0.0
+    # Masked sums are in fixed point. 32 bits span ±`clip` for models, and 16 bits span ±`max_change` for changes.
+    # All members of a group share that span, so each one's resolution is coarser by their number.
+    members = min(len(charter.members), MAX_GROUP)
+    resolution = max(averaging.clip / 2**31, (averaging.max_change or 0.0) / 2**15) * members
+    # The average divides the sum by the weights, so small weights enlarge the error. `WEIGHT_ONE` is a weight of 1.
+    rounding = resolution * WEIGHT_ONE / min_weight(averaging)
+    deviation = 0.0 if noise is None else noise.deviation
+    return rounding + deviation / math.sqrt(min_survivors(charter))
 
 
 def step_toward(average: Vector, last: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:

@@ -98,26 +98,31 @@ class PastRounds:
         """Send a member that catches up the proof of the newest average, or the average that it names."""
         if want.session == NO_SESSION:
             return self._send_proof(place, want, now)
-        return self._send_average(place, want, now)
+        if self.last is not None and self.last.released.session == want.session:
+            return self._send_committees_average(place, want, now, self.last.values)
+        return self._send_sessions_average(place, want, now)
 
     def _send_proof(self, place: int, want: Want, now: Seconds) -> list[Effect]:
-        newest = self._newest_release() if self.last is None else self.last.released.round
+        """Send the proof of the newest average that this peer has, unless it is older than the member asks for."""
+        of_committee = self.last
+        newest = self._newest_release() if of_committee is None else of_committee.released.round
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
-        proof = self._sessions[newest].output.proof() if self.last is None else self.last.released.proof
+        proof = self._sessions[newest].output.proof() if of_committee is None else of_committee.released.proof
         return [Send(self._plan.roster[place], Proof(self._plan.charter, newest, proof))] if proof else []
 
-    def _send_average(self, place: int, want: Want, now: Seconds) -> list[Effect]:
-        past = self._sessions.get(want.round)
-        if self.last is not None and self.last.released.session == want.session:
-            if not self._members.may_send(place, now, AVERAGE_COST):
-                return []
-            return self._average_message(place, want, self.last.values)
-        if past is None or past.id != want.session:
+    def _send_committees_average(self, place: int, want: Want, now: Seconds, values: Payload) -> list[Effect]:
+        if not self._members.may_send(place, now, AVERAGE_COST):
             return []
-        if not self._members.may_send(place, now, AVERAGE_COST) or not past.is_released:
+        return self._average_message(place, want, values)
+
+    def _send_sessions_average(self, place: int, want: Want, now: Seconds) -> list[Effect]:
+        session = self._sessions.get(want.round)
+        if session is None or session.id != want.session:
             return []
-        return self._average_message(place, want, past.output.released())
+        if not self._members.may_send(place, now, AVERAGE_COST) or not session.is_released:
+            return []
+        return self._average_message(place, want, values=session.output.released())
 
     def _average_message(self, place: int, want: Want, values: Payload) -> list[Effect]:
         message = Chunk(self._plan.charter, want.round, want.session, Part.AVERAGE, 0, values.nbytes)
@@ -146,7 +151,7 @@ class Announcements:
             now: the time.
             is_over: whether the round is over for this peer.
         """
-        if not (self._plan.has_median or self._plan.combines):
+        if not (self._plan.has_median or self._plan.combines):  # No member needs another group's average.
             return []
         if want.session == NO_SESSION:
             if not self._members.may_send(place, now, PROOF_COST):

@@ -147,7 +147,8 @@ class Inbox:
         if signer == place:
             self._members[place].claim = max(self._members[place].claim, round)
         if isinstance(statement.content, Adopted) and self._state.ending.is_common(round):
-            # After training, the peer counts who has adopted the last average, in whatever round it is itself.
+            # Rounds after training give all members one common average. This peer notes who has adopted it, to know
+            # when it may leave. It does so even if it has no session for that round.
             self._state.keyring.verify(signer, statement.body, statement.signature)
             self._state.ending.holders.note_adopted(signer, statement.content)
         return self._give_to_its_round(place, statement, now)
@@ -161,11 +162,12 @@ class Inbox:
             if self._state.round <= round <= self._state.round + ROUNDS_AHEAD:
                 self._early.add(place, statement)
             return []
-        if session.outcome is not None:  # In a round that is over, it can only prove a lie.
+        if session.outcome is not None:
+            # The round is over. But if the signer has signed something different before, that convicts it of a lie.
             session.compare(statement)
             return self._state.convict(session.convictions[signer]) if signer in session.convictions else []
         if not session.take_statement(statement, now):
-            return []
+            return []  # The session has refused it, or had it already.
         self._latest_statements[signer] = statement
         return self._pass_on(session, statement)
 

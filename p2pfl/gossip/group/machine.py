@@ -30,6 +30,7 @@ from p2pfl.core.machine import (
     Key,
     LinkDown,
     LinkUp,
+    Payload,
     Persisted,
     Received,
     RefuseBulk,
@@ -108,7 +109,7 @@ class GroupMachine:
         """For when the timer `WAKE` is set; None if it is not."""
         if resume is not None:
             state.round = resume.checkpoint.round
-            state.skip_through = resume.above
+            state.skip_through = resume.above  # Never take part twice in a round that an earlier run may have joined.
             state.carried = Carried.from_checkpoint(resume.checkpoint)
             self._bounds.steps.resume(initial, resume.checkpoint)
 
@@ -152,9 +153,9 @@ class GroupMachine:
     def _on_computed(self, key: Key, result: object) -> list[Effect]:
         if not isinstance(key, WorkKey):
             raise OutOfTurn("a computation ended that nobody asked for")
-        if key.step == "sync" and key.peer is not None:
+        if key.step == "sync" and key.peer is not None:  # A worker has decoded an average that this peer had missed.
             return self._syncing.on_average(key.peer, result)
-        if key.step in (OPENED, COMBINED):
+        if key.step in (OPENED, COMBINED):  # It has checked another group's average, or combined all groups' averages.
             return self._on_median_computed(key, result)
         session = self._state.running_session(key.round)
         return [] if session is None else session.computed(key, result)
@@ -173,11 +174,11 @@ class GroupMachine:
             return [Disconnect(peer, NotAMember("is not a member", peer))]
         self._state.links.link_up(place, now)
         effects: list[Effect] = [Emit(LinkChanged(self._plan.names[place], up=True)), self._state.ping(place)]
+        # Each member gets the proofs against all proven liars. If it is one of them, it gets nothing else.
         effects += self._state.excluded.meet(place)
-        # A proven liar comes back: it gets the proof against it, and nothing else.
         if place in self._state.excluded:
             return effects
-        effects += self._inbox.remind(place)
+        effects += self._inbox.remind(place)  # its own latest statement, in case it has lost its disk
         if self._state.phase is State.LEAVING:
             effects += self._goodbyes.say(place)
         return effects
@@ -214,8 +215,8 @@ class GroupMachine:
     def held(self) -> int:
         """How many statements and chunks are in memory; bounded, whatever others send."""
         session = 0 if self.session is None else self.session.held
-        proofs = self._state.catch_up.held + self._state.ending.holders.held + self._state.median.held
-        return session + self._inbox.held + proofs
+        state = self._state
+        return session + self._inbox.held + state.catch_up.held + state.ending.holders.held + state.median.held
 
     @property
     def round(self) -> Round:
@@ -229,7 +230,7 @@ class GroupMachine:
 
     @property
     def released(self) -> Round:
-        """The round of the last average that this peer adopted; -1 before the first."""
+        """The round of the last average that this peer adopted; `NO_ROUND` before the first."""
         return self._state.carried.released
 
     @property
@@ -238,13 +239,16 @@ class GroupMachine:
         round = self.released
         if round == NO_ROUND:
             return None
+        return LastAverage(rounds=round + 1, vector=self._state.carried.base, proof=self._proof_of(round))
+
+    def _proof_of(self, round: Round) -> tuple[bytes | Payload, ...]:
+        """Return the proof of the last average, which is of this round; nothing if this peer has none."""
         past = self._inbox.past
-        if past.last is not None:  # A committee without this peer has settled it.
-            proof = proven_last(self._plan, *past.last)
-        else:
-            session = self.session if round == self.round else past.get(round)
-            proof = () if session is None else proven_average(self._plan, session)
-        return LastAverage(round + 1, self._state.carried.base, proof)
+        # In a large consortium, one group computes the final average for all. The others get it with its proof.
+        if past.last is not None:
+            return proven_last(self._plan, past.last.released, past.last.values)
+        session = self.session if round == self.round else past.get(round)
+        return () if session is None else proven_average(self._plan, session)
 
     @property
     def released_base(self) -> Vector | None:

@@ -34,11 +34,12 @@ class _TimedOutWait(NamedTuple):
 class StarPace:
     """Decides when a peer gives up its star, and when it may enter the next round.
 
-    The peer is woken at the two deadlines. `rounds.py` writes all three attributes between rounds.
+    The peer is woken at the two deadlines. After each round, `rounds.py` sets `enter_at` and `unready`, and it clears
+    `skip_at` for the next one.
 
     Attributes:
-        skip_at: the deadline for an incomplete star. None at the start of a round, and while the star is complete.
-        enter_at: the deadline for neighbors to enter this peer's round.
+        skip_at: when this peer gives up its incomplete star. None while it does not wait for one.
+        enter_at: when this peer stops waiting for neighbors that are in earlier rounds. Both waits above use it.
         unready: neighbors that have repeatedly kept stars from beginning (`unready.py`). This peer does not wait for
             them, or it could never make up for the delay that they cause.
     """
@@ -65,8 +66,9 @@ class StarPace:
             stage: the timeout of one stage of the sum's protocol, in seconds.
         """
         terms = session.terms
-        has_begun = session.is_member or session.spent  # This peer has joined the sum, or even sent its update.
-        if self._plan.graph is None or has_begun or session.outcome is not None:
+        has_joined_sum = session.is_member or session.spent  # `spent`: its update may have been sent
+        is_over = session.outcome is not None
+        if self._plan.graph is None or has_joined_sum or is_over:
             return False
         if terms.center is None:  # This peer is in no star.
             return True
@@ -74,24 +76,29 @@ class StarPace:
         if session.needs_unready or self._have_too_many_leaves_left(terms):
             self.skip_at = now
             return True
-        if self._presence.are_enough_for_sum(terms, round):
+        is_complete = self._presence.are_enough_for_sum(terms, round)
+        if is_complete:
             self.skip_at = None
             return False
         return self._wait_for_star(round, now, stage)
 
     def _wait_for_star(self, round: Round, now: Seconds, stage: float) -> bool:
         """Begin or continue the wait for an incomplete star; return whether it is over."""
-        if self._last_incomplete_round != round:  # The wait begins.
+        is_new_wait = self._last_incomplete_round != round
+        if is_new_wait:
             self._last_incomplete_round = round
             self.enter_at = now + self._plan.deadlines.round
-        # This peer would wait for its neighbors after the round anyway, and they may complete the star.
+        # First, wait for neighbors that are in earlier rounds, since they may complete the star.
         if self._waits_for_neighbors(round, now):
             self.skip_at = self.enter_at
             return False
-        # No neighbor is awaited any more, so the star gets at most one more timeout.
+        # Then the star gets at most one more timeout. Later calls never put that deadline off.
         self.skip_at = now + stage if self.skip_at is None else min(self.skip_at, now + stage)
-        # Even then this peer stays until enough neighbors have reached the round, so that it does not run on alone.
-        return now >= self.skip_at and self._presence.are_enough_here(round)
+        return now >= self.skip_at and self._has_company(round)
+
+    def _has_company(self, round: Round) -> bool:
+        """Return whether enough neighbors have reached a round. A peer without a sum must not run on alone."""
+        return self._presence.are_enough_here(round)
 
     def _have_too_many_leaves_left(self, terms: Terms) -> bool:
         """Return whether this peer is a center, and so many of its leaves are in later rounds that no sum can begin."""
@@ -121,13 +128,17 @@ class StarPace:
         is_far_behind = others_round >= round + 2
         if is_far_behind:
             return True
-        return not self._waits_for_neighbors(round, now) and (had_sum or self._presence.are_enough_here(round))
+        return not self._waits_for_neighbors(round, now) and (had_sum or self._has_company(round))
 
     def waiting(self, round: Round) -> Waiting:
         """Return the event that tells the operator which neighbors have not reached `round` yet."""
         plan = self._plan
-        missing = tuple(plan.names[who] for who in plan.neighbors if not self._members.claiming((who,), round))
+        missing = tuple(plan.names[who] for who in plan.neighbors if not self._has_reached(who, round))
         return Waiting(round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
+
+    def _has_reached(self, place: int, round: Round) -> bool:
+        """Return whether a member is connected, and has reported this round or a later one."""
+        return self._members.claiming((place,), round) > 0
 
     def _waits_for_neighbors(self, round: Round, now: Seconds) -> bool:
         """Return whether this peer still waits for neighbors to enter a round; at `enter_at`, note them as late."""
@@ -136,7 +147,7 @@ class StarPace:
         if now < self.enter_at:
             return bool(awaited)
         for who in awaited:
-            # It is only marked as late, and later stars still wait for it: a star with a liar may hold it back.
+            # It may be honest, and delayed by a liar in another star. So it is marked as late, but not given up.
             self._members[who].in_step = False
             self._timed_out_waits[who] = _TimedOutWait(round, self._members[who].claim)
         return False
