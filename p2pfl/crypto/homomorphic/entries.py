@@ -1,16 +1,18 @@
-"""Shares of one entry of another member's encrypted vectors. Their owner does not learn which entry.
+"""Lets a member pick one entry of another member's encrypted vectors, without telling their owner which one.
 
 Scoring with a vertical model uses this: a partner encrypts its answers about all its people, and the label holder picks
 one person's. Both end with additive secret shares of those answers.
 
 The scheme is ring-LWE, with the parameters of `ring_lwe.py`: polynomials modulo X^N + 1, whose coefficients have 96
-bits, in three *limbs* of 32. top() rounds a coefficient to its highest limb. a0 and a are public polynomials, and each
-e is a new small error. There are k vectors, and a *place* is an index into them, so it names one entry of each.
+bits, in three *limbs* of 32. top() rounds a coefficient to its highest limb. a0 and a are public polynomials, which
+both sides derive from a common `salt`. Each e is a new small error. There are k vectors, and a *place* is an index into
+them, so it names one entry of each.
 
 1. Once, the *owner* encrypts each vector v under a secret s of its own: the key is b0 = a0 s + e, and the encrypted
    vector is c = top(a s + e) + v.
-2. The *reader* has the keys, and c at some place. It draws a new secret r, and sends a *hint*: that place's row of the
-   multiplication by a, plus r a0 + e. This is a ring-LWE sample, so it hides the place.
+2. The *reader* has the keys, and c at some place. Multiplying by a is linear, so a s at that place is the inner product
+   of s with one row of a matrix. The reader draws a new secret r, and sends a *hint*: that row plus r a0 + e. This is a
+   ring-LWE sample, so it hides the place.
 3. The reader's share of an entry is c + top(r b0), and the owner's is -top(hint) s. Neither is sent. In their sum,
    the terms with s cancel.
 
@@ -29,6 +31,8 @@ from p2pfl.crypto.suite import Suite
 ERROR_BITS = 8
 """The error comes from rounding the hint, and has a deviation of 15. It is beyond ±128 once in 2^54 entries."""
 ENTRY_BITS = 32 - ERROR_BITS
+_LIMBS = 3
+_LOW, _MIDDLE, _TOP = range(_LIMBS)
 
 
 def encrypt_entries(
@@ -50,9 +54,9 @@ def encrypt_entries(
     for index in range(vectors):
         words = (entries[:, index].astype(np.uint32) << ERROR_BITS) | middle_of_byte
         vector[places] = words.view(np.int32)
-        secrets[index], query = cipher.encrypt(vector)  # The query is b0, followed by c.
-        keys[index] = query[:KEY_WORDS]
-        encrypted[:, index] = query[KEY_WORDS + places]
+        secrets[index], ciphertext = cipher.encrypt(vector)  # It is b0, followed by c.
+        keys[index] = ciphertext[:KEY_WORDS]
+        encrypted[:, index] = ciphertext[KEY_WORDS + places]
     return secrets, keys, encrypted
 
 
@@ -73,10 +77,12 @@ class EntryReader:
 
         `encrypted` is c at these `places` [n], uint32 [n, k].
         """
-        r = self._noise.ternary(len(places), N)
+        r = self._noise.ternary(len(places), N)  # [n, N], each -1, 0 or 1
         hints = np.array([self._hint(place, its_r) for place, its_r in zip(places.tolist(), r, strict=True)])
-        r_b0 = (self._b0 @ r.T.astype(np.float64)).astype(np.int64)  # Sums stay below 2^44, so they are exact.
-        limbs = r_b0.reshape(-1, 3, len(places)).transpose(1, 2, 0).copy()  # [limbs, n, k]
+        # The inner product of each r with each key. Sums stay below 2^44, so float64 is exact.
+        r_b0 = (self._b0 @ r.T.astype(np.float64)).astype(np.int64)  # [k * limbs, n]
+        by_vector = r_b0.reshape(-1, _LIMBS, len(places))  # [k, limbs, n]
+        limbs = by_vector.transpose(1, 2, 0).copy()  # [limbs, n, k]
         return hints, encrypted + _rounded_top(limbs)
 
     def _hint(self, place: int, r: Array) -> Array:
@@ -88,16 +94,17 @@ class EntryReader:
         extended = np.concatenate([-a, a], axis=1)
         row = extended[:, N + offset : offset : -1]  # a[offset] down to a[0], then -a[N - 1] down to -a[offset + 1]
         limbs = row + inverse_transform(self._a0 * transform(r))
-        limbs[0] += self._noise.error(N)
+        limbs[_LOW] += self._noise.error(N)
         return _rounded_top(limbs)
 
 
 def owner_shares(hints: Array, secrets: Array) -> Array:
     """Return the owner's shares, uint32 [n, k], for the reader's `hints` [n, N]."""
-    return (-dots(hints, secrets)).astype(np.uint32)
+    inner_products = dots(hints, secrets)  # of each hint with each secret
+    return (-inner_products).astype(np.uint32)
 
 
 def _rounded_top(limbs: Array) -> Array:
     """Return the numbers in int64 `limbs` [3, ...], rounded to their top limb. The limbs are overwritten."""
-    limbs[1] += WORD // 2  # Half a unit of the top limb, so that cutting off the lower ones rounds.
-    return np.asarray(carried(limbs)[2])
+    limbs[_MIDDLE] += WORD // 2  # Half a unit of the top limb, so that cutting off the lower ones rounds.
+    return np.asarray(carried(limbs)[_TOP])  # `carried` moves each limb's overflow into the next.

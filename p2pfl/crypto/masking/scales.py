@@ -3,8 +3,8 @@
 If eight members sum words of 8 bits, each has room for only 31 different values. So changes must be scaled closely. But
 those of one layer are a hundred times as large as those of another, and all get smaller as training goes on.
 
-Therefore each `SPAN` of a model's values has a *range*: the largest change that can be represented there. The ranges
-are appended to the model, and a range of 2^x is stored as x / `EXPONENT_DIVISOR`:
+Therefore a model's values are cut into runs of `SPAN`, and each run has a *range*: the largest change that can be
+represented there. The ranges are appended to the model, and 2^x is stored as x / `EXPONENT_DIVISOR`:
 
     vector = | the model's values | `range_count` stored ranges |
 
@@ -15,7 +15,7 @@ common average, and is scaled by the base's ranges, which all members have. In a
 2. divides each value of its change by that value's *unit*, which is its range in the base (`to_units`);
 3. after the sum, multiplies the average change by the same units (`units`). The new base has the averaged ranges.
 
-What a range cuts off stays in the member's update, which is then larger in the next round.
+A change beyond its range is clipped. The member keeps the part that was cut off, and sends it in the next round.
 
 An alternative is to choose the range from the largest change of any member. Then each would have to reveal its own.
 """
@@ -33,7 +33,7 @@ MAX_EXPONENT_STEP = 8.0
 """The most by which the exponent of a range changes in a round."""
 EXPONENT_DIVISOR = 32.0
 """Stored exponents are divided by this, so that they are small enough for every sum."""
-FIRST = -5.0 / EXPONENT_DIVISOR
+INITIAL_STORED_RANGE = -5.0 / EXPONENT_DIVISOR
 """The stored form of the initial range, 2^-5. It is a guess, which the first round replaces."""
 _MIN_EXPONENT, _MAX_EXPONENT = -30.0, 30.0
 """Ranges are between 2^-30 and 2^30, whatever a member claims."""
@@ -104,8 +104,6 @@ def to_units(change: Floats, base: Floats, range_count: int) -> None:
 def units(base: Floats, range_count: int, first: int, last: int) -> Floats:
     """Return the unit of each value in `vector[first:last]`, float32 [last - first].
 
-    The stored ranges are summed too, and so need a unit themselves. It is a constant: their largest possible change.
-
     Args:
         base: float32 [n], whose last `range_count` values are ranges.
         range_count: how many ranges there are.
@@ -113,25 +111,28 @@ def units(base: Floats, range_count: int, first: int, last: int) -> Floats:
         last: the index after the last value.
     """
     model_size = len(base) - range_count
-    has_model_values = first < model_size
-    if has_model_values and last <= model_size:
+    if first >= model_size:  # only stored ranges
+        return _range_units(last - first)
+    if last <= model_size:  # only values of the model
         return _model_units(base, range_count, first, last)
-    of_ranges = np.full(last - max(first, model_size), MAX_EXPONENT_STEP / EXPONENT_DIVISOR, np.float32)
-    if not has_model_values:
-        return of_ranges
-    return np.concatenate((_model_units(base, range_count, first, model_size), of_ranges))
+    return np.concatenate((_model_units(base, range_count, first, model_size), _range_units(last - model_size)))
+
+
+def _range_units(count: int) -> Floats:
+    """Return `units` for stored ranges, which are summed too. Their unit is a constant: their largest change."""
+    return np.full(count, MAX_EXPONENT_STEP / EXPONENT_DIVISOR, np.float32)
 
 
 def _model_units(base: Floats, range_count: int, first: int, last: int) -> Floats:
     """Return `units` for values of the model: each range, repeated for its values from `first` to `last`."""
     model_size = len(base) - range_count
     stored_ranges = base[model_size:]
-    # The ranges that these values may belong to. One that has none of them is repeated 0 times.
-    begin = first * range_count // model_size
-    end = min(range_count, last * range_count // model_size + 1)
-    bounds = np.clip(_span_bounds(model_size, range_count, begin, end), first, last)
-    repeats = bounds[1:] - bounds[:-1]
-    return np.repeat(_decoded(stored_ranges[begin:end]), repeats)
+    # The ranges that these values may belong to. One at the edge may have none of them, and is repeated 0 times.
+    first_range = first * range_count // model_size
+    end_range = min(range_count, last * range_count // model_size + 1)
+    bounds = np.clip(_span_bounds(model_size, range_count, first_range, end_range), first, last)
+    values_per_range = bounds[1:] - bounds[:-1]
+    return np.repeat(_decoded(stored_ranges[first_range:end_range]), values_per_range)
 
 
 def within(average: Floats, range_count: int, largest: float) -> Floats:
@@ -144,7 +145,7 @@ def within(average: Floats, range_count: int, largest: float) -> Floats:
         range_count: how many ranges there are, at least 1.
         largest: a change that no honest member exceeds; may be infinite.
     """
-    initial_exponent = FIRST * EXPONENT_DIVISOR
+    initial_exponent = INITIAL_STORED_RANGE * EXPONENT_DIVISOR
     highest_exponent = min(_MAX_EXPONENT, max(initial_exponent, float(np.log2(largest))))
     # Both limits allow one factor of 2 more, for the rounding of honest sums.
     low = (_MIN_EXPONENT - 1) / EXPONENT_DIVISOR

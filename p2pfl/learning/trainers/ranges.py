@@ -25,7 +25,7 @@ from torch import nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.terms import AveragingTerms
-from p2pfl.crypto.masking.scales import FIRST, ranges_for
+from p2pfl.crypto.masking.scales import INITIAL_STORED_RANGE, ranges_for
 from p2pfl.learning.constants import float_buffers
 from p2pfl.learning.trainers.range_conversion import ROOM, Conversion, Places
 from p2pfl.learning.trainers.trainer import Trained, Trainer
@@ -101,7 +101,7 @@ class MaskedTrainer:
         if self._averaging.bits != 8:  # Only words of 8 bits need ranges.
             return sent
         self.ranges = ranges_for(len(sent))
-        initial_ranges = np.full(self.ranges, FIRST, np.float32)
+        initial_ranges = np.full(self.ranges, INITIAL_STORED_RANGE, np.float32)
         return np.concatenate((sent, initial_ranges))
 
     def _begin_converted(self, initial: Vector) -> Vector:

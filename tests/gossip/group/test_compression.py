@@ -11,7 +11,7 @@ from p2pfl.core.machine import Vector
 from p2pfl.core.terms import AveragingTerms
 from p2pfl.core.trace import Note
 from p2pfl.core.upload_log import Checkpoint, resume
-from p2pfl.crypto.masking.scales import FIRST, ranges_for, to_units, units, write_ranges
+from p2pfl.crypto.masking.scales import INITIAL_STORED_RANGE, ranges_for, to_units, units, write_ranges
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
 from p2pfl.gossip.group.model_state import Carried, SumResult, after_round
 from p2pfl.gossip.group.part import ModelPart, after_part
@@ -36,7 +36,9 @@ class Compressed(Changing):
         self.optima = (draw.normal(0, sizes, (members, VALUES)) + sizes).astype(np.float32)
         self.bits, self.parts, self.ranges = bits, parts, ranges_for(VALUES) if bits == 8 else 0
         super().__init__(members, VALUES + self.ranges, rounds=rounds, group_size=group or members)
-        self.initial = np.concatenate((np.zeros(VALUES, np.float32), np.full(self.ranges, FIRST, np.float32)))
+        self.initial = np.concatenate(
+            (np.zeros(VALUES, np.float32), np.full(self.ranges, INITIAL_STORED_RANGE, np.float32))
+        )
         self.nodes = {place: Node(self.build(place, None)) for place in range(members)}
 
     def plan(self, place: int):
@@ -119,7 +121,7 @@ def test_an_update_that_never_left_waits_with_its_part() -> None:
 
 def test_ranges_follow_the_changes_of_all_members() -> None:
     values, count = 600, ranges_for(600)
-    base = np.concatenate((np.zeros(values, np.float32), np.full(count, FIRST, np.float32)))
+    base = np.concatenate((np.zeros(values, np.float32), np.full(count, INITIAL_STORED_RANGE, np.float32)))
     draw = np.random.default_rng(1)
     changes = draw.normal(0, np.repeat([1e-4, 3.0, 1e-2], 200), (5, values)).astype(np.float32)
     changes[1:] *= np.float32(0.01)  # one member's data are unlike the others'
