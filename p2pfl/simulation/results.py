@@ -28,14 +28,15 @@ def weighted_average(chunks: Sequence[Vector]) -> Vector:
     """Return the weighted average of uploaded chunks, computed independently of `p2pfl.gossip.round.chunks.averaged`.
 
     Args:
-        chunks: float32 [1 + k] each: the weight, then k values. The rest of the header is averaged like any value.
+        chunks: float32 [n] each. The first value is the member's weight.
 
     Returns:
-        float32 [1 + k]: the sum of the weights, then the averages.
+        float32 [n]: the sum of the weights, followed by the weighted average of each other value.
     """
     stacked = np.stack(chunks).astype(np.float64)
+    weights = stacked[:, :1]  # [members, 1]
     total = stacked[:, 0].sum()
-    values = (stacked[:, :1] * stacked[:, 1:]).sum(axis=0) / total
+    values = (weights * stacked[:, 1:]).sum(axis=0) / total
     return np.concatenate(([total], values)).astype(np.float32)
 
 
@@ -73,9 +74,10 @@ class Results:
     def _verify_result(self, peer: PeerView, chunk: Chunk, payload: Payload, facts: SessionFacts) -> None:
         """Check that the first result of a chunk follows from the uploads, and that later ones are the same."""
         number = chunk.chunk
-        # After a second vote, honest members sum without the liar. The liar may have sent the correct sum for the first
-        # vote by then, which is no reason to refuse theirs.
-        replaces_that_of_liar = facts.has_second_vote and number in facts.by_liars and not peer.lying
+        # If a liar is convicted, the members vote a second time and sum without it. The liar may have sent a right sum
+        # for the first vote by then. An honest member's new sum then differs from that one, and replaces it.
+        is_recorded_from_liar = number in facts.by_liars
+        replaces_that_of_liar = facts.has_second_vote and is_recorded_from_liar and not peer.lying
         if number in facts.results and not replaces_that_of_liar:
             _verify_repeated_result(peer, chunk, payload, facts)
         else:
@@ -100,11 +102,13 @@ class Results:
         If a survivor is a liar that hides its upload, the sum cannot be checked, and counts as correct.
         """
         is_sum = self._is_plain_sum if is_plain(result) else self._is_masked_sum
-        for survivors in sorted(facts.survivors):
+        sets_with_votes = sorted(facts.survivors)
+        for survivors in sets_with_votes:
             # A member may have sent several versions of its upload, so each choice of one for each survivor is tried.
             versions = [facts.uploads.get(UploadKey(chunk, place), {}).values() for place in survivors]
             for uploads in product(*versions):
-                if any(upload is None for upload in uploads) or is_sum(uploads, result, facts):
+                is_one_hidden = any(upload is None for upload in uploads)
+                if is_one_hidden or is_sum(uploads, result, facts):
                     return True
         return False
 

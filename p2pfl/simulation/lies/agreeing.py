@@ -102,7 +102,8 @@ class _LyingAgree(Agree):
     def _acknowledge_and_propose(self, uploaders: set[int], others: Mapping[int, set[int]]) -> list[Effect]:
         """Acknowledge only `uploaders`, and propose survivors from that and the acknowledgements of these `others`.
 
-        Callers first run the honest `acknowledge`, to close the uploads and set the deadlines, and drop its messages.
+        Callers first run the honest `acknowledge` for its side effects, such as deadlines, and drop its messages.
+        `holdings.is_closed` is true once this peer has acknowledged.
         """
         context = self.context
         session = self.enrolled.id
@@ -110,7 +111,7 @@ class _LyingAgree(Agree):
         context.statements.forget(Acknowledged, session, terms.me)  # the honest one, which was never sent
         counted = {**others, terms.me: uploaders}
         live = tuple(sorted(counted))
-        survivors = shared(counted, self.enrolled.members, self.enrolled.aggregators)
+        survivors = shared(counted, self.enrolled.members, self.enrolled.aggregators)  # those that all of them name
         acknowledgement = context.publish(Acknowledged(terms.round, session, tuple(sorted(uploaders))))
         return [*acknowledgement, *context.publish(Proposal(terms.round, session, live, survivors))]
 
@@ -125,11 +126,12 @@ class _SelectsFew(_LyingAgree):
         others_needed = threshold(len(self.enrolled.members)) - 1
         if self.holdings.is_closed or len(acknowledgements) < others_needed:
             return super().acknowledge()
-        super().acknowledge()
-        self.holdings.is_closed = True
+        super().acknowledge()  # only for its side effects
+        self.holdings.is_closed = True  # even if an honest member would still wait for uploads
         others = sorted(acknowledgements.keys() - {terms.me})
         fewest = {terms.me, *others[: terms.min_survivors - 1]}
-        return self._acknowledge_and_propose(fewest, {who: acknowledgements[who] for who in others[:others_needed]})
+        counted = {who: acknowledgements[who] for who in others[:others_needed]}
+        return self._acknowledge_and_propose(fewest, counted)
 
 
 class _LeavesOutDeputy(_LyingAgree):
@@ -142,7 +144,7 @@ class _LeavesOutDeputy(_LyingAgree):
         others_needed = len(members) - 2  # One of the others may be dead.
         if self.holdings.is_closed or len(acknowledgements) < others_needed:
             return []
-        super().acknowledge()
+        super().acknowledge()  # only for its side effects
         if not self.holdings.is_closed:  # An honest member would still wait for uploads.
             return []
         own_chunk = self.enrolled.own_chunks[0]
@@ -185,6 +187,7 @@ class Shunning(WithoutDeputy):
         message = effect.message
         if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
             return [effect]
-        # In a `Session`, `enrolled` lists the members. Member i sums chunk i, and is the deputy of member i - 1.
-        is_summed_by_deputy = self.enrolled[message.chunk - 1] == self.terms.me
-        return [] if is_summed_by_deputy else [effect]
+        # Member i sums chunk i, and its deputy is member i + 1. So the deputy sums the chunk after this peer's own.
+        members = self.enrolled
+        sums_previous_chunk = members[message.chunk - 1] == self.terms.me  # Before chunk 0 comes the last one.
+        return [] if sums_previous_chunk else [effect]

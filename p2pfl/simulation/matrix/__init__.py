@@ -7,6 +7,7 @@
 | `witness.py` | records statements, outcomes and what peers write to disk |
 | `outcomes.py` | how a round may end after which failures, as pure functions |
 | `judge.py` | compares the run with that |
+| `average_check.py` | checks each adopted average against the survivors' updates |
 | `revealing.py` | checks at every step that masks come off only once, and not too early |
 | `runner.py` | runs cases, on all cores and from the command line |
 

@@ -43,12 +43,15 @@ BY_LEADERS = frozenset({"Enrollment", "Proposal"})
 MOMENTS = ("before", "amid", "after")
 """Before any message of the stage has left, when the first has left, or when all have."""
 ROLES = ("anybody", "enroller", "proposer", "last", "deputy", "charge")
-"""Which member fails. enroller: the first leader of the enrollment. proposer: the first leader of the session. last:
-the member with the last place in the session. deputy: the deputy for the other victim's chunk. charge: the member whose
-deputy the other victim is.
+"""Which member fails:
 
-Each chunk is summed by one member, and has a deputy who checks or replaces that sum. Say m3 is the deputy for the chunk
-that m2 sums. If the other victim is m2, the role deputy hits m3; if it is m3, the role charge hits m2."""
+    anybody    a random member
+    enroller   the first leader of the enrollment
+    proposer   the first leader of the session
+    last       the member with the last place in the session
+    deputy     the member after the other victim. Each member sums one chunk, and the next one checks or replaces it.
+    charge     the member before the other victim, whose deputy that victim is
+"""
 NEED_SESSION = frozenset({"proposer", "last", "deputy", "charge"})
 """Roles that nobody has before a session begins."""
 FATES = {"killed": 5, "back": 3, "wiped": 1, "frozen": 2, "cut off": 3, "slow": 2}
@@ -61,6 +64,8 @@ MAX_LATE = 0.4
 """The longest delay of a slow member's messages, in seconds. With more, answers come after the stage's deadline."""
 RESTART = 1.0
 """Seconds from a `Kill` to the restart."""
+_SLOW_SECONDS = 10.0
+"""For how long a slow member's messages are late."""
 
 # Lies, by their keys in `liars.LIES`. `runner` sets a liar up with `TO_HALF`, `TO_ONE` and `LAST_WORDS`. From `TO_HALF`
 # and `DISPUTING`, `judge` knows which outcomes to allow.
@@ -73,8 +78,9 @@ TO_ONE = frozenset({"products"})
 DISPUTING = frozenset({"fewer", "dodge", "deny", "hoard", "starve", "abandon"})
 """Lies after which two living members disagree on whether the upload of one has reached the other."""
 LIARS_ROLES = ("enroller", "proposer", "last", "deputy", "charge")
-"""Which member lies while another one dies. deputy: the deputy for the dead member's chunk. charge: the member whose
-deputy the dead one is. The others are those of `ROLES`."""
+"""Which member lies while another one dies; see `ROLES`. Here the dead member is "the other victim"."""
+_VICTIMS_ROLE = {"deputy": "charge", "charge": "deputy"}
+"""By the liar's role, that of the member that dies. If the liar is its deputy, then it is the liar's charge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,12 +118,12 @@ class Strike:
                 return Freeze(at, at + self.seconds, place)
             case "cut off":
                 return Partition(at, at + self.seconds, ((place,),), self.silent)
-        return Delay(at, at + 10.0, self.seconds, place)
+        return Delay(at, at + _SLOW_SECONDS, self.seconds, place)
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A crash between two effects of a member's machine, followed by a restart from the disk.
+    """A crash between two *effects*, the actions that a peer's state machine asks for, and a restart from the disk.
 
     Attributes:
         place: the member.
@@ -188,18 +194,17 @@ def draw_plan(seed: int, members: int) -> Plan:
         if not strikes:  # These two roles refer to an earlier victim.
             roles = [role for role in roles if role not in ("deputy", "charge")]
         fate = draw.choices(list(FATES), list(FATES.values()))[0]
-        strikes.append(
-            Strike(
-                stage,
-                draw.choice(MOMENTS),
-                draw.choice(roles),
-                draw.randrange(members),
-                fate,
-                draw.choice((0.0, 0.0, draw.expovariate(10.0))),  # the delay; next, the seconds
-                draw.uniform(0.1, MAX_LATE) if fate == "slow" else draw.choice((0.3, 3.0, 15.0)),
-                silent=draw.random() < 0.3,
-            )
+        strike = Strike(
+            stage=stage,
+            moment=draw.choice(MOMENTS),
+            role=draw.choice(roles),
+            member=draw.randrange(members),
+            fate=fate,
+            delay=draw.choice((0.0, 0.0, draw.expovariate(10.0))),
+            seconds=draw.uniform(0.1, MAX_LATE) if fate == "slow" else draw.choice((0.3, 3.0, 15.0)),
+            silent=draw.random() < 0.3,
         )
+        strikes.append(strike)
     # In round 0, peers send adverts while links are still being made. A member that is lost before all are linked to it
     # would keep the others from beginning.
     earliest_round = 1 if any(strike.stage == "Advert" for strike in strikes) else 0
@@ -212,11 +217,17 @@ def draw_lie(seed: int, members: int, lie: str, role: str) -> Plan:
     # In the first round, a member that dies before it adverts would keep the others from beginning.
     stages = [stage for stage in STAGES if stage not in ("Advert", "Enrollment")]
     stage = stages[(seed + draw.randrange(len(stages))) % len(stages)]
-    # A strike's role is seen from the liar: if the liar is the dead member's deputy, that one is the liar's charge.
-    # With m3 as the deputy for m2's chunk: the liar m3 has the role deputy, and the strike hits its charge, m2.
-    victim = {"deputy": "charge", "charge": "deputy"}.get(role, "anybody")
-    dies = Strike(stage, draw.choice(MOMENTS), victim, draw.randrange(members), "killed", 0.0, 0.0, silent=False)
-    return Plan(seed, members, 0, (dies,), lie=lie, role=role)
+    death = Strike(
+        stage=stage,
+        moment=draw.choice(MOMENTS),
+        role=_VICTIMS_ROLE.get(role, "anybody"),
+        member=draw.randrange(members),
+        fate="killed",
+        delay=0.0,
+        seconds=0.0,
+        silent=False,
+    )
+    return Plan(seed, members, round=0, strikes=(death,), lie=lie, role=role)
 
 
 def plan_of(seed: int, members: int, kill: str = "", lie: str = "", role: str = "") -> Plan:
@@ -232,11 +243,11 @@ def plan_of(seed: int, members: int, kill: str = "", lie: str = "", role: str = 
             raise InvalidConfig(f"the matrix has no lie {lie!r}; there are {', '.join(LIARS_OUTCOMES)}")
         if role and role not in LIARS_ROLES:
             raise InvalidConfig(f"the matrix has no liar's role {role!r}; there are {', '.join(LIARS_ROLES)}")
-        return draw_lie(seed, members, lie, role) if role else Plan(seed, members, 0, lie=lie)
+        return draw_lie(seed, members, lie, role) if role else Plan(seed, members, round=0, lie=lie)
     if kill:
         try:
             place, effects, kept = map(int, kill.split("/"))
         except ValueError as error:
             raise InvalidConfig(f"a kill is PLACE/EFFECTS/KEPT, such as 2/7/1, not {kill}") from error
-        return Plan(seed, members, 0, kill=Kill(place, effects, bool(kept)))
+        return Plan(seed, members, round=0, kill=Kill(place, effects, bool(kept)))
     return draw_plan(seed, members)

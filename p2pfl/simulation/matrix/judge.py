@@ -1,40 +1,35 @@
 """Checks that a case of the fault matrix went as the protocol promises.
 
 A case runs one simulated group in which chosen members fail or lie (`cases.py`), and a `Witness` records the run.
-Members are named by their place in the group. In each round they try to sum their updates in a session. The vector is
-cut into one chunk for each member: that member, the chunk's aggregator, sums it, and the next member is its deputy, who
-checks or replaces that sum. A member's base is its model after a round.
+Members are named by their place in the group. In each round they try to sum their updates in a *session*. Its
+*survivors* are the members whose updates are in the sum, and a *certificate* is enough votes for them. *Victims* are
+the members that a fault has hit. The other honest members are *spared*, and most promises are about them.
 
-The survivors of a session are the members whose updates are in its sum, and a certificate is enough votes for them.
-Victims are the members that a fault has hit. The other honest members are spared, and most promises are about them.
+`Judge.verify` checks three things: each adopted average (`average_check.py`), the outcome of the round in which the
+faults began, and the end of the run. An outcome is full, partial (some chunks of the average are lost), late (the
+member adopted an average without its update), skip or void (no average), or waits (the round has not ended).
 
-`Judge.verify` checks three things: each adopted average, the outcome of the round in which the faults began, and the
-end of the run. An outcome is full, partial (some chunks of the average are lost), late (the member adopted an average
-without its update), skip or void (no average). Lies are named by their keys in `liars.LIES`.
+Which outcomes are allowed depends on each victim's *level*: how many of the statements in `LEVELS` it had sent when the
+others lost it. Level 0 means that it was lost before the session began. `outcomes.py` has the rules.
 """
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import product
 
-from p2pfl.core.guards import guards_of
-from p2pfl.core.machine import Vector
 from p2pfl.core.trace import RoundEnded
-from p2pfl.gossip.round.chunks import bounds
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.invariants import InvariantViolated
+from p2pfl.simulation.matrix.average_check import AverageCheck, places_of
 from p2pfl.simulation.matrix.cases import DISPUTING, TO_HALF, Plan
 from p2pfl.simulation.matrix.director import Victim
 from p2pfl.simulation.matrix.outcomes import (
-    HINDERING,
     LEVELS,
     LIARS_OUTCOMES,
     VOID_BESIDE_A_DEATH,
-    integer_average,
     outcomes_beside_liar,
     possible_outcomes,
-    votes_needed,
 )
 from p2pfl.simulation.matrix.witness import Witness
 from p2pfl.simulation.simnet import Network
@@ -95,8 +90,8 @@ class Judge:
             self.witness.certificate(session)  # raises if two sets of survivors are certified
         for place in range(self.plan.members):
             if place not in self.network.faults.liars:
-                for record, base in self.witness.records.get(place, []):
-                    self._verify_average(place, record, base)
+                for record, model in self.witness.records.get(place, []):
+                    self._averages.verify(place, record, model)
         for place in self.spared:
             self._verify_outcomes(place)
         self._verify_end()
@@ -104,75 +99,9 @@ class Judge:
     def _name(self, place: int) -> str:
         return self.network.peers[place].name
 
-    def _places(self, names: Iterable[str]) -> list[int]:
-        places = {peer.name: peer.place for peer in self.network.peers}
-        return sorted(places[name] for name in names)
-
-    def _verify_average(self, place: int, record: RoundEnded, base: Vector) -> None:
-        """Check that an adopted average is exactly the survivors' sum, and that the record names all other members."""
-        if record.outcome not in ("full", "partial", "late"):
-            return
-        session = bytes.fromhex(record.evidence)
-        survivors = self.witness.certificate(session)
-        who = f"{self._name(place)} in round {record.round}"
-        # After training, members may end with a base that enough of them have, without a session for another sum.
-        ends_without_sum = session not in self.witness.enrollments and record.settling
-        if ends_without_sum and guards_of(self.case.protection).ends_together:
-            if len(record.heard) + 1 < votes_needed(self.plan.members):
-                raise InvariantViolated(f"{who}: only {len(record.heard) + 1} members have the base that it ends with")
-            return
-        if survivors is None:
-            raise InvariantViolated(f"{who}: {record.outcome} without a certificate")
-        if self._places(record.heard) != [each for each in survivors if each != place]:
-            raise InvariantViolated(f"{who}: the record names other survivors than were certified")
-        unnamed = set(range(self.plan.members)) - {place} - set(survivors) - set(self._places(record.absent))
-        if unnamed:
-            raise InvariantViolated(f"{who}: the record does not mention {sorted(unnamed)}")
-        if record.round >= self.case.rounds:
-            return  # Later rounds average earlier averages; `AveragesComputed` checks those.
-        self._verify_chunks(place, record, base, survivors)
-
-    def _verify_chunks(self, place: int, record: RoundEnded, base: Vector, survivors: tuple[int, ...]) -> None:
-        """Check that each chunk of an average is the survivors' sum, unless a fault explains that it is lost."""
-        session = bytes.fromhex(record.evidence)
-        members = self.witness.enrollments[session].members
-        liars = self.network.faults.liars
-        is_liar_in_sum = not liars.isdisjoint(survivors)
-        added = 2**31 if self.plan.lie == "overflow" and is_liar_in_sum else 0  # That lie flips each highest bit.
-        right = integer_average([self.witness.contributions[session, each] for each in survivors], len(members), added)
-        lost = {victim.place for victim in self.victims} | liars
-        too_many_lost = len(members) - len(lost & set(members)) < votes_needed(len(members))
-        is_group_split = self.plan.lie in (*TO_HALF, "double")  # Members were told different things.
-        may_lose_any = place in lost or is_group_split or too_many_lost or self._is_unprovable(survivors)
-        for chunk in range(len(members)):
-            part = slice(*bounds(len(base), len(members), chunk))
-            if base[part].tobytes() == right[part].tobytes():
-                continue
-            may_be_lost = may_lose_any or self._who_can_lose(chunk, members) & lost
-            if record.outcome != "partial" or not may_be_lost:
-                who = f"{self._name(place)} in round {record.round}"
-                raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
-
-    def _who_can_lose(self, chunk: int, members: tuple[int, ...]) -> set[int]:
-        """Return the members whose failure or lie may cost a chunk."""
-        # The deputy of a dead aggregator may be too late, and nobody replaces a signed result that is wrong.
-        causes = {members[chunk]}
-        # With these lies, the deputy contradicts the aggregator. Then neither's sum of the chunk counts.
-        if self.plan.lie in ("accuse", "rival", "deny", "frame"):
-            causes.add(members[(chunk + 1) % len(members)])
-        if self.plan.lie == "starve":
-            causes.add(members[chunk - 1])
-        return causes
-
-    def _is_unprovable(self, survivors: tuple[int, ...]) -> bool:
-        """Return whether the group may be unable to check the sums of chunks, and so may discard right ones.
-
-        The check needs the help of all survivors but one. It can fail if one survivor is dead and a liar hinders the
-        check, or if two are dead and the protection level checks every sum.
-        """
-        dead = sum(victim.place in survivors for victim in self.victims)
-        is_hindered = dead > 0 and self.plan.lie in HINDERING
-        return is_hindered or (dead > 1 and guards_of(self.case.protection).checks_all)
+    @property
+    def _averages(self) -> AverageCheck:
+        return AverageCheck(self.network, self.plan, self.case, self.witness, self.victims)
 
     def _verify_outcomes(self, place: int) -> None:
         """Check how rounds ended for a member that did not fail, up to the round of the faults."""
@@ -182,7 +111,7 @@ class Judge:
                 raise InvariantViolated(f"{self._name(place)}: round {round} is not full, though no fault had begun")
         record = records.get(self.plan.round)
         outcome = "waits" if record is None else record.outcome
-        session = b"" if record is None else bytes.fromhex(record.evidence)
+        session = b"" if record is None else _session_of(record)
         expected = self.expected(session) | self.weak()
         if outcome not in expected:
             raise InvariantViolated(
@@ -198,7 +127,7 @@ class Judge:
 
     def is_weak(self) -> bool:
         """Return whether the round of the faults ended in a way that only `weak` excuses."""
-        return any(record.outcome not in self.expected(bytes.fromhex(record.evidence)) for record in self._ends())
+        return any(record.outcome not in self.expected(_session_of(record)) for record in self._ends())
 
     def outcome(self) -> str:
         """Return how the round of the faults ended for the members that did not fail."""
@@ -208,25 +137,43 @@ class Judge:
         """Return how the round of the faults may end in this session for the members that did not fail."""
         if self.plan.lie and not self.victims:
             return set(LIARS_OUTCOMES[self.plan.lie])
-        enrollment = self.witness.enrollments.get(session)
-        members = enrollment.members if enrollment is not None else ()
         survivors = self.witness.certificate(session) or ()
-        # From here on, each cause adds the outcomes that it allows.
-        places = [victim.place for victim in self.victims]
-        outcomes = set(LIARS_OUTCOMES[self.plan.lie]) if self.plan.lie else set[str]()
+        outcomes = self._allowed_by_victims(session, survivors)
+        if self.plan.lie:
+            outcomes |= LIARS_OUTCOMES[self.plan.lie]
         if self.plan.lie in VOID_BESIDE_A_DEATH:
             outcomes.add("void")
-        if self.plan.lie in DISPUTING:
-            outcomes.add("late")  # `_verify_absent` allows that for one member
-        if self._is_unprovable(survivors):
+        if self.plan.lie in DISPUTING:  # The honest member in the dispute may be left out of the sum.
+            outcomes.add("late")
+        if self._averages.is_unprovable(survivors):
             outcomes |= {"partial", "void"}
-        liars = self.network.faults.liars
-        # Each combination of how far the victims may have got allows some outcomes.
-        for levels in product(*(self._levels(session, victim) for victim in self.victims)):
-            lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
-            situation = members, survivors, self.min_survivors, self.plan.members, lost
-            outcomes |= outcomes_beside_liar(*situation, min(liars)) if liars else possible_outcomes(*situation)
         return outcomes
+
+    def _allowed_by_victims(self, session: bytes, survivors: tuple[int, ...]) -> set[str]:
+        """Return the outcomes that `outcomes.py` allows for any combination of the victims' possible levels."""
+        enrollment = self.witness.enrollments.get(session)
+        members = () if enrollment is None else enrollment.members
+        liars = self.network.faults.liars
+        places = [victim.place for victim in self.victims]
+        possible_levels = [self._levels(session, victim) for victim in self.victims]
+        outcomes: set[str] = set()
+        for levels in product(*possible_levels):
+            lost = {who: level for who, level in zip(places, levels, strict=True) if level is not None}
+            if liars:
+                liar = min(liars)  # A case has only one.
+                outcomes |= outcomes_beside_liar(members, survivors, self.min_survivors, self.plan.members, lost, liar)
+            else:
+                outcomes |= possible_outcomes(members, survivors, self.min_survivors, self.plan.members, lost)
+        return outcomes
+
+    def _levels(self, session: bytes, victim: Victim) -> list[int | None]:
+        """Return each level at which the other members may have lost a victim. None stands for not losing it at all."""
+        # It had got at least as far as the spared members had seen when the fault began.
+        lowest = self.witness.level(session, victim.place, by=self.spared, until=victim.at)
+        if victim.strike.fate != "killed":  # It may have gone on to any later level, or recovered in time.
+            return [*range(lowest, len(LEVELS) + 1), None]
+        highest = self.witness.level(session, victim.place, by=range(self.plan.members), until=math.inf)
+        return list(range(lowest, highest + 1))
 
     def weak(self) -> set[str]:
         """Return further outcomes that are excused as a known weakness of the protocol.
@@ -238,29 +185,17 @@ class Judge:
     def _enrolled_twice(self) -> bool:
         return any(each.round == self.plan.round and each.attempt > 0 for each in self.witness.enrollments.values())
 
-    def _levels(self, session: bytes, victim: Victim) -> list[int | None]:
-        """Return each level at which the other members may have lost a victim.
-
-        A level is the number of the statements in `LEVELS` that had arrived from it. The list also has None if the
-        victim is not dead, since the others may then not lose it at all.
-        """
-        lowest = self.witness.level(session, victim.place, self.spared, victim.at)
-        if victim.strike.fate != "killed":
-            return [*range(lowest, len(LEVELS) + 1), None]
-        highest = self.witness.level(session, victim.place, range(self.plan.members), math.inf)
-        return list(range(lowest, highest + 1))
-
     def _verify_absent(self, place: int, record: RoundEnded, session: bytes) -> None:
         """Check that a record names the members that are not in the sum, with the stage at which they were lost."""
         for victim in self.victims:
             reason = record.absent.get(self._name(victim.place))
             if reason is None or victim.strike.fate != "killed":
                 continue
-            was_ready = self.witness.level(session, victim.place, self.spared, math.inf) > 0
+            was_ready = self.witness.level(session, victim.place, by=self.spared, until=math.inf) > 0
             stage = "upload" if was_ready else "enroll"
             if not reason.startswith(stage):
                 raise InvariantViolated(f"{self._name(place)}: {reason}, though it was lost in {stage}")
-        wrongly_absent = set(self._places(record.absent)) & set(self.spared)
+        wrongly_absent = set(places_of(self.network, record.absent)) & set(self.spared)
         # If a liar disputes an upload and another member fails too, the group may leave out the honest disputant.
         allowed = 1 if self.victims and self.plan.lie in DISPUTING else 0
         if len(wrongly_absent) > allowed and self.plan.lie not in TO_HALF and not self._enrolled_twice():
@@ -286,3 +221,8 @@ class Judge:
                 raise InvariantViolated(f"{peers[place].name} has not finished, though enough others are left")
         if len({peers[place].last_model.tobytes() for place in self.spared}) > 1:
             raise InvariantViolated("members that did not fail end with different models")
+
+
+def _session_of(record: RoundEnded) -> bytes:
+    """Return the id of the session that a record is about."""
+    return bytes.fromhex(record.evidence)
