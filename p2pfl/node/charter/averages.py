@@ -1,4 +1,4 @@
-"""Which averages a member hands out beside the rounds, and to whom. No other model ever leaves it on request.
+"""Decides which of its stored averages a member sends to another that asks. It sends no other model on request.
 
 The *charter* is the members' signed agreement on a training, and an *average* is the model that results from a round.
 A new version of the charter continues from the last average under the earlier one; each version has its own run folder.
@@ -31,8 +31,8 @@ class Averages:
         """Return the file that answers a request; None if there is none, or `peer` must not have it.
 
         Args:
-            name: `START_FILE` for the average with which this charter begins, `PROOF_FILE` for the proof of this
-                member's last average under the earlier charter, `AVERAGE_FILE` for the result.
+            name: what is asked for. `AVERAGE_FILE` is the result of the finished training. `START_FILE` is the last
+                average under the earlier charter. `PROOF_FILE` has that average with the signatures of its group.
             peer: who asks. It must be a member, or somebody who only has an invitation could get the trained model.
         """
         if peer not in self._charter.roster():
@@ -44,11 +44,11 @@ class Averages:
         run = self._home.run_path
         if name == AVERAGE_FILE and (run / FINISHED_FILE).exists():
             return run / AVERAGE_FILE if peer in neighbors(self._charter, self._home.config.name) else None
-        if name == START_FILE:  # It is answered with this member's last average of the earlier charter.
+        if name == START_FILE:  # `OFFERED_FILE` is where this member keeps that average.
             return run / OFFERED_FILE if peer in self._receivers_of_start else None
         if name == PROOF_FILE:
-            earlier_charter = self._charter.continues
-            runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == earlier_charter]
+            earlier_hash = self._charter.continues
+            runs = [earlier for earlier in earlier_runs(self._home) if owner_of(earlier) == earlier_hash]
             return runs[0] / PROOF_FILE if runs else None
         return None
 
@@ -63,11 +63,13 @@ class Averages:
         present = self._charter
         earlier = self._earlier_charter()
         newcomers = neighbors(present, name) - {*earlier.roster()}
-        if earlier.averaging.topology != "groups" and present.averaging.topology == "groups":
-            # A newcomer is now everybody's neighbor. So only as many answer it as its median needs.
-            continuing_members = kept_keys(present, earlier)  # Their names, sorted.
-            answering = continuing_members[: needed_for_median(present)]
-            if name not in answering:
+        went_from_graph_to_groups = earlier.averaging.topology != "groups" and present.averaging.topology == "groups"
+        if went_from_graph_to_groups:
+            # The members' averages differ, so a newcomer begins with the median of several. It is now everybody's
+            # neighbor, but must not get all averages. So only the first few members by name send theirs.
+            continuing_names = kept_keys(present, earlier)
+            senders = continuing_names[: needed_for_median(present)]
+            if name not in senders:
                 newcomers = set()
         return neighbors(earlier, name) | newcomers
 
@@ -95,10 +97,10 @@ def neighbors(charter: Charter, name: str) -> set[PeerId]:
 
 
 def needed_for_median(charter: Charter) -> int:
-    """Return from how many averages a member without one takes the median.
+    """Return how many members' averages a newcomer needs, to begin with their median.
 
-    In groups, so many that most of them are honest. A member of a ring has only two neighbors, so on a graph it is
-    enough that one of them is honest.
+    In groups, most of these members must be honest. On a graph one honest member has to be enough, because a member of
+    a ring has only two neighbors.
     """
     colluders = max(1, charter.averaging.colluders)
     return 2 * colluders + 1 if charter.averaging.topology == "groups" else colluders + 1

@@ -1,25 +1,23 @@
-"""A peer finds the model to begin with under a charter that continues an earlier one.
+"""Finds the model with which a peer begins when a training continues under a new *charter*, the members' agreement.
 
-Ordinarily all members have stopped in the same round, and each begins with its own last average. But some may have
-stopped earlier, and new members have no average. So each peer asks the others for their last one. A member *names* an
-average: it answers with a `Start`, which has the number of rounds and the file's hash. Members may lie, so the peer
-believes an answer only if more members give it than may collude, or with a *proof*: the signatures of the group that
-computed the average. The peer begins with the first of these that it has:
+An *average* is the model that results from a round. Ordinarily all members have stopped in the same round, and each
+begins with its own last average. But some may have stopped earlier, and new members have no average at all. So each
+peer asks the others for their last one. They answer with a `Start`: the average's number of rounds, and its hash.
 
-- the latest average that is its own, or that it believes. A new member cannot check proofs;
-- the median of several members' averages;
-- its own last model, or else the initial one; see `Answers.allow_initial_model`.
+Members may lie. So the peer fetches a later average only if more members report it than may collude, or if it comes
+with a *proof*: the signatures of the group that computed it. `_Source` lists what the peer can begin with in the end.
 
 Three files in the run folder play a part:
 
     OFFERED_FILE   the latest average that this peer has, which others may fetch
     CARRIED_FILE   this member's own last model under the earlier charter, which never leaves it
-    START_FILE     the outcome: the model to begin with. Members also ask for an offered average under this name
+    START_FILE     the outcome: the model to begin with
 """
 
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from enum import Enum, auto
 
 import trio
 
@@ -46,7 +44,21 @@ PATIENCE = 30.0
 """How long to wait for members who do not answer, in seconds, once there is a model to begin with. A guess: the others
 change to the new charter at the end of the same round."""
 LINGER = 5.0
-"""How long to stay for members who have answered and not yet asked, in seconds. A guess: running peers never ask."""
+"""The longest time that a peer which is done waits for the others' questions, in seconds. A guess. It needs a limit,
+because a peer that already trains answers questions, but asks none."""
+
+
+class _Source(Enum):
+    """Where the model to begin with comes from. A peer takes the first of these that it has."""
+
+    AVERAGE = auto()
+    """Its own last average, or a later one that it has fetched."""
+    MEDIAN = auto()
+    """The median of several members' averages."""
+    OWN_MODEL = auto()
+    """Its own last model. It has that without an average if release 0.1 began the change of the charter."""
+    INITIAL_MODEL = auto()
+    """The charter's untrained model."""
 
 
 def agreed_start(
@@ -109,8 +121,8 @@ class _Handover:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
                 try:
-                    await self._decide()
-                    self._write_start()
+                    source = await self._decide()
+                    self._write_start(source)
                     await self._linger(server)
                 except P2pflError as error:  # raised below, outside the nursery, which would put it into a group
                     failure = error
@@ -119,7 +131,7 @@ class _Handover:
             self._write_status(outcome="failed", reason=str(failure))
             raise failure
 
-    async def _decide(self) -> None:
+    async def _decide(self) -> _Source:
         """Ask the others again and again, until this peer knows with which model it begins.
 
         Raises:
@@ -128,26 +140,43 @@ class _Handover:
         began = trio.current_time()
         has_told = False
         while True:
-            async with trio.open_nursery() as nursery:
-                for peer in self._others:
-                    nursery.start_soon(self._ask, peer)
-            is_up_to_date = await self._fetcher.take_named(self._answers)
-            if self._fetcher.has_average:  # only a member of the earlier charter can check a proof
-                await self._fetcher.take_proven(self._answers)
-
+            is_up_to_date = await self._ask_and_fetch()
             waited = trio.current_time() - began
             missing = self._answers.missing(has_own_average=self._fetcher.has_average)
-            may_decide = is_up_to_date and self._has_waited_enough(waited, missing)
-            if may_decide and await self._has_model_to_begin_with(missing):
-                return
+            if is_up_to_date and self._has_waited_enough(waited, missing):
+                source = await self._first_source(missing)
+                if source is not None:
+                    return source
             if waited > self._charter.deadlines.start:
-                if self._fetcher.has_average:  # a later one was named and never sent, so this one has to do
-                    return
+                if self._fetcher.has_average:  # Others reported a later one, but never sent it.
+                    return _Source.AVERAGE
                 raise self._too_few_answer()
             if missing and not has_told:
                 has_told = True
                 self._tell_waiting_for(missing)
             await trio.sleep(RETRY)
+
+    async def _ask_and_fetch(self) -> bool:
+        """Ask all members once, and fetch a later average if there is a trustworthy one.
+
+        Returns:
+            False if enough members report a later average, but none of them has sent it.
+        """
+        async with trio.open_nursery() as nursery:
+            for peer in self._others:
+                nursery.start_soon(self._ask, peer)
+        is_up_to_date = await self._fetcher.take_named(self._answers)  # an average that enough members report
+        if self._fetcher.has_average:  # Only a member of the earlier charter can check a proof.
+            await self._fetcher.take_proven(self._answers)
+        return is_up_to_date
+
+    async def _ask(self, peer: PeerId) -> None:
+        """Ask a member for its last average. A peer that has one itself needs only one answer of each member."""
+        if peer not in self._answers.by_peer or not self._fetcher.has_average:
+            # A member that does not answer still runs under the earlier charter, or not at all.
+            with suppress(RemoteError, TransportError):
+                async with stream_to(self._transport, self._others[peer]) as stream:
+                    self._answers.by_peer[peer] = await fetch_start(stream)
 
     def _has_waited_enough(self, seconds: float, missing: Collection[PeerId]) -> bool:
         """Return whether no further answers are expected, or the time for them is over."""
@@ -155,14 +184,17 @@ class _Handover:
         expects_answers = bool(missing) or awaits_agreement
         return not expects_answers or seconds > min(PATIENCE, self._charter.deadlines.start)
 
-    async def _has_model_to_begin_with(self, missing: Collection[PeerId]) -> bool:
-        """Return whether there is one, by the rules at the top of this file. Takes the median if that is needed."""
-        if self._fetcher.has_average or await self._fetcher.take_median(self._answers):
-            return True
-        if missing:
-            return False
-        has_own_trained_model = start_in(self._home.run_path / CARRIED_FILE).rounds > 0
-        return has_own_trained_model or self._answers.allow_initial_model()
+    async def _first_source(self, missing: Collection[PeerId]) -> _Source | None:
+        """Return the first source that this peer has; None if it must wait. Fetches the median, if it comes to that."""
+        if self._fetcher.has_average:
+            return _Source.AVERAGE
+        if await self._fetcher.take_median(self._answers):
+            return _Source.MEDIAN
+        if missing:  # These members may still bring an average.
+            return None
+        if start_in(self._home.run_path / CARRIED_FILE).rounds > 0:
+            return _Source.OWN_MODEL
+        return _Source.INITIAL_MODEL if self._answers.allow_initial_model() else None
 
     def _too_few_answer(self) -> TransportError:
         answering = ", ".join(sorted(self._others[peer].name for peer in self._answers.with_average()))
@@ -180,37 +212,29 @@ class _Handover:
         self._tell(f"{who}, to agree on the model to begin with")
         self._write_status(waiting=tuple(names), waits_until=time.time() + patience)
 
-    async def _ask(self, peer: PeerId) -> None:
-        """Ask a member for its last average. A peer that has one itself needs only one answer of each member."""
-        if peer not in self._answers.by_peer or not self._fetcher.has_average:
-            # A member that does not answer still runs under the earlier charter, or not at all.
-            with suppress(RemoteError, TransportError):
-                async with stream_to(self._transport, self._others[peer]) as stream:
-                    self._answers.by_peer[peer] = await fetch_start(stream)
-
-    def _write_start(self) -> None:
-        """Write the model to begin with, unless it is there already or is the initial one."""
-        carried = self._home.run_path / CARRIED_FILE  # this member's own last model
-        start = self._home.run_path / START_FILE
-        if self._fetcher.has_average:
-            write_start(self._charter, self._home.run_path / OFFERED_FILE, self._home.run_path)
-        elif start.exists():  # `take_median` has written it
-            return
-        elif start_in(carried).rounds > 0:  # no average is left, as when release 0.1 had begun this change
-            link(carried, start)
-        elif any(answer.rounds > 0 for answer in self._answers.by_peer.values()):
+    def _write_start(self, source: _Source) -> None:
+        """Write `START_FILE`. `take_median` has already done so for a median, and the initial model needs no file."""
+        run = self._home.run_path
+        others_report_average = any(answer.rounds > 0 for answer in self._answers.by_peer.values())
+        if source is _Source.AVERAGE:
+            write_start(self._charter, run / OFFERED_FILE, run)
+        elif source is _Source.OWN_MODEL:
+            link(run / CARRIED_FILE, run / START_FILE)
+        elif source is _Source.INITIAL_MODEL and others_report_average:
             self._tell("no trained model is named by enough members; this peer begins with the initial model")
 
     async def _linger(self, server: DraftServer) -> None:
         """Stay until the others have asked too. Else they wait while this peer loads its data, and miss rounds."""
         with trio.move_on_after(LINGER):
-            all_are_served = False  # all have asked, and those who are behind have fetched this peer's average
-            while not all_are_served:
-                answers = self._answers.by_peer
-                behind = {peer for peer, start in answers.items() if start.rounds < self._fetcher.latest.rounds}
-                all_have_asked = answers.keys() <= server.know_start  # who has got this peer's `Start`
-                all_are_served = all_have_asked and behind <= server.were_sent
-                await trio.sleep(RETRY)  # also for the last answer to arrive
+            while not self._has_served_all(server):
+                await trio.sleep(RETRY)
+            await trio.sleep(RETRY)  # so that the last answer can arrive
+
+    def _has_served_all(self, server: DraftServer) -> bool:
+        """Return whether all who answered have got this peer's `Start`, and those who are behind also its average."""
+        answers = self._answers.by_peer
+        behind = {peer for peer, start in answers.items() if start.rounds < self._fetcher.latest.rounds}
+        return answers.keys() <= server.know_start and behind <= server.were_sent
 
     def _write_status(self, **values: object) -> None:
         """Write the status file, as the running peer will."""
