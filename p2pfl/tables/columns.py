@@ -3,9 +3,7 @@
 The methods `text` and `numbers` of `Columns` give one column. Cells are numbers, or text without surrounding spaces.
 Rows are numbered from 1, the first one below the header. A `Note` tells the user of anything unusual.
 
-The *charter* is the settings that all members have agreed on, with each column's name, range and values. In a column
-of texts, the suffix `STORED` marks a fraction that the file had stored as a number; it is removed before a text is
-returned.
+The *charter* is the settings that all members have agreed on, with each column's name, range and values.
 """
 
 import re
@@ -123,7 +121,11 @@ class Columns:
         return CompactList(texts.combine_chunks())
 
     def _texts(self, name: str, of_anything: bool, values: Collection[str]) -> Any:
-        """Return a column as Arrow's texts; see `text`."""
+        """Return a column as Arrow's texts; see `text`.
+
+        A workbook can mix texts and numbers in a column. A number such as 1.234 then ends in the suffix `STORED`, so
+        that it is not mistaken for a text with a thousands separator. Callers remove that suffix.
+        """
         import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
         cells = self.cells(name)
@@ -139,16 +141,20 @@ class Columns:
 
         Args:
             name: the column.
-            span: the column's range in the charter, if there is one yet. It helps to read ambiguous cells, such as
-                1.234, and unless a notation is set also dates and percentages.
-            terms: the charter's notation and codes for missing values; by default those in `options` are used.
+            span: the column's range in the charter, if there is one yet. It helps to decide whether 1.234 means 1234,
+                and to recognize dates and percentages.
+            terms: the column's entry in the charter. Its notation and codes for missing values replace the member's.
         """
-        declared = self.options.of(name)  # by the member
-        notation = declared.notation if terms is None else terms.notation
-        codes = declared.missing if terms is None else terms.missing_codes or ()
-        order = declared.dates or self.options.dates
-        options = declared.model_copy(update={"notation": notation, "missing": codes, "dates": order})
-
+        member_options = self.options.of(name)
+        if terms is None:
+            notation, missing_codes = member_options.notation, member_options.missing
+        else:
+            notation, missing_codes = terms.notation, terms.missing_codes or ()
+        date_order = member_options.dates or self.options.dates  # the column's setting, or else the one for all
+        options = member_options.model_copy(
+            update={"notation": notation, "missing": missing_codes, "dates": date_order}
+        )
+        hints = FileHints(declared_mark=self.options.decimal, usual_mark=self.decimal, is_for_scoring=self.every_row)
         return NumberReader(
             name=name,
             cells=self.cells(name),
@@ -156,7 +162,7 @@ class Columns:
             numbers_of_rows=self.numbers_of_rows,
             span=span,
             options=options,
-            hints=FileHints(self.options.decimal, self.decimal, self.every_row),
+            hints=hints,
             is_for_scoring=self.every_row,
             is_shown_in_percent=self.names.index(name) in self.shown_in_percent,
         ).read()
@@ -193,29 +199,34 @@ class Columns:
             return doubt.problem
         return f"row {self.numbers_of_rows[np.argmax(doubt.cells)]} has {doubt.problem}"
 
-    def without(self, lines: Mapping[int, str]) -> "Columns":
-        """Return the columns without some rows, with a note for each reason. `lines` has the reasons by row number."""
-        left_out = {**self.left_out, **lines}
+    def without(self, reason_by_row: Mapping[int, str]) -> "Columns":
+        """Return the columns without these rows and those already listed in `left_out`, and with notes on them."""
+        left_out = {**self.left_out, **reason_by_row}
         if not left_out:
             return self
-        rows_by_reason: dict[str, list[int]] = {}
-        for row, reason in left_out.items():
-            rows_by_reason.setdefault(reason, []).append(row)
-        notes = []
-        for reason, rows in rows_by_reason.items():
-            text = f"row {min(rows)} has {reason}, and is left out"
-            if len(rows) > 1:
-                text += f", with {len(rows) - 1} more like it"
-            notes.append(Note("no_row", text))
         is_kept = ~np.isin(self.numbers_of_rows, list(left_out))
         return replace(
             self,
             ragged=tuple(row for row in self.ragged if row not in left_out),
             numbers_of_rows=self.numbers_of_rows[is_kept],
-            notes=(*self.notes, *notes),
+            notes=(*self.notes, *_notes_on_left_out(left_out)),
             table=self.table.filter(is_kept),
             left_out=left_out,
         )
+
+
+def _notes_on_left_out(reason_by_row: Mapping[int, str]) -> list[Note]:
+    """Return one note for each reason why rows are left out."""
+    rows_by_reason: dict[str, list[int]] = {}
+    for row, reason in reason_by_row.items():
+        rows_by_reason.setdefault(reason, []).append(row)
+    notes = []
+    for reason, rows in rows_by_reason.items():
+        text = f"row {min(rows)} has {reason}, and is left out"
+        if len(rows) > 1:
+            text += f", with {len(rows) - 1} more like it"
+        notes.append(Note("no_row", text))
+    return notes
 
 
 def matched_names(names: Sequence[str], wanted: Collection[str] | None) -> tuple[str, ...]:

@@ -21,13 +21,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 FIRST_YEAR, LAST_YEAR = 1900, 2100
+"""Numbers are taken for dates only if they stand for dates between these years."""
 MIN_DIGIT_DATES = 10
 """A column with this many numbers that all look like 20240702 holds dates, even without a span of years. A guess."""
 _EPOCH = np.datetime64("1899-12-30")
 """Day 0 of Excel, for dates from March 1900 on (ECMA-376, part 1, 18.17.4.1)."""
 _LAST_DAY = float((np.datetime64(f"{LAST_YEAR}-01-01") - _EPOCH).astype(int))
-LARGEST_YEAR = 2200
-"""In a column of dates, larger numbers count days. As days, smaller ones would be before 1907."""
+"""The start of `LAST_YEAR` as a count of days."""
+_LARGEST_PLAIN_YEAR = 2200
+"""In a column of dates, numbers up to this are read as years. As counts of days, they would be before 1907."""
+_YEAR_OF_NEVER = 9999
+"""Databases write this year for an event that has not happened."""
 _TIME = r"(?:[T :]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?)?"
 # 2024-07, 2024/07 or 2024年7月. Groups: the year; the month after a sign; the month in Chinese notation.
 _MONTH_ALONE = re.compile(r"((?:19|20)\d\d)(?:[-/](\d\d)|年(\d{1,2})月)")
@@ -56,11 +60,11 @@ class Dates:
     """Texts read as dates, each by itself. All arrays are [texts].
 
     Attributes:
-        day_first: the years, if 01/02/2024 is in February; nan if the text is no such date.
-        month_first: the years, if it is in January.
-        needs_order: whether the text is written like 01/02/2024.
-        proves_day_first: whether it is, and its first number is no month.
-        proves_month_first: whether it is, and its second number is no month.
+        day_first: each text's year with its fraction, if 01/02/2024 means 1 February; nan where that gives no date.
+        month_first: the same, if 01/02/2024 means 2 January.
+        needs_order: true for texts like 01/02/2024, whose notation allows both orders of day and month.
+        proves_day_first: true for texts like 25/02/2024, whose first number cannot be a month.
+        proves_month_first: true for texts like 02/25/2024, whose second number cannot be a month.
     """
 
     day_first: NDArray[np.float64]
@@ -117,20 +121,6 @@ def is_date(text: str) -> bool:
     return _DATE.fullmatch(_in_numbers(text.strip())) is not None
 
 
-def may_hold_years(span: tuple[float, float]) -> bool:
-    """Return whether a span can be one of years. Its low end is ignored: for births, it may be before 1900."""
-    _, high = span
-    return FIRST_YEAR <= high <= 3000
-
-
-def is_of_years(span: tuple[float, float] | None) -> bool:
-    """Return whether a span lies wholly between 1900 and 2100."""
-    if span is None:
-        return False
-    low, high = span
-    return low >= FIRST_YEAR and high <= LAST_YEAR
-
-
 def _in_numbers(text: str) -> str:
     """Rewrite a date that names its month, or lacks a day, so that `_DATE` matches it. Other texts stay as they are.
 
@@ -164,27 +154,45 @@ def _fractional_year(year: int, month: int, day: int) -> float:
     return year + (date - datetime.date(year, 1, 1)).days / days
 
 
+def may_hold_years(span: tuple[float, float]) -> bool:
+    """Return whether a column with this span could hold years, as (1880, 2025) or (2000, 2999) could."""
+    _, high = span
+    return FIRST_YEAR <= high <= 3000
+
+
+def is_of_years(span: tuple[float, float] | None) -> bool:
+    """Return whether a span is a clear sign of years: it lies wholly between 1900 and 2100."""
+    if span is None:
+        return False
+    low, high = span
+    return low >= FIRST_YEAR and high <= LAST_YEAR
+
+
 def are_dates(values: NDArray[np.float64], span: tuple[float, float] | None) -> bool:
-    """Return whether numbers are dates, where neither the charter nor the member says so.
+    """Return whether a column's numbers look like dates in digits or like counts of days, and so need `as_years`.
 
     Args:
-        values: float64 [rows]; nan where there is none.
-        span: the charter's range of the column. Numbers of days are recognized only if it is one of years.
+        values: float64 [rows]; nan for an empty cell.
+        span: the charter's range of the column; None if there is none yet.
     """
     present = values[~np.isnan(values)]
-    has_years = is_of_years(span)
-    has_other_range = span is not None and not has_years
-    if not len(present) or has_other_range or present.min() <= LAST_YEAR:
+    has_span_of_years = is_of_years(span)
+    has_other_span = span is not None and not has_span_of_years
+    if not len(present) or has_other_span:
+        return False
+    if present.min() <= LAST_YEAR:  # Such numbers are plain years, or no dates at all.
         return False
     are_like_20240702 = present.min() > FIRST_YEAR * 10_000 and present.max() < (LAST_YEAR + 1) * 10_000
     if are_like_20240702:
-        return (has_years or len(present) >= MIN_DIGIT_DATES) and not np.isnan(_from_digits(present)).any()
-    return has_years and present.max() < _LAST_DAY
+        has_evidence = has_span_of_years or len(present) >= MIN_DIGIT_DATES
+        return has_evidence and not np.isnan(_from_digits(present)).any()
+    # A count of days looks like any other number, so only the span can show that it is a date.
+    return has_span_of_years and present.max() < _LAST_DAY
 
 
 def as_years(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return each number of a column of dates as a year with its fraction, or nan. A year stays as it is."""
-    is_year = (values <= LARGEST_YEAR) | (np.floor(values) == 9999)  # the usual year of "never"
+    is_year = (values <= _LARGEST_PLAIN_YEAR) | (np.floor(values) == _YEAR_OF_NEVER)
     is_day_count = ~is_year & (values < _LAST_DAY)
     has_eight_digits = (values >= 10**7) & (values < 10**8)
     years = np.where(is_year, values, np.nan)

@@ -1,8 +1,7 @@
 """Reads a CSV-like text file line by line, so that a damaged line, such as one with a stray quote, spoils no other.
 
-Nothing is guessed here. The file's layout comes as `answers` (`answers.py`): the separator, whether there are quotes,
-and the header's position, from below line `above` to line `header`. A *record* is the lines of one row: one, unless a
-quoted cell has line breaks.
+Nothing is guessed here. The caller gives the file's layout as `answers` (`answers.py`): the separator, whether there
+are quotes, and where the header is. A *record* is the lines of one row: one, unless a quoted cell has line breaks.
 """
 
 import codecs
@@ -73,7 +72,8 @@ def lines_of(path: Path, encoding: str, longest: int = BLOCK_BYTES) -> Iterator[
 def read_names(path: Path, encoding: str, answers: TextAnswers) -> tuple[str, ...]:
     """Return the names in the header. No line below it is looked at."""
     with closing(lines_of(path, encoding, 4 * BLOCK_BYTES)) as lines:  # type: ignore[type-var]
-        text = "\n".join(line or "" for line in islice(lines, answers.above, answers.header))
+        header_lines = islice(lines, answers.above, answers.header)
+        text = "\n".join(line or "" for line in header_lines)
     reader = csv.reader(io.StringIO(text), delimiter=answers.delimiter, quotechar='"' if answers.quotes else None)
     rows = list(reader)
     header = rows[-1] if rows else [""]
@@ -103,18 +103,19 @@ def read_lines(
     names = read_names(path, encoding, answers)
     places = choose(names)
     width = answers.cells_in_row(len(names))
-    parts: dict[int, list[Any]] = {place: [] for place in places}
+    # Rows are collected in `block`, and moved from there into Arrow's arrays, which take far less memory.
     block: list[list[str]] = []
+    arrays_by_place: dict[int, list[Any]] = {place: [] for place in places}
 
     def store_block() -> None:
-        for place, part in parts.items():
-            part.append(text_array([cells[place] for cells in block]))
+        for place, arrays in arrays_by_place.items():
+            arrays.append(text_array([cells[place] for cells in block]))
         block.clear()
 
     ragged = []
     others = {}
     has_line_breaks = False
-    lines = islice(lines_of(path, encoding), answers.header, None)
+    lines = _LookAhead(islice(lines_of(path, encoding), answers.header, None))  # the lines below the header
     for number, (text, cells) in enumerate(_records(lines, answers, width, trusts_pairs), 1):
         after_last_column = "".join(cells[len(names) :])
         if len(cells) == width and not after_last_column.strip():
@@ -122,39 +123,56 @@ def read_lines(
             has_line_breaks = has_line_breaks or "\n" in text
             if len(block) * width >= CHUNK_CELLS:
                 store_block()
-        elif cells and (what := other_line(text, answers.delimiter, len(cells))):
-            others[number] = what
+        elif cells and (description := other_line(text, answers.delimiter, len(cells))):  # such as "a comment"
+            others[number] = description
         elif cells and is_remark_line(text, answers.delimiter, len(cells), len(names)):
             others[number] = "a remark"
         else:
             ragged.append(number)
     store_block()
-    table = pa.table({str(place): pa.chunked_array(part) for place, part in parts.items()})
+    table = pa.table({str(place): pa.chunked_array(arrays) for place, arrays in arrays_by_place.items()})
     return Lines(names, table, tuple(ragged), others, has_line_breaks)
 
 
-def _records(
-    lines: Iterator[str | None], answers: TextAnswers, width: int, trusts_pairs: bool
-) -> Iterator[tuple[str, list[str]]]:
-    """Yield the text and the cells of each row; no cells if it cannot be read.
+class _LookAhead:
+    """Iterates over lines, and lets the loop's body look at the coming ones without consuming them."""
 
-    Looking for a closing quote reads lines in advance. They wait in `ahead`, and are rows of their own if it fails.
-    """
-    ahead: deque[str | None] = deque()
-    while True:
-        try:
-            line = ahead.popleft() if ahead else next(lines)
-        except StopIteration:
-            return
-        if line is None:
+    def __init__(self, lines: Iterator[str | None]) -> None:
+        self._unread = lines
+        self._coming: deque[str | None] = deque()
+
+    def __iter__(self) -> Iterator[str | None]:
+        for line in self._unread:
+            yield line
+            while self._coming:
+                yield self._coming.popleft()
+
+    def peek(self) -> Iterator[str | None]:
+        """Yield the lines after the current one. The loop will still get them."""
+        yield from self._coming
+        for line in self._unread:
+            self._coming.append(line)
+            yield line
+
+    def skip(self, count: int) -> None:
+        """Drop the next lines, which `peek` has yielded."""
+        for _ in range(count):
+            self._coming.popleft()
+
+
+def _records(
+    lines: _LookAhead, answers: TextAnswers, width: int, trusts_pairs: bool
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the text and the cells of each row; no cells if it cannot be read."""
+    for line in lines:
+        if line is None:  # too long
             yield "", []
         elif answers.quotes and '"' in line:
             cells = _cells([line], answers.delimiter)
             if answers.line_breaks and _is_open(cells):  # A quoted cell may go on in the next lines.
-                record = _up_to_closing_quote(line, lines, ahead, answers.delimiter)
+                record = _up_to_closing_quote(line, lines.peek(), answers.delimiter)
                 if _is_one_row(record, answers.delimiter, width, trusts_pairs):
-                    for _ in record[1:]:  # These lines are used up.
-                        ahead.popleft()
+                    lines.skip(len(record) - 1)
                     yield "\n".join(record), _cells(record, answers.delimiter)
                     continue
             yield line, cells
@@ -171,20 +189,15 @@ def _cells(record: Sequence[str], delimiter: str) -> list[str]:
 
 
 def _is_open(cells: Sequence[str]) -> bool:
-    """Return whether a line ends within quotes: only then is its end a part of its last cell."""
+    """Return whether a line ends within quotes. Only then does `_cells` leave the line break in the last cell."""
     return bool(cells) and cells[-1].endswith("\n")
 
 
-def _up_to_closing_quote(
-    first: str, lines: Iterator[str | None], ahead: deque[str | None], delimiter: str
-) -> list[str]:
-    """Return the lines of a row whose first ends within quotes; none if they never close. Those read stay `ahead`."""
+def _up_to_closing_quote(first: str, following: Iterator[str | None], delimiter: str) -> list[str]:
+    """Return the lines of a row whose first line ends within quotes; none if the quotes never close."""
     record = [first]
-    for place in range(MAX_CELL_LINES - 1):
-        if place == len(ahead):
-            ahead.extend(islice(lines, 1))
-        line = ahead[place] if place < len(ahead) else None
-        if line is None:  # the end of the file, or a line that is too long
+    for line in islice(following, MAX_CELL_LINES - 1):
+        if line is None:  # too long
             break
         record.append(line)
         # With a quote in front, the line is parsed as it stands in the file: within an open cell.
