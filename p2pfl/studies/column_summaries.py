@@ -66,8 +66,7 @@ class _Weights(NamedTuple):
 
     Attributes:
         with_value: the weights of this member's rows that have a value in the column.
-        suppressed: the summaries that are hidden for their weights. Either few rows lack a value, and the difference
-            from another column's total would be their weights; or few rows have nearly all the weight.
+        suppressed: the summaries whose weighted figures are hidden; see `_weights_of`.
     """
 
     with_value: dict[Key, Array]
@@ -95,7 +94,11 @@ def find_rare(member: StudyMember, rows: Rows, names: Sequence[str], *, has_grou
 
 
 def summarize(
-    member: StudyMember, groups: Mapping[Key, Rows], rare: Rare, shares: tuple[float, ...], weight_column: str | None
+    member: StudyMember,
+    groups: Mapping[Key, Rows],
+    rare: Rare,
+    quantile_shares: tuple[float, ...],
+    weight_column: str | None,
 ) -> Sums[dict[Key, Summary]]:
     """Return the summary of each column in each group.
 
@@ -103,7 +106,7 @@ def summarize(
         member: this member.
         groups: for each summary, this member's rows in its group.
         rare: the result of `find_rare`.
-        shares: of the quantiles, between 0 and 1.
+        quantile_shares: which quantiles to compute, such as 0.5 for the median.
         weight_column: the name of the column with each row's weight; None for no weights.
     """
     columns = {key: rows[key.column] for key, rows in groups.items()}
@@ -111,33 +114,39 @@ def summarize(
     categories = {key: column for key, column in columns.items() if column.levels}
     weights = None
     if weight_column:
-        local_weights = {key: rows[weight_column] for key, rows in groups.items()}
-        weights = yield from _weights_of(member, columns, local_weights, rare)
-    of_numbers = yield from _number_summaries(member, numbers, shares, rare, weights)
+        weight_columns = {key: rows[weight_column] for key, rows in groups.items()}
+        weights = yield from _weights_of(member, columns, weight_columns, rare)
+    of_numbers = yield from _number_summaries(member, numbers, quantile_shares, rare, weights)
     of_categories = yield from _category_summaries(member, categories, rare, weights)
     return {**of_numbers, **of_categories}
 
 
 def _weights_of(
-    member: StudyMember, columns: Mapping[Key, Column], weights: Mapping[Key, Column], rare: Rare
+    member: StudyMember, columns: Mapping[Key, Column], weight_columns: Mapping[Key, Column], rare: Rare
 ) -> Sums[_Weights]:
-    """Return the weights for each summary, and find the summaries that the weights would make revealing."""
-    is_known = {key: ~np.isnan(column.values) for key, column in columns.items()}
-    few_missing = yield from small_cells(member, np.array([(~each).sum() for each in is_known.values()], np.int64))
-    with_value = {key: weights[key].numbers()[is_known[key]] for key in columns}
-    few_carry_weight = yield from _few_rows_carry_weight(member, columns, weights, rare)
-    return _Weights(with_value, set(itertools.compress(columns, few_missing | few_carry_weight)))
+    """Return the weights for each summary, and find the summaries that the weights would make revealing.
+
+    Weights reveal rows in two ways. If only one row lacks an age, then the group's total weight less that of the rows
+    with an age is this row's weight. And if a few rows have nearly all the weight, the figures are about them alone.
+    """
+    has_value = {key: ~np.isnan(column.values) for key, column in columns.items()}
+    local_missing = np.array([(~each).sum() for each in has_value.values()], np.int64)
+    few_missing = yield from small_cells(member, local_missing)
+    with_value = {key: weight_columns[key].numbers()[has_value[key]] for key in columns}
+    few_carry_weight = yield from _few_rows_carry_weight(member, columns, weight_columns, rare)
+    suppressed = set(itertools.compress(columns, few_missing | few_carry_weight))
+    return _Weights(with_value, suppressed)
 
 
 def _few_rows_carry_weight(
-    member: StudyMember, columns: Mapping[Key, Column], weights: Mapping[Key, Column], rare: Rare
+    member: StudyMember, columns: Mapping[Key, Column], weight_columns: Mapping[Key, Column], rare: Rare
 ) -> Sums[Array]:
     """Return for each of the `columns` whether its weighted figures would reveal a few rows, bool [columns].
 
     Tiny weights for all rows but a few would select those few, although the group is large. So this applies
     `few_rows_differ` to the *heavy* rows alone, those whose weight is not negligible.
     """
-    local_weights = [weights[key].numbers() for key in columns]
+    local_weights = [weight_columns[key].numbers() for key in columns]
     totals, sizes = yield from add_up("weights", [each.sum() for each in local_weights], [*map(len, local_weights)])
     samples = []
     for column, row_weights, total, size in zip(columns.values(), local_weights, totals, sizes, strict=True):
@@ -146,13 +155,17 @@ def _few_rows_carry_weight(
         heavy = column.values[is_heavy & ~np.isnan(column.values)]
         if column.name in rare.columns | rare.means:  # These are suppressed, so the test gets no rows.
             heavy = heavy[:0]
-        # A category gives equal values, so that only its number of rows is tested. Its levels are tested later.
+        # For a category only the number of heavy rows matters here, so the test gets that many zeros.
         samples.append(np.zeros(len(heavy)) if column.levels else heavy)
     return (yield from few_rows_differ(member, samples))
 
 
 def _number_summaries(
-    member: StudyMember, columns: Mapping[Key, Column], shares: tuple[float, ...], rare: Rare, weights: _Weights | None
+    member: StudyMember,
+    columns: Mapping[Key, Column],
+    quantile_shares: tuple[float, ...],
+    rare: Rare,
+    weights: _Weights | None,
 ) -> Sums[dict[Key, NumberSummary]]:
     """Return the count, mean, deviation and quantiles of each numeric column. `moments` gives NaN for hidden ones."""
     samples = [np.zeros(0) if column.name in rare.columns else column.present() for column in columns.values()]
@@ -161,12 +174,12 @@ def _number_summaries(
     if weights:
         suppressed |= np.array([key in weights.suppressed for key in columns], bool)
         local_weights = [weights.with_value[key] for key in columns]
-    pooled = yield from moments(member, samples, shares, suppressed, local_weights)
+    pooled = yield from moments(member, samples, quantile_shares, suppressed, local_weights)
     summaries = {}
     for at, key in enumerate(columns):
         present = HIDDEN_COUNT if key.column in rare.columns else pooled.rows[at]
         if present == 0:
-            summaries[key] = NumberSummary(0, None, None, [None] * len(shares))
+            summaries[key] = NumberSummary(0, None, None, [None] * len(quantile_shares))
             continue
         mean = _hidden_if_nan(pooled.mean[at])
         quantiles = [_hidden_if_nan(value) for value in pooled.quantiles[at]]
@@ -197,7 +210,7 @@ def _category_summaries(
 
     summaries = {}
     for at, (key, column) in enumerate(columns.items()):
-        total = totals[at] if present[at] else None
+        total = None if present[at] == 0 else totals[at]
         levels = _level_summaries(column, pooled[at], hidden[at], total)
         summaries[key] = CategorySummary(HIDDEN if column.name in rare.columns else shown(present[at]), levels)
     return summaries
@@ -225,8 +238,8 @@ def _hidden_levels(
 ) -> Sums[list[Array]]:
     """Return for each column which of its levels are hidden, bool [levels].
 
-    Ordinarily the rare levels are suppressed, and the others are tested. If a column's total is hidden, all its levels
-    are suppressed. Otherwise one hidden level beside levels of 0 would show which value its few rows have.
+    If a column's total is shown, its rare levels are suppressed, and the others are tested. If the total is hidden, all
+    levels are suppressed: counts such as 0, "hidden" and 0 would show that the group's few rows have the second level.
     """
     tested_counts = []
     suppressed = []

@@ -4,20 +4,16 @@ The member that proposes a study calls `draft`. For a category the schema lists 
 call `unlisted` to find the levels that the proposal lacks for their own tables.
 
 All members see the levels, and a rare value could identify a person. So a member lists only values that it has in at
-least `min_rows` rows. The exception is an *outcome*, a column that may hold the study's event: all its values are
-listed. Values that are not listed are read as "(other)".
+least `min_rows` rows, and all others are read as "(other)". The exception is the column that the study explains or
+predicts, its *outcome* (`outcome_names()`): all its values are listed.
 
-A study names its columns in a `Needs` (`column_names.py`). `study.needs()` has those of the analysis itself, and
-`study.all_needs()` adds those of the options that all studies share, such as `where` and `by`. Outcomes are the same in
-both, and are named in three ways:
-
-* `outcomes`: the columns that are always read as categories, such as the event of a survival study.
-* `target`: a column to predict, which is a category if it holds text or few different numbers, and else a number.
-* `outcome_names()`: `outcomes` and `target` together. If such a column is a category, its rare values are listed too.
+`study.needs()` names the columns that the analysis reads, by their roles. `study.all_needs()` adds those of options
+such as `where` and `by`. A column's entry in the schema is a `ColumnTerms`: `NUMBER`, or `listing(name, levels)`.
 """
 
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 
@@ -138,11 +134,12 @@ def _is_text(file: Columns, name: str, summary: ColumnSummary) -> bool:
     # The summary has no kind for a column that a training would leave out. So count the cells that are no numbers.
     number = file.numbers(name)
     is_word = np.isnan(number.values) & ~number.empty & ~are_limits(file.cells(name))  # A limit is a cell like "<0.5".
-    return bool(is_word.sum() > MAX_FOREIGN * (~number.empty).sum())
+    tolerated_typos = MAX_FOREIGN * (~number.empty).sum()
+    return bool(is_word.sum() > tolerated_typos)
 
 
 def _is_target_with_classes(files: Sequence[Columns], name: str, study: Study) -> bool:
-    """Return whether a column of numbers is the study's target, and has so few values that these are classes."""
+    """Return whether a numeric column is the one to predict, and has so few values that these are classes."""
     if name != study.needs().target:
         return False
     values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
@@ -151,7 +148,8 @@ def _is_target_with_classes(files: Sequence[Columns], name: str, study: Study) -
 
 def _levels(study: Study, name: str, files: Sequence[Columns], frequent_values: set[str]) -> list[str]:
     """Return the levels of a category: the values that any of the files may list."""
-    # A word such as "None" mostly marks a missing value. But it is a level if a summary lists it as a value.
+    # `_new_levels` skips the words that usually mark a missing value, `ALL_MISSING`. Where a file's summary has found
+    # such a word to be a real value, as "None" can be among medications, it is added here.
     levels = sorted(frequent_values & ALL_MISSING)
     for file in files:
         terms_so_far = listing(name, levels) if levels else None
@@ -169,24 +167,31 @@ def _levels(study: Study, name: str, files: Sequence[Columns], frequent_values: 
 
 def _new_levels(study: Study, file: Columns, name: str, terms: ColumnTerms | None) -> list[str]:
     """Return the values of a column that `terms` does not list yet, and that are frequent enough to be listed."""
-    rows_of_text = _rows_of_unlisted_texts(file, name, terms)
-    reserved = {*ALL_MISSING, *file.options.of(name).missing, OTHER}
-    # Texts that differ only in case and the like are one level. It gets the spelling of the most frequent of them.
-    rows_of_level: dict[str, int] = {}
-    spelling_of_level: dict[str, str] = {}
+    candidates = _merged_spellings(_rows_of_unlisted_texts(file, name, terms), file.options.of(name).missing)
+    is_outcome = name in study.needs().outcome_names()
+    if is_outcome and len(candidates) > MAX_LEVELS:
+        raise InvalidConfig(f"the outcome {name!r} has {len(candidates):,} different values; choose one with classes")
+    return [level for level, rows in candidates if is_outcome or rows >= study.min_rows]
+
+
+def _merged_spellings(rows_of_text: list[tuple[str, int]], missing_codes: Iterable[object]) -> list[tuple[str, int]]:
+    """Return the levels that texts stand for, each with its rows. Texts that cannot be a level are left out.
+
+    Texts with the same normal form, `folded`, are one level, which is spelled like the first of them. So 9 rows of
+    "Male" and 2 of "male" give ("Male", 11).
+    """
+    reserved = {*ALL_MISSING, *missing_codes, OTHER}
+    spelling_by_form: dict[str, str] = {}
+    rows_by_form: Counter[str] = Counter()
     for text, rows in rows_of_text:
         value = plain_text(text).strip()
-        if value not in reserved and 0 < len(value) <= LONGEST_TEXT and value.isprintable():
-            level = folded(value)
-            is_number = not math.isnan(numeral(level))
-            spelling_of_level.setdefault(level, level if is_number else value)  # 1.0 is written 1
-            rows_of_level[level] = rows_of_level.get(level, 0) + rows
-    is_outcome = name in study.needs().outcome_names()
-    if is_outcome and len(rows_of_level) > MAX_LEVELS:
-        raise InvalidConfig(
-            f"the outcome {name!r} has {len(rows_of_level):,} different values; choose one with classes"
-        )
-    return [spelling_of_level[level] for level, rows in rows_of_level.items() if is_outcome or rows >= study.min_rows]
+        can_be_level = value not in reserved and 0 < len(value) <= LONGEST_TEXT and value.isprintable()
+        if can_be_level:
+            form = folded(value)
+            is_number = not math.isnan(numeral(form))
+            spelling_by_form.setdefault(form, form if is_number else value)  # So the level 1.0 is written 1.
+            rows_by_form[form] += rows
+    return [(spelling_by_form[form], rows) for form, rows in rows_by_form.items()]
 
 
 def _rows_of_unlisted_texts(file: Columns, name: str, terms: ColumnTerms | None) -> list[tuple[str, int]]:
@@ -194,7 +199,7 @@ def _rows_of_unlisted_texts(file: Columns, name: str, terms: ColumnTerms | None)
     texts = file.text(name)  # `values` has the distinct texts, and `codes` each row's index in them, negative if empty.
     is_unlisted = texts.codes >= 0
     if terms is not None:
-        index_of_other = len(terms.values or ())
+        index_of_other = len(terms.values or ())  # "(other)" comes after the listed levels
         is_unlisted &= read_column(file, name, terms).column.values == index_of_other
     rows = np.bincount(texts.codes[is_unlisted], minlength=len(texts.values))
     most_frequent_first = np.argsort(-rows, kind="stable")[: np.count_nonzero(rows)]

@@ -3,8 +3,9 @@
 Regressions call `maximum_of` at every member. It is a generator (`Sums`), because each evaluation of the likelihood
 yields this member's numbers and receives their sum over all members. The *information* is the negative Hessian.
 
-The search runs on whitened columns, whose coefficients are the *parameters*. *Separation* means that some columns
-predict the outcome perfectly, so that the likelihood keeps rising as their coefficients grow.
+The search runs on whitened columns, which are uncorrelated and have the variance 1. Their coefficients are the
+*parameters*. *Separation* means that some columns predict the outcome perfectly, so that the likelihood keeps rising as
+their coefficients grow.
 """
 
 import itertools
@@ -63,9 +64,10 @@ def maximum_of(
     parameters = np.zeros(to_coefficients.shape[1])
     step = np.zeros_like(parameters)
     best_value = -math.inf
-    null_value = None
+    null_value = math.nan
     for number in range(MAX_STEPS):
-        member.tell(f"step {number + 1} of Newton's method", 0, 0)
+        is_at_start = number == 0
+        member.tell(f"step {number + 1} of Newton's method", 0, 0)  # Shows progress, without a count of steps.
         value, gradient, information = yield from likelihood(parameters + step)
         has_fallen = value < best_value - 1e-9 * (1 + abs(value))  # by more than rounding explains
         if has_fallen:
@@ -73,27 +75,42 @@ def maximum_of(
             continue
         parameters = parameters + step
         best_value = float(value)
-        if null_value is None:
+        if is_at_start:
             null_value = best_value
 
-        # The inverse of the information is root @ root.T. `is_informed` is False where that matrix is singular.
+        # The inverse of the information is root @ root.T. `is_informed` is False for parameters that make it singular.
         root, is_informed = whitening_basis(information)
         if not is_informed.all():
-            # At the start, the parameters without information are at fault. Later, the last step has led here.
-            direction = step if number else (~is_informed).astype(float)
-            raise _no_finite_estimate(names, to_coefficients, direction, is_at_start=number == 0)
+            # At the start, the error blames the parameters without information. Later it blames the last step.
+            direction = (~is_informed).astype(float) if is_at_start else step
+            raise _no_finite_estimate(names, to_coefficients, direction, is_at_start=is_at_start)
         covariance = times(root, root.T)
         step = times(covariance, gradient)
         gain = math.fsum(step * gradient)  # Newton's decrement, squared: twice the rise that the step promises.
         length = np.abs(step).max()
-        # Under separation, steps stay long while they gain nothing. Going on would expose the rows at the border.
-        is_separated = gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain
-        if is_separated:
-            raise _no_finite_estimate(names, to_coefficients, step, is_at_start=number == 0)
-        # A gain of 1e-16 is a step of 1e-8 standard errors. With very many rows, rounding keeps the gain above that.
-        if gain < 1e-16 or length < 1e-11:
+        if _is_separated(gain, length):
+            raise _no_finite_estimate(names, to_coefficients, step, is_at_start=is_at_start)
+        if _has_converged(gain, length):
             return Maximum(parameters, best_value, null_value, covariance)
     raise NoAnswer(f"the estimates do not converge in {MAX_STEPS} steps; use fewer columns")
+
+
+def _is_separated(gain: float, length: float) -> bool:
+    """Return whether a step is still long although it gains almost nothing, which is the sign of separation.
+
+    The search must stop early then. In further steps, only the few rows nearest to the boundary between the classes
+    would add to the sums, and so the sums would reveal these rows.
+    """
+    return gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain
+
+
+def _has_converged(gain: float, length: float) -> bool:
+    """Return whether a step is too small to matter.
+
+    A gain of 1e-16 is a step of 1e-8 standard errors. With very many rows, rounding keeps the gain above that, and the
+    step's length decides.
+    """
+    return gain < 1e-16 or length < 1e-11
 
 
 def _no_finite_estimate(

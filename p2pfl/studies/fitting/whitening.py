@@ -38,7 +38,7 @@ class Weights(NamedTuple):
 
 
 class Whitened(NamedTuple):
-    """A member's rows of a design. Over all members, the columns of `z` have mean 0 and covariance I.
+    """A member's rows of the columns x, whitened. Over all members, the columns of `z` have mean 0 and covariance I.
 
     Attributes:
         z: basis' (x - centers), as [parameters, own rows].
@@ -46,8 +46,8 @@ class Whitened(NamedTuple):
         means: of the columns of x.
         basis: [columns, parameters]; leads from parameters to the coefficients of x.
         is_used: which columns of x vary, and do not follow from earlier ones.
-        centers: `means`, or this member's own.
-        outcome_mean: the pooled one.
+        centers: what was subtracted from the columns of x: `means`, or with `within` this member's own means.
+        outcome_mean: the pooled mean of the outcome; nan without one.
     """
 
     z: Array
@@ -57,6 +57,16 @@ class Whitened(NamedTuple):
     is_used: Array
     centers: Array
     outcome_mean: float
+
+
+class _Centering(NamedTuple):
+    """The fields of `Whitened` that follow from means, and the center of the outcome, which is nan without one."""
+
+    rows: int
+    means: Array
+    centers: Array
+    outcome_mean: float
+    outcome_center: float
 
 
 def rows_and_means(
@@ -94,7 +104,7 @@ def whitened(
     within: bool = False,
     is_idle: bool = False,
 ) -> Sums[Whitened]:
-    """Return the whitened form of a design.
+    """Center and whiten a regression's columns.
 
     Args:
         member: this member.
@@ -103,39 +113,54 @@ def whitened(
         outcome: is not whitened, but the rules check it like a column; None if it needs no check.
         weights: the rows' weights in all means and covariances; None for equal weights.
         within: whether each member centers by its own means, because it has an intercept or a baseline of its own.
-        is_idle: only with `within`: whether this member's rows add nothing to the fit, because its own intercept is
-            infinite. Its rows then get the weight 0, and the rules on centered columns do not count them.
+        is_idle: only with `within`: whether this member's rows add nothing to the fit, as when all of them have the
+            same class, so that its own intercept is infinite. It still takes part in all sums.
 
     Raises:
         NoAnswer: a rule of disclosure refuses the columns or the outcome.
     """
-    checked_names = [*names, outcome.name] if outcome else list(names)
-    checked = [*x, outcome.values] if outcome else list(x)
-    # In `checked` and in all that follows from it, the outcome comes last.
-    rows, all_means = yield from rows_and_means(member, checked_names, checked, weights)
-    if within:
-        all_centers = yield from _own_means(member, checked_names, checked, weights, is_idle=is_idle)
-    else:
-        all_centers = all_means
-    means, centers = all_means[: len(x)], all_centers[: len(x)]
-    outcome_mean = float(all_means[-1]) if outcome else math.nan
+    centering = yield from _centering(member, names, x, outcome, weights, within=within, is_idle=is_idle)
+    rows = centering.rows
 
     # With each row scaled by the root of its weight, a plain product of columns is their weighted covariance.
     root_weights = np.sqrt(weights.values) if weights else np.ones(x.shape[1])
     if is_idle:
         root_weights[:] = 0
-    x -= centers[:, None]
+    x -= centering.centers[:, None]
     x *= root_weights
-    squares = ((outcome.values - all_centers[-1]) * root_weights) ** 2 if outcome else np.zeros(0)
+    # The outcome's variance is summed together with the covariances, only so that a rule can check it.
+    squares = ((outcome.values - centering.outcome_center) * root_weights) ** 2 if outcome else np.zeros(0)
     gram, variance = yield from add_up("gram", x @ x.T / rows, squares.sum() / rows)
     if outcome:
         yield from rules.verify_outcome(member, outcome.name, squares, rows, variance)
 
-    z, basis, is_used = yield from _white_columns(x, gram, is_constant(gram, means), rows)
+    z, basis, is_used = yield from _white_columns(x, gram, is_constant(gram, centering.means), rows)
     yield from rules.verify_leverage(member, list(itertools.compress(names, is_used)), z, rows)
     if weights and not is_idle:
         z /= root_weights  # The caller gets unweighted rows.
-    return Whitened(z, rows, means, basis, is_used, centers, outcome_mean)
+    return Whitened(z, rows, centering.means, basis, is_used, centering.centers, centering.outcome_mean)
+
+
+def _centering(
+    member: StudyMember,
+    names: Sequence[str],
+    x: Array,
+    outcome: Outcome | None,
+    weights: Weights | None,
+    *,
+    within: bool,
+    is_idle: bool,
+) -> Sums[_Centering]:
+    """Return the pooled means and the centers, for the arguments of `whitened`. The outcome counts as a last column."""
+    all_names = [*names, outcome.name] if outcome else list(names)
+    columns = [*x, outcome.values] if outcome else list(x)
+    rows, means = yield from rows_and_means(member, all_names, columns, weights)
+    centers = means
+    if within:
+        centers = yield from _own_means(member, all_names, columns, weights, is_idle=is_idle)
+    if outcome is None:
+        return _Centering(rows, means, centers, outcome_mean=math.nan, outcome_center=math.nan)
+    return _Centering(rows, means[:-1], centers[:-1], outcome_mean=float(means[-1]), outcome_center=centers[-1])
 
 
 def _own_means(
@@ -146,16 +171,18 @@ def _own_means(
     Raises:
         NoAnswer: few rows would decide the sums of a column that is centered by them.
     """
-    # An idle member must still take part in the rules' sums. It does so with no rows: the slices below are empty.
-    own_rows = 0 if is_idle else len(columns[0])
-    row_weights = weights.values[:own_rows] if weights else np.ones(own_rows)
+    row_weights = weights.values if weights else np.ones(len(columns[0]))
+    if is_idle:  # It takes part in the rules' sums as a member without rows.
+        columns = [column[:0] for column in columns]
+        row_weights = row_weights[:0]
+    own_rows = len(row_weights)
     yield from rules.verify_enough_rows(member, own_rows, len(columns))
     is_heavy = row_weights >= rules.LEAST_WEIGHT  # Lighter rows add too little to a sum to hide others.
-    yield from rules.verify_many_differ_within(member, names, [column[:own_rows][is_heavy] for column in columns])
+    yield from rules.verify_many_differ_within(member, names, [column[is_heavy] for column in columns])
     if not own_rows:
         return np.zeros(len(columns))
     shares = row_weights / row_weights.sum()
-    # Measured from its first value, a constant column is exactly 0.
+    # Averaging the differences from the first value avoids rounding errors in a constant column.
     return np.array([column[0] + (column - column[0]) @ shares for column in columns])
 
 
