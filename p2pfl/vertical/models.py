@@ -1,20 +1,22 @@
 """The stored models of vertical learning, in which members have different columns about the same people.
 
 The *label holder* has the target column, and keeps a `Model`. Each other member, a *partner*, keeps a `Part`. There are
-three kinds of joint model, which differ in what a partner contributes to the prediction for a person:
+three kinds of joint model:
 
-- A linear model: the partner gives a *score*, the weighted sum of its own columns.
-- Trees whose leaves the label holder has: the partner gives an *answer*, left or right, to each `Question` (a split)
-  on its columns.
-- Trees with shared leaves: the leaves' values stay split into secret shares between the two members (`Turn`). The
-  partner's answers stay encrypted, and the label holder learns only the sum of the person's leaves.
+    kind                 Model.together   set in Part   a partner's *output* for one person
+    linear               Linear           score         a *score*: the weighted sum of the partner's columns
+    trees                Trees            questions     an *answer*, left or right, to each split on its columns
+    shared-leaf trees    SharedTrees      turn          a score: the sum of the leaves that the person reaches
 
-For predictions, a partner publishes a *table for scoring*, in which the label holder looks people up. It has a fixed
-number of 64-bit *words* for each person (`scoring_words.py`). Under shared leaves, these hold the answers packed into
-encrypted *entries*. The classes of trees are in `tree_models.py`.
+In shared-leaf trees, the leaves' values are secret shares of the label holder and one partner, and the partner's
+answers stay encrypted. A `Turn` is one member's part of the trees that these two have grown (`tree_models.py`).
 
-`x` is always a member's own columns, [columns, rows]. A *margin* is a prediction before the logistic function, if there
-is one. Training measures a model with the same methods that predict later.
+To predict, the label holder looks people up in a *table for scoring* that each partner publishes. Both sides must know
+the size of a person's record in it. That is counted in 64-bit *words*, and with shared leaves also in *entries*, the
+encrypted integers into which the answers are packed (`scoring_words.py`).
+
+`x` is always a member's own columns, [columns, rows], and `model.of(x)` applies a model to them. A *margin* is a
+prediction before the logistic function, if there is one. *Reasons* are the columns that raise a prediction most.
 """
 
 from collections.abc import Mapping
@@ -38,9 +40,9 @@ class _Stored(Settings):
 
     Attributes:
         format: 2 for trees whose leaves stay shared, and else 1.
-        run: the salt of the attempt that trained it, in hexadecimal. Only parts of one run fit together.
-        id: the member's columns of ids.
-        columns: how its other columns are read, in the order of the model's.
+        run: identifies the training run by its random salt, in hexadecimal. Only parts of one run fit together.
+        id: the member's columns that identify a person.
+        columns: how its other columns are read, in the order in which `x` has them.
     """
 
     format: Literal[1, 2] = 1
@@ -50,14 +52,14 @@ class _Stored(Settings):
 
 
 class Part(_Stored):
-    """A partner's part of a joint model: a `score` that is rounded to `unit`, or its part of trees.
+    """A partner's part of a joint model. Only one of `score`, `questions` and `turn` is used.
 
     Attributes:
-        score: its weighted sum of columns, in a linear model; else None.
+        score: in a linear model, computes the weighted sum of its columns.
         unit: scores are rounded to multiples of this.
-        questions: the splits on its columns, in trees whose leaves the label holder has; else empty.
-        turn: its splits and its shares of the leaves, in trees with shared leaves; else None.
-        names_reasons: whether it has agreed to tell with each score which of its columns raise that most.
+        questions: in trees, the splits on its columns.
+        turn: in shared-leaf trees, its splits and its shares of the leaves.
+        names_reasons: whether it has agreed to give the reasons with each score.
     """
 
     kind: Literal["part"] = "part"
@@ -69,7 +71,7 @@ class Part(_Stored):
 
     @property
     def own_questions(self) -> list[Question]:
-        """The questions that trees ask this partner. Under shared leaves, one may stand here several times."""
+        """The splits on this partner's columns, in both kinds of trees. With shared leaves, a split may repeat."""
         return list(self.questions) if self.turn is None else self.turn.own_questions
 
     @property
@@ -79,16 +81,17 @@ class Part(_Stored):
 
     @property
     def words(self) -> int:
-        """The words of a person in that table."""
+        """The words of a person in this partner's table for scoring."""
         if self.turn is not None:
             return words_for_entries(self.entries)
-        answers = len(self.questions) if self.score is None else None
-        return words_for(answers, has_reasons=self.names_reasons)
+        if self.score is None:
+            return words_for(answers=len(self.questions))
+        return words_for(answers=None, has_reasons=self.names_reasons)
 
     def of(self, x: Array) -> Array:
-        """Return all that the label holder gets about these rows: [1, rows] scores, or [questions, rows] answers.
+        """Return this partner's output: scores [1, rows], or answers [questions, rows]. Not for shared-leaf trees.
 
-        With `names_reasons`, a second line has each row's `code_of_columns`.
+        With `names_reasons` the scores are [2, rows], and the second line has the reasons, encoded as one number.
         """
         if self.score is not None:
             scores = rounded(self.score.of(x), self.unit)
@@ -106,11 +109,10 @@ class Model(_Stored):
         target: the name of the column that is predicted.
         classes: the two classes, of which the second is predicted; empty for a number.
         alone: the model on this member's columns.
-        together: a sum to which the partners' scores are added; or trees on this member's columns and their answers;
-            or trees with shared leaves, to which each partner gives one score.
-        widths: how many scores or answers each partner gives, in the order of the trees' columns.
-        named_columns: the columns of each partner that has agreed to name them in reasons.
-        placeholders: cleaned ids that stood for "not known" in training. Partners are not asked about them.
+        together: the joint model, which also takes the partners' outputs.
+        widths: by partner, how many scores or answers its output has. The joint model takes the outputs in this order.
+        named_columns: the columns of each partner that has agreed to give reasons.
+        placeholders: ids that stood for "not known" in training. Partners are not asked about them.
     """
 
     kind: Literal["model"] = "model"
@@ -123,37 +125,40 @@ class Model(_Stored):
     placeholders: tuple[str, ...] = ()
 
     def entries_of(self, partner: str) -> int:
-        """Return `Part.entries` of a partner."""
+        """Return the entries of a person in a partner's table for scoring. It equals that partner's `Part.entries`."""
         if isinstance(self.together, SharedTrees):
-            return self.together.turns[partner].entries(is_partner=False)
+            label_holders_turn = self.together.turns[partner]
+            return label_holders_turn.entries(is_partner=False)
         return 0
 
     def words_of(self, partner: str) -> int:
-        """Return `Part.words` of a partner."""
+        """Return the words of a person in a partner's table for scoring. It equals that partner's `Part.words`."""
         if isinstance(self.together, SharedTrees):
             return words_for_entries(self.entries_of(partner))
-        answers = self.widths[partner] if isinstance(self.together, Trees) else None
-        return words_for(answers, has_reasons=partner in self.named_columns)
+        if isinstance(self.together, Trees):
+            return words_for(answers=self.widths[partner])
+        return words_for(answers=None, has_reasons=partner in self.named_columns)
 
     def name_of_score(self, partner: str) -> str:
-        """Return what reasons and importances call a partner's part. Shared leaves mix in the own columns, too."""
+        """Return the label of a partner's score in reports. With shared leaves, it depends on both members' columns."""
         return f"joint trees with {partner}" if isinstance(self.together, SharedTrees) else partner
 
-    def predict(self, x: Array, given: Mapping[str, Array] | None = None) -> Array:
-        """Return each row's number or probability; with all partners' `Part.of`, by the joint model."""
-        if given is None or self.together is None:
+    def predict(self, x: Array, outputs: Mapping[str, Array] | None = None) -> Array:
+        """Return each row's number or probability: by the joint model if the partners' `outputs` are given."""
+        if outputs is None or self.together is None:
             return self.from_margins(self.alone.of(x))
-        return self.from_margins(joint_margins(self.together, x, [given[name] for name in self.widths]))
+        return self.from_margins(joint_margins(self.together, x, [outputs[partner] for partner in self.widths]))
 
-    def additions(self, x: Array, given: Mapping[str, Array]) -> dict[str, Array]:
-        """Return what each partner's turn adds to the margins of `alone` under shared leaves, float64 [rows].
+    def additions(self, x: Array, outputs: Mapping[str, Array]) -> dict[str, Array]:
+        """Return what each partner adds to the margins of `alone` in shared-leaf trees, float64 [rows].
 
-        The joint trees may start from another model than `alone`. The difference between the two is credited to the
-        first partner, so that `alone` and all additions sum to the joint margins.
+        That is its score. But the joint model adds the scores to own trees that may differ from `alone`. The difference
+        is credited to the first partner, so that `alone` and all additions sum to the joint margins.
         """
-        additions = {partner: given[partner][0] for partner in self.widths}
+        additions = {partner: outputs[partner][0] for partner in self.widths}
         first = next(iter(additions))
-        additions[first] = additions[first] + (self.together or self.alone).of(x) - self.alone.of(x)
+        own_margins = (self.together or self.alone).of(x)
+        additions[first] = additions[first] + own_margins - self.alone.of(x)
         return additions
 
     def from_margins(self, margins: Array) -> Array:
@@ -161,11 +166,11 @@ class Model(_Stored):
         return predictions_of(margins, is_logistic=bool(self.classes))
 
 
-def joint_margins(model: Linear | Trees | SharedTrees, x: Array, given: list[Array]) -> Array:
-    """Return float64 [rows], from the label holder's columns and what partners have given."""
-    if isinstance(model, Trees):
-        return model.of(np.concatenate([x, *given], dtype=np.float32))
+def joint_margins(model: Linear | Trees | SharedTrees, x: Array, outputs: list[Array]) -> Array:
+    """Return a joint model's margins, float64 [rows], from the label holder's columns and the partners' outputs."""
+    if isinstance(model, Trees):  # The trees read each answer like a further column.
+        return model.of(np.concatenate([x, *outputs], dtype=np.float32))
     margins = model.of(x)
-    for scores in given:
-        margins += scores[0]
+    for output in outputs:
+        margins += output[0]  # the scores, without a line of reasons
     return margins
