@@ -105,7 +105,7 @@ class DenseRun:
         start = torch.from_numpy(np.stack([initial(setup.task, seed) for seed in scenario.seeds]))
         builder = ScenarioExchange(scenario, setup, [seed.schedule for seed in self._seeds])
         self._exchange = builder.exchange(start.numpy())
-        self._stateful_parts = builder.memories
+        self._stateful_parts = builder.stateful_parts
         """The parts of the exchange that keep vectors between rounds, each in its list `kept`."""
         self._costs = [builder.bill(seed.schedule) for seed in self._seeds]
         """For each seed, the bytes and seconds that its rounds so far would have taken on a real network."""

@@ -22,6 +22,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE
 from p2pfl.gossip.round.longest_update import SLACK
+from p2pfl.lab.attacks import Lie
 from p2pfl.lab.dense.mixing import Exchange, Mixing
 from p2pfl.lab.dense.variants import SideBySide
 from p2pfl.lab.exchange.attacked import Attacked
@@ -60,7 +61,7 @@ class ScenarioExchange:
         schedules: the topology of each seed, with the peers that are present.
 
     Attributes:
-        memories: the parts of the exchange that keep vectors between rounds. `exchange` fills this list.
+        stateful_parts: the parts that keep vectors between rounds, which checkpoints save. `exchange` fills this list.
 
     Raises:
         InvalidConfig: compression, attackers, defense and topology do not work together.
@@ -71,7 +72,7 @@ class ScenarioExchange:
         self._setup = setup
         self._schedules = schedules
         self._schedule = SideBySide(schedules)
-        self.memories: list[Bounded | Compressed | Attacked] = []
+        self.stateful_parts: list[Bounded | Compressed | Attacked] = []
         self._rule = _rule_of(scenario)
         for schedule in schedules:
             self._verify(schedule)
@@ -80,48 +81,61 @@ class ScenarioExchange:
         """Return the exchange, given the initial model of each seed, float32 [seeds, P]."""
         scenario = self._scenario
         setup = self._setup
-        schedule = self._schedule
         terms = scenario.averaging
-        compression = scenario.compression
-        seeds = scenario.seeds
         # Each part wraps those before it, so a request passes through them from the last to the first.
         exchange: Exchange
-        exchange = Mixing(schedule) if isinstance(self._rule, Mean) else Robust(schedule, self._rule, scenario.peers)
+        if isinstance(self._rule, Mean):
+            exchange = Mixing(self._schedule)
+        else:
+            exchange = Robust(self._schedule, self._rule, scenario.peers)
         if terms.global_every:
             exchange = Global(exchange, terms.global_every, self._schedules)
         if scenario.training.clip_norm:
             exchange = self._bounded(exchange, start)
-            self.memories.append(exchange)
-        limit = None  # on the values that attackers send
+            self.stateful_parts.append(exchange)
         if terms.masks == "on":
-            ring = self._ring()
-            exchange = Masked(exchange, ring)
-            limit = _largest_safe_value(ring)
+            exchange = Masked(exchange, self._ring())
         # CHOCO-SGD compresses as a part of the algorithm, and so needs no compression here.
-        if compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
-            exchange = Compressed(
-                exchange, setup.compress, schedule, seeds, start, feedback=compression.error_feedback,
-                gamma=compression.gamma, columns=setup.shared,
-            )  # fmt: skip
-            self.memories.append(exchange)
-        if setup.attack is not None and setup.attack.lies:
-            longest = SLACK * scenario.training.clip_norm if isinstance(self._rule, NormChecked) else math.inf
-            exchange = Attacked(
-                exchange, setup.attack.lie, setup.strength, seeds, setup.attackers, start, limit=limit, longest=longest
-            )
-            self.memories.append(exchange)
+        if scenario.compression.name != "none" and not isinstance(setup.algorithm, ChocoSgd):
+            exchange = self._compressed(exchange, start)
+            self.stateful_parts.append(exchange)
+        if setup.attack is not None and setup.attack.lies:  # Other attackers send what they have trained.
+            exchange = self._attacked(exchange, setup.attack.lie, start)
+            self.stateful_parts.append(exchange)
         if terms.gossip_steps > 1:
             exchange = Repeated(exchange, terms.gossip_steps)
+        # `shared` has the positions of the parameters that peers exchange, or is None if they exchange all.
         exchanged_values = start.shape[1] if setup.shared is None else len(setup.shared)
         return Counted(exchange, setup.compress, exchanged_values)
 
     def _bounded(self, exchange: Exchange, start: NDArray[np.float32]) -> Bounded:
-        """Wrap an exchange so that no average moves a peer farther than the norm bound."""
+        """Wrap an exchange so that no average moves a peer farther than honest updates of `clip_norm` could."""
         scenario = self._scenario
-        sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and scenario.averaging.masks == "off"
-        graph = self._schedule if sees_neighbors else None
         is_median = isinstance(self._rule, MedianOfGroups)
-        return Bounded(exchange, total_bounds_of(scenario, start, grouped=self._grouped, median=is_median), graph)
+        total_bounds = total_bounds_of(scenario, start, grouped=self._grouped, median=is_median)
+        # In groups or under masks a peer gets only the finished average. On a plain graph it sees each single vector.
+        sees_neighbors = isinstance(exchange, Mixing) and not self._grouped and scenario.averaging.masks == "off"
+        return Bounded(exchange, total_bounds, graph=self._schedule if sees_neighbors else None)
+
+    def _compressed(self, exchange: Exchange, start: NDArray[np.float32]) -> Compressed:
+        """Wrap an exchange so that peers send compressed vectors."""
+        compression = self._scenario.compression
+        return Compressed(
+            exchange, self._setup.compress, self._schedule, self._scenario.seeds, start,
+            feedback=compression.error_feedback, gamma=compression.gamma, columns=self._setup.shared,
+        )  # fmt: skip
+
+    def _attacked(self, exchange: Exchange, lie: Lie, start: NDArray[np.float32]) -> Attacked:
+        """Wrap an exchange so that attackers send the vectors that `lie` computes, cut to what would pass unnoticed."""
+        scenario = self._scenario
+        setup = self._setup
+        largest_value = _largest_safe_value(self._ring()) if scenario.averaging.masks == "on" else None
+        # The norm check tolerates updates of up to `SLACK` times the agreed length.
+        longest_update = SLACK * scenario.training.clip_norm if isinstance(self._rule, NormChecked) else math.inf
+        return Attacked(
+            exchange, lie, setup.strength, scenario.seeds, setup.attackers, start,
+            limit=largest_value, longest=longest_update,
+        )  # fmt: skip
 
     def _ring(self) -> Ring:
         """Return the fixed-point encoding of masked values, with room for the sum of the largest group."""
@@ -175,7 +189,8 @@ class ScenarioExchange:
 
     def _first_matrix(self, schedule: Present) -> NDArray[np.float64]:
         """Return the mixing matrix of round 0 with all peers present, [n, n]."""
-        _, weights = next(diagonal(schedule.schedule.at(0), self._scenario.peers))
+        sparse = schedule.schedule.at(0)  # `Present` wraps the schedule in which nobody is absent
+        _, weights = next(diagonal(sparse, self._scenario.peers))  # its only block, as a dense matrix
         return weights
 
     def _verify_norm_check(self, weights: NDArray[np.float64]) -> None:
@@ -204,7 +219,8 @@ def _largest_safe_value(ring: Ring) -> float:
     Attackers are kept below it, so that the run does not fail because of them: only honest peers can exceed the clip.
     """
     rounding_margin = 1 - 2**-20
-    return ring.largest / float(ring.factor(WEIGHT_ONE)) * rounding_margin
+    steps_per_unit = float(ring.factor(WEIGHT_ONE))  # for a peer with the full weight
+    return ring.largest / steps_per_unit * rounding_margin
 
 
 def _rule_of(scenario: Scenario) -> Rule:
