@@ -7,12 +7,8 @@ Each model gets two losses. The *plain* loss is the ordinary one. The *fitted* l
 to each output, the *bias*, chosen to suit this member's examples. Members differ in their shares of the classes, or in
 the mean of the target. So an honest average can have a poor plain loss here, and the fitted loss forgives that.
 
-Two of the recorded rounds matter:
-
-* The *best* round has the model to keep. It has the lowest fitted loss in a classification, else the lowest plain loss.
-* The *reference* is what other models are compared with. It has the lowest fitted loss.
-
 To tell a difference from chance, the examples are divided into *blocks*, and two models are compared block by block.
+So the `losses` of a model are always a tensor [2, blocks], with the rows `FITTED` and `PLAIN`.
 """
 
 import math
@@ -35,14 +31,14 @@ FEWEST_BLOCKS = 8
 """How many blocks it takes to trust that error. A guess."""
 ERRORS = 3.0
 """By how many standard errors a difference must exceed its margin. 40 honest runs on real tables reached 2.1."""
-FITTED_MARGIN, PLAIN_MARGIN = 0.02, 1 / 3
-"""The shares of the fitted and of the plain loss that do not count as a difference, chosen on the same runs."""
 TIE = 1e-3
 """Fitted losses are equal within this share of the plain loss. With only one class, they are all nearly 0. A guess."""
 FITTING_STEPS = 10
 """How many steps of iterative scaling fit the bias of a classifier. A guess."""
 FITTED, PLAIN = 0, 1
-"""The rows of the two losses in what `ValidationCurve.measure` returns."""
+"""The two kinds of loss, as rows of `losses`."""
+MARGINS = {FITTED: 0.02, PLAIN: 1 / 3}
+"""The share of each kind of loss that does not count as a difference, chosen on the same runs as `ERRORS`."""
 
 
 class ValidationCurve:
@@ -54,7 +50,8 @@ class ValidationCurve:
         patience: how many rounds count as recent.
 
     Attributes:
-        best: the model to keep, float32 [size]; of models that tie, the latest. Empty before the first `add`.
+        best: the model to keep, float32 [size]; empty before the first `add`. It has the lowest fitted loss in a
+            classification, and else the lowest plain loss. Of models that tie, it is the latest.
     """
 
     def __init__(self, task: Task, targets: Tensor, patience: int) -> None:
@@ -63,7 +60,7 @@ class ValidationCurve:
         self._patience = patience
         self._checksum = zlib.crc32(targets.detach().double().numpy().tobytes())
         self._losses: dict[int, Tensor] = {}
-        """What `measure` returned, by round. Of the rounds that are no longer recent, at most two are kept."""
+        """The losses by round: those of all recent rounds, and of at most two older ones."""
         self.best: Vector = np.empty(0, np.float32)
 
     def add(self, round: int, model: Vector, outputs: Tensor) -> None:
@@ -72,40 +69,37 @@ class ValidationCurve:
         self._losses[round] = losses
         # In a regression, a model that is off by a constant must not be kept, and only the plain loss shows that.
         kind = FITTED if are_classes(outputs, self._targets) else PLAIN
-        best_round = self._with_lowest(kind, self._losses)
+        best_round = self._round_with_lowest(kind, self._losses)
         above_best = (losses[kind] - self._losses[best_round][kind]).mean()
         if above_best <= _tie(losses):
             self.best = model.copy()
-        self._forget_old(round, keep=best_round)
 
-    def _forget_old(self, round: int, keep: int) -> None:
-        """Forget the rounds that are no longer recent, except `keep` and the one with the lowest fitted loss."""
-        old_rounds = self._old_rounds(round)
-        if not old_rounds:
-            return
-        for old in set(old_rounds) - {keep, self._reference_among(old_rounds)}:
-            del self._losses[old]
+        # Forget the old rounds, except for those that later comparisons need.
+        if old_rounds := self._old_rounds(round):
+            best_old_round = self._round_with_lowest(FITTED, old_rounds)  # for `still_falls`
+            for old in set(old_rounds) - {best_round, best_old_round}:
+                del self._losses[old]
 
     def rejects(self, outputs: Tensor) -> bool:
         """Return whether a model with these outputs is clearly worse than what this member has seen."""
         if not self._losses:
             return False
         losses = self.measure(outputs)
-        reference = self._losses[self._reference_among(self._losses)]
-        if _exceeds(losses, reference, FITTED, FITTED_MARGIN):
+        lowest = self._losses[self._round_with_lowest(FITTED, self._losses)]
+        if _is_clearly_higher(FITTED, losses, than=lowest):
             return True
         # A classifier with a far wrong bias passes that test. So also compare its plain loss with the recorded mean.
         mean_losses = torch.stack(list(self._losses.values())).mean(0)
-        return are_classes(outputs, self._targets) and _exceeds(losses, mean_losses, PLAIN, PLAIN_MARGIN)
+        return are_classes(outputs, self._targets) and _is_clearly_higher(PLAIN, losses, than=mean_losses)
 
     def still_falls(self, round: int) -> bool:
         """Return whether a model of the last `patience` rounds is clearly better than all before."""
         old_rounds = self._old_rounds(round)
         if not old_rounds:
             return False
-        old_reference = self._losses[self._reference_among(old_rounds)]
-        reference = self._losses[self._reference_among(self._losses)]
-        return _exceeds(old_reference, reference, FITTED, FITTED_MARGIN)
+        lowest_before = self._losses[self._round_with_lowest(FITTED, old_rounds)]
+        lowest_now = self._losses[self._round_with_lowest(FITTED, self._losses)]
+        return _is_clearly_higher(FITTED, lowest_before, than=lowest_now)
 
     def state(self) -> dict[str, object]:
         """Return what `restore` takes."""
@@ -131,10 +125,7 @@ class ValidationCurve:
         """Return the recorded rounds that are no longer recent in this round."""
         return [each for each in self._losses if each <= round - self._patience]
 
-    def _reference_among(self, rounds: Iterable[int]) -> int:
-        return self._with_lowest(FITTED, rounds)
-
-    def _with_lowest(self, kind: int, rounds: Iterable[int]) -> int:
+    def _round_with_lowest(self, kind: int, rounds: Iterable[int]) -> int:
         """Return which of these rounds has the lowest loss of a kind, `FITTED` or `PLAIN`."""
         return min(rounds, key=lambda each: float(self._losses[each][kind].mean()))
 
@@ -190,10 +181,8 @@ def _tie(losses: Tensor) -> Tensor:
     return TIE * losses[PLAIN].mean().abs()
 
 
-def _exceeds(losses: Tensor, others: Tensor, kind: int, margin: float) -> bool:
-    """Return whether losses are higher than others beyond doubt, by a paired t-test over the blocks.
-
-    `kind` is `FITTED` or `PLAIN`, and `margin` the share of `losses` that is forgiven.
-    """
-    gaps = losses[kind] - margin * losses[kind].abs() - others[kind] - _tie(losses)
+def _is_clearly_higher(kind: int, losses: Tensor, *, than: Tensor) -> bool:
+    """Return whether one model's loss of a kind is higher than another's, by a paired t-test over the blocks."""
+    margin = MARGINS[kind] * losses[kind].abs()
+    gaps = losses[kind] - margin - than[kind] - _tie(losses)  # [blocks]
     return len(gaps) >= FEWEST_BLOCKS and bool(gaps.mean() > ERRORS * gaps.std() / math.sqrt(len(gaps)))
