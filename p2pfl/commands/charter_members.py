@@ -1,6 +1,8 @@
-"""`p2pfl charter join | sign | merge`: members join and sign a draft that they pass on as files, without a network.
+"""`p2pfl charter join | sign | merge`: members join and sign a charter that they pass on as files, without a network.
 
-A member *remembers* a charter by naming its file in its `peer.toml`.
+The *charter* is the members' contract. It is a *draft* until all have joined and then signed it, and *in force* from
+then on. Any change to a draft makes the signatures on it void. `join` and `sign` also *remember* the charter: they
+write its path into the member's settings, `peer.toml`. Each command ends by printing its result, as JSON or as text.
 """
 
 from collections.abc import Iterable
@@ -91,9 +93,9 @@ def charter_sign(
 
     home = open_home(config)
     draft = load_any_charter(charter)
-    changed = differences(home, charter, draft)
+    changes = differences(home, charter, draft)  # lines that compare the draft with this member's charter in force
     if not as_json:
-        for line in changed:
+        for line in changes:
             say(line)
         if warning := what_others_see(draft):
             say(warning)
@@ -101,7 +103,7 @@ def charter_sign(
             say(line)
     signed = sign_draft(home, charter, draft)
     is_remembered = remember_charter(home, charter)
-    faults = charter_faults(signed)
+    faults = charter_faults(signed)  # what keeps it from being in force, such as missing signatures
     next_step = f"pass {quoted(charter.parent)} on; p2pfl charter merge puts copies together"
     if not faults:
         next_step = (
@@ -116,7 +118,7 @@ def charter_sign(
                 "in_force": not faults,
                 "faults": faults,
                 "remembered": is_remembered,
-                "differences": changed,
+                "differences": changes,
                 **charter_verdict_json(draft),
                 "next": next_step,
             }
@@ -143,7 +145,7 @@ def charter_merge(
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Put copies of a draft together: add to the first one who joined and signed the others, in any order.
+    """Put copies of a draft together: the first file gets the members and signatures of all the other copies.
 
     All members can so join at the same time, each in a copy of its own, and then sign at the same time.
     """
@@ -156,7 +158,8 @@ def charter_merge(
     draft = merged.charter
     faults = charter_faults(draft)
     save_charter(charter, draft)
-    if draft.awaited():
+    not_yet_joined = draft.awaited()
+    if not_yet_joined:
         next_step = f"the members who are missing run p2pfl charter join {quoted(charter)} --config THEIR-FOLDER"
     elif faults:
         next_step = f"every member runs p2pfl charter sign {quoted(charter)} --config THEIR-FOLDER"
@@ -190,7 +193,7 @@ def say_removed(signers: Iterable[str]) -> None:
 
 
 def _say_remembered(home: "Home", charter: Path) -> None:
-    """Say where the charter was noted; `home` is what it was before."""
+    """Say which setting of `peer.toml` now names the charter. `home` has the settings from before that change."""
     from p2pfl.node.disk.next_charter import has_run
 
     if has_run(home):

@@ -1,11 +1,14 @@
 """Removes what ended jobs have left in their folders: results, lists of ids, checkpoints and traces.
 
-`p2pfl clean` and the retention time use it. It removes only what `REMOVED` names, and the proposal's files other than
-terms and code. So the ledger stays, and all that a guard or a budget remembers of a job. So does the evidence of a
-member's contribution, by which members pay each other.
+`all_leftovers` lists what could be removed, and `remove` deletes it. The command `p2pfl clean` calls them, and so does
+a running peer when a job is older than the member's retention time (`retention.py`).
 
-The *ledger* is the members' shared log of signed entries about jobs, such as `End` and `Refuse`. `job.firsts(End)` has
-the earliest such entry of each member, by name. `all_leftovers` lists what could go, and `remove` deletes it.
+Only the files in `REMOVED` are deleted, and those that came with the job's proposal, except for its terms and code.
+All else stays, such as the records that privacy checks and budgets need, and the evidence by which members pay each
+other.
+
+The *ledger* stays too. It is the members' shared log of signed entries about jobs, such as `End` and `Refuse`.
+`job.firsts(End)` has the earliest such entry of each member, by the member's name.
 """
 
 import shutil
@@ -21,13 +24,13 @@ from p2pfl.gossip.consortium.duties import next_duty
 from p2pfl.gossip.consortium.ledger import JobEntries
 from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS
 from p2pfl.gossip.consortium.participants import proposal_of
-from p2pfl.gossip.consortium.status import State, job_status
+from p2pfl.gossip.consortium.status import JobStatus, State, job_status
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.disk.store import LOCK_FILE, exclusive, is_held, write_quickly
 
 MARK_FILE = "expires"
-"""In the folder of a job that `retention.py` has marked. The time of its last change is when the operator was told."""
+"""`retention.py` puts this file into a job's folder when it warns the operator that the job will soon be cleaned."""
 REMOVED = {
     "answer": ("answer", "endings", "chain.txt", "draws.secret"),
     "model and checkpoints": ("run", "received.safetensors", "script.state", "peer.toml"),
@@ -40,7 +43,7 @@ REMOVED = {
 }
 """The files and folders in a job's folder that go, by what they hold."""
 PROPOSAL_FILES = "proposal's files"
-"""What the initial model is listed as, and whatever else came with the proposal."""
+"""The description of the files that came with the proposal, such as the initial model."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +57,7 @@ class Leftovers:
         ended_at: when it ended, by this member's clock, in seconds since 1970.
         paths: the files and folders that cleaning removes, each with what it holds.
         needed_for: why they must stay for now; empty if they may go.
-        still_scores: whether they stay for a vertical model, and so until somebody ends its scoring.
+        still_scores: whether they stay because the job's model still makes predictions; see `_still_scores`.
     """
 
     job: str
@@ -72,7 +75,7 @@ class Leftovers:
 
 def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
     """Return the leftovers of all jobs that have ended for this member, in the order of their proposals."""
-    continued = {proposal_of(job).continues for job in file.open_jobs()}
+    continued_jobs = {proposal_of(job).continues for job in file.open_jobs()}
     leftovers = []
     for job_id, state in file.states().items():
         folder = JobFolder.of(file.home, job_id)
@@ -83,30 +86,35 @@ def all_leftovers(file: LedgerFile, now: float) -> list[Leftovers]:
             continue
         status = job_status(file.ledger, job, file.me)
         ended_at = _ended_at(job, file.me, folder)
-        is_recent = now - ended_at < APPROVAL_SECONDS
-        members = set() if status.participants is None else status.participants.members.keys()
-        unfinished = sorted(members - job.firsts(End).keys())
         still_scores = status.state is State.DONE and _still_scores(job, file.me, folder)
+        is_recent = now - ended_at < APPROVAL_SECONDS  # While approvals are valid, a late one can still start the job.
         needed_for = ""
         if still_scores:
             needed_for = "its model still scores; `p2pfl refuse` ends that"
-        elif is_held(folder.path):
+        elif is_held(folder.path):  # A process has locked the folder.
             needed_for = "a process of it still runs"
         elif is_recent and next_duty(file.ledger, job, file.me, now) is not None:
-            # The peer still has a step to take, and while approvals are valid, a late signature can start the job.
             needed_for = "`p2pfl serve` has yet to end it"
-        elif job.id in continued:
+        elif job.id in continued_jobs:
             needed_for = "an open job continues it"
-        elif status.state is State.DONE and unfinished and is_recent:
-            needed_for = f"{', '.join(unfinished)} may still fetch its result"
+        elif is_recent and (members := _members_without_result(job, status)):
+            needed_for = f"{', '.join(members)} may still fetch its result"
         leftovers.append(Leftovers(job.id, proposal_of(job).kind, folder, ended_at, paths, needed_for, still_scores))
     return leftovers
 
 
-def _still_scores(job: JobEntries, me: str, folder: JobFolder) -> bool:
-    """Return whether a job has left a vertical model whose scoring neither this member nor the label holder has ended.
+def _members_without_result(job: JobEntries, status: JobStatus) -> list[str]:
+    """Return the participants of a successful job that have not yet reported its end in the ledger."""
+    if status.state is not State.DONE or status.participants is None:
+        return []
+    return sorted(status.participants.members.keys() - job.firsts(End).keys())
 
-    A partner's retention time would otherwise stop the label holder's service.
+
+def _still_scores(job: JobEntries, me: str, folder: JobFolder) -> bool:
+    """Return whether a job has left this member's part of a vertical model that is still in use.
+
+    A vertical model is split among the members, and the proposer needs all parts for its predictions. So a part is kept
+    until this member or the proposer ends the model's use with a `Refuse` entry.
     """
     has_model = proposal_of(job).kind == "vertical" and (folder.path / "model.json").exists()
     return has_model and not job.firsts(Refuse).keys() & {me, job.proposer}

@@ -1,10 +1,14 @@
-"""Messages between a peer and its script, over a Unix socket that only their user can open. It needs no torch.
+"""Carries messages between a member's peer and its training script, over a Unix socket that only their user can open.
 
-The two speak in turns. A message is a dict of what JSON can hold, and two entries that travel apart from that:
+A member may train with a script of its own, which calls `p2pfl.join`. The peer is a separate process, which talks to
+the other members. The two send messages in turns. A message is a dict of JSON values, with two special entries:
 
-    tensors   a `RawTensor` by name, in shared memory (`shared_tensors`)
-    kept      bytes that only the script can read: the states of its optimizer and the like. They are sent as a list
-              of parts, which spares the sender a copy, and arrive in one piece
+    tensors   a `RawTensor` by name. Their data is in memory that both processes share (`shared_tensors.py`)
+    kept      bytes that the peer keeps for the script, such as its optimizer's state. The sender gives a list of
+              parts, which spares it a copy, and the receiver gets them in one piece
+
+On the socket, a message is one zero byte, then `_SIZES`, the JSON with the tensors' layout, and `kept`. If the sender
+has made new shared memory, the zero byte carries its file descriptor. This module needs no torch.
 """
 
 import json
@@ -24,17 +28,17 @@ from p2pfl.node.jobs.training.shared_tensors import SharedTensors, layout_of, ne
 SOCKET_FILE = "script.sock"
 """In the run folder."""
 SCRIPT = "P2PFL_SCRIPT"
-"""A variable in the environment of a peer that a script has started: the id of the script's process."""
+"""A script that starts its peer passes its own process id in this environment variable."""
 MAX_MESSAGE = 1 << 37
 """In bytes: a model of 8 billion parameters with the state of Adam."""
 MAX_SAME_KEYS = 64
-"""How many values a script may give as `same`."""
+"""The most values that a script may require to be equal at all members, with `p2pfl.join(same=...)`."""
 _MAX_ADDRESS = 100
 """Addresses of Unix sockets have at most 104 bytes on macOS, and 108 on Linux."""
 _SIZES = struct.Struct("<QQ")
-"""What a message begins with: the number of bytes of its JSON, and of `kept`."""
+"""The number of bytes of a message's JSON, and of its `kept`."""
 _NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
-"""A script may have restored SIGPIPE, which would end it when its peer is gone."""
+"""With this flag, a write to a closed socket raises an error. Without it, SIGPIPE could kill the script."""
 
 
 class Channel:
@@ -53,14 +57,14 @@ class Channel:
         kept_parts = values.pop("kept", [])
         layout, size = layout_of(tensors)
         head = json.dumps(values | {"tensors": layout}).encode()
-        descriptors = [] if self._shared.suits(size) else [new_memory(size)]
+        descriptor = None if self._shared.suits(size) else new_memory(size)
         try:
-            for descriptor in descriptors:
+            if descriptor is not None:
                 self._shared.map(descriptor)
             self._shared.write(tensors, layout)
-            self._send_descriptors(descriptors)
+            self._send_zero_byte(descriptor)
         finally:
-            for descriptor in descriptors:
+            if descriptor is not None:
                 os.close(descriptor)
         self._socket.sendall(_SIZES.pack(len(head), sum(map(len, kept_parts))) + head, _NO_SIGNAL)
         for part in filter(len, kept_parts):
@@ -73,8 +77,8 @@ class Channel:
             return not selector.select(seconds)
 
     def receive(self) -> dict[str, Any]:
-        """Wait for the next message. Its tensors are only lent: they hold until the next `send`."""
-        _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
+        """Wait for the next message. Its tensors are views of the shared memory, and valid until the next `send`."""
+        _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)  # the zero byte, with one descriptor or none
         for descriptor in descriptors:
             self._shared.map(descriptor)
             os.close(descriptor)
@@ -91,9 +95,11 @@ class Channel:
         self._socket.close()
         self._shared = SharedTensors()
 
-    def _send_descriptors(self, descriptors: list[int]) -> None:
-        """Send the byte before each message, which carries the descriptor of the shared memory if that is new."""
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", each)) for each in descriptors]
+    def _send_zero_byte(self, descriptor: int | None) -> None:
+        """Send the first byte of a message, and with it the descriptor of new shared memory, if there is any."""
+        rights = []
+        if descriptor is not None:
+            rights.append((socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", descriptor)))
         self._socket.sendmsg([b"\0"], rights, _NO_SIGNAL)  # `socket.send_fds` drops its flags
 
     def _read(self, size: int) -> bytearray:

@@ -53,9 +53,10 @@ def estimate(job: OwnJob[Charter], home: Home, runtime: Runtime, min_rows: int) 
         return
     make_folder(folder)
     torch.set_num_threads(1)
-    task = open_federation(home.charter_path).of_member(home.data).task.task
+    loaded_task = open_federation(home.charter_path).of_member(home.data).task
+    task = loaded_task.task
     data = read_data(task, home.data)
-    has_trained_alone = bool(record.rows)  # `_train_alone` notes the digest of the rows when it is done
+    has_trained_alone = bool(record.rows)  # `rows` is the digest of the held-out rows, which `_train_alone` notes last
     if not has_trained_alone:
         _train_alone(job, task, data, runtime)
     try:
@@ -88,16 +89,17 @@ def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime)
     model = make_model(task)
     load_model(job.files / job.charter.model.file, model)
     training = Training(terms.local_steps, terms.batch_size, terms.clip_norm, secrets.randbits(63), terms.patience or 0)
-    vector = flatten(model)
+    trained = flatten(model)
     try:
-        for number, vector in enumerate(alone_models(task, data, flatten(model), rounds, training)):  # noqa: B007
-            runtime.progress("training alone, to compare", number + 1, rounds)
-    except RoundFailed:  # It diverges. The others need this member's sums all the same.
-        vector = flatten(model)
-    assign(model, vector)
+        for number, after_round in enumerate(alone_models(task, data, flatten(model), rounds, training), 1):
+            trained = after_round
+            runtime.progress("training alone, to compare", number, rounds)
+    except RoundFailed:  # It diverged. The others still need this member's sums, so it keeps the initial model.
+        trained = flatten(model)
+    assign(model, trained)
     with privately():
         save_model(job.folder / FOLDER / MODEL_FILE, model, {"member": job.member})
-    metrics = Trainer(task, data, local_steps=1, batch_size=terms.batch_size, clip_norm=0.0, seed=0).evaluate(vector)
+    metrics = Trainer(task, data, local_steps=1, batch_size=terms.batch_size, clip_norm=0.0, seed=0).evaluate(trained)
     finite_metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
     note(job.folder, alone=finite_metrics, rows=_held_out_digest(data))
 
@@ -105,27 +107,24 @@ def _train_alone(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime)
 def _agree_on_basis(job: OwnJob[Charter], task: Task, data: Data, runtime: Runtime, min_rows: int) -> None:
     """Agree with all members on the basis, and write it."""
     charter = job.charter
-    record = read_record(job.folder)
     folder = job.folder / FOLDER
-    if record.rows != _held_out_digest(data):
-        # After a restart, the others could subtract the earlier sum from the new one, and see the changed rows.
-        raise RoundFailed("the rows have changed since the job began, and two sums would show the change")
-    if record.starts >= MAX_STARTS:
-        raise RoundFailed(f"the sum has started {MAX_STARTS} times")
-    note(job.folder, starts=record.starts + 1)
+    earlier_starts = _note_start(job, data)
     inputs = data.test.inputs.double().numpy()
     targets = data.test.targets.numpy()
     model_sha256 = sha256_of(folder / MODEL_FILE, "the own model")
     compute_basis = partial(_basis, job, model_sha256, inputs, targets, len(task.classes))
+    own_index = charter.names().index(job.member)
+    peer_ids = charter.roster()
     party = Party(
         charter=charter.hash(),
-        me=charter.roster()[charter.names().index(job.member)],
-        names=dict(zip(charter.roster(), charter.names(), strict=True)),
+        me=peer_ids[own_index],
+        names=dict(zip(peer_ids, charter.names(), strict=True)),
         min_rows=min_rows,
-        start=record.starts,
+        start=earlier_starts,
         table_bytes=16 * inputs.nbytes,  # only decides whether the sums are computed in a thread
     )
     # The protocol of studies runs any generator of masked sums, and ends when all members agree on what it returns.
+    # That answer is stored as an *ending* (`keep_ending`), so that a restarted member has it again (`endings_in`).
     machine = StudyMachine(
         party, suite(charter.security.suite), compute_basis, os.urandom, endings_in(folder), runtime.progress
     )
@@ -138,6 +137,18 @@ def _agree_on_basis(job: OwnJob[Charter], task: Task, data: Data, runtime: Runti
     if why := json.loads(machine.agreed.answer).get("no_answer"):
         raise NoAnswer(why)
     write_atomic(folder / BASIS_FILE, machine.agreed.answer, KEY_MODE)
+
+
+def _note_start(job: OwnJob[Charter], data: Data) -> int:
+    """Check that this member may start the sums, perhaps again; note the start, and return how many came before it."""
+    record = read_record(job.folder)
+    if record.rows != _held_out_digest(data):
+        # After a restart, the others could subtract the earlier sum from the new one, and see the changed rows.
+        raise RoundFailed("the rows have changed since the job began, and two sums would show the change")
+    if record.starts >= MAX_STARTS:
+        raise RoundFailed(f"the sum has started {MAX_STARTS} times")
+    note(job.folder, starts=record.starts + 1)
+    return record.starts
 
 
 def _basis(
