@@ -13,7 +13,7 @@ from p2pfl.learning.trainers.shared_losses import VETO
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
-from p2pfl.learning.trainers.veto import OBJECTS, VETOED
+from p2pfl.learning.trainers.veto import OBJECTS, VETOED, Veto
 
 ROUNDS, PATIENCE, MEMBERS = 60, 5, 4
 BEST = 0.5
@@ -89,7 +89,7 @@ def notes(history, place=1):
 @pytest.mark.long
 @pytest.mark.parametrize("lie", LIES)
 def test_false_losses_work_on_members_that_believe_them(lie, monkeypatch):
-    monkeypatch.setattr(StoppingTrainer, "_has_objection", property(lambda _: False, lambda *_: None), raising=False)
+    monkeypatch.setattr(Veto, "has_objection", property(lambda _: False, lambda *_: None), raising=False)
     monkeypatch.setattr(ValidationCurve, "rejects", lambda *_: False)
     assert abs(federate(LIES[lie])[0] - BEST) > 0.2
 
