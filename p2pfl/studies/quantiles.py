@@ -9,8 +9,11 @@ network delay whatever its length.
 total may describe fewer than `min_rows` rows. So `values_at` lets each member *clip* its sample first, at one of two
 kinds of limits, and checks afterwards whether the clipping may have changed a result:
 
-- Its *own limits* are its `min_rows`-th smallest and largest values. They need no sums.
+- Its *local limits* are its `min_rows`-th smallest and largest values. They need no sums.
 - The *common limits* are farther out, where rows are extreme among all members. They need a search of their own.
+
+Two joint tests tell all members yes or no, and reveal no count: `has_rows` whether any member's count is above 0, and
+`large_cells` whether the total reaches `min_rows` even without any one member's count.
 """
 
 from collections.abc import Sequence
@@ -25,8 +28,8 @@ from p2pfl.studies.disclosure import filled_cells_of, in_order, without_extremes
 from p2pfl.studies.sums import add_up, joined, split_like
 
 MAX_WIDE_TESTS = 4096
-"""The search for common limits finds four bits with each test, and not one, if samples * members * `min_rows` is at
-most this. A sum then has up to 2 MB."""
+"""Up to this value of samples * members * `min_rows`, `_common_limits` finds four bits in each step instead of one.
+That saves network delays, but makes the sums longer: up to 2 MB."""
 
 
 def order_statistics(samples: Sequence[Array], ranks: Sequence[Array], bits: int = 64) -> Sums[list[Array]]:
@@ -89,39 +92,46 @@ class Searched(NamedTuple):
 def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
     """Return the values at these ranks like `order_statistics`, but so that no total reveals an extreme row.
 
-    A sample is first searched within the members' own limits. It is searched within the common limits if that result
-    may be inexact, or at once if a member has too few rows for limits of its own.
+    A sample is first searched within the local limits. It is searched within the common limits if that result may be
+    inexact, or at once if a member has too few rows for local limits.
     """
     member.tell("finds quantiles", 0, 0)
     ordered = [in_order(sample) for sample in samples]
     if member.members == 1 or member.min_rows == 1:  # Nothing is clipped.
         return (yield from _searched(member, ordered, ordered, ranks))
-    sizes = np.array([len(sample) for sample in samples], np.int64)
-    rows_for_both_ends = 2 * member.min_rows - 1
-    # Among fewer rows, the limit at one end would be an extreme of the other. Both tests give all members the same
-    # answer for each sample, bool [samples], and reveal no count.
-    has_common_limits = yield from large_cells(member, sizes, rows_for_both_ends)
-    is_small_here = has_common_limits & (sizes < rows_for_both_ends)
-    has_small_member = yield from has_rows(member, np.where(is_small_here, sizes, 0))
+    with_local_limits, with_common_limits = yield from _usable_limits(member, samples)
 
-    first_indices = np.flatnonzero(~has_small_member).tolist()
-    first = yield from _within_own_limits(member, _pick(ordered, first_indices), _pick(ranks, first_indices))
-    results = dict(zip(first_indices, first, strict=True))
+    local = yield from _within_local_limits(member, _pick(ordered, with_local_limits), _pick(ranks, with_local_limits))
+    results = dict(zip(with_local_limits, local, strict=True))
 
-    exact_indices = {index for index, result in results.items() if result.is_exact.all()}
-    second_indices = [index for index in np.flatnonzero(has_common_limits).tolist() if index not in exact_indices]
-    if second_indices:
-        second = yield from _within_common_limits(member, _pick(ordered, second_indices), _pick(ranks, second_indices))
-        results.update(zip(second_indices, second, strict=True))
+    exact = {index for index, result in results.items() if result.is_exact.all()}
+    remaining = [index for index in with_common_limits if index not in exact]
+    if remaining:
+        common = yield from _within_common_limits(member, _pick(ordered, remaining), _pick(ranks, remaining))
+        results.update(zip(remaining, common, strict=True))
     return [results[index] for index in range(len(samples))]
+
+
+def _usable_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[tuple[list[int], list[int]]]:
+    """Return the indices of the samples that can use local limits, and of those that can use common limits.
+
+    Each sample is in at least one list, and all members get the same lists.
+    """
+    sizes = np.array([len(sample) for sample in samples], np.int64)
+    least_rows = 2 * member.min_rows - 1  # With fewer rows, the lower limit would lie above the upper one.
+    has_common_limits = yield from large_cells(member, sizes, least_rows)
+    # Local limits turn all values of a smaller sample into their median. That is done only if there is no other way.
+    is_small_here = has_common_limits & (sizes < least_rows)
+    is_small_anywhere = yield from has_rows(member, np.where(is_small_here, sizes, 0))
+    return np.flatnonzero(~is_small_anywhere).tolist(), np.flatnonzero(has_common_limits).tolist()
 
 
 def _pick(arrays: Sequence[Array], indices: Sequence[int]) -> list[Array]:
     return [arrays[index] for index in indices]
 
 
-def _within_own_limits(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
-    """Search sorted samples, of which each member clips its own extremes."""
+def _within_local_limits(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Array]) -> Sums[list[Searched]]:
+    """Search sorted samples, which each member clips at its local limits."""
     clipped = [without_extremes(member, sample) for sample in samples]
     return (yield from _searched(member, samples, clipped, ranks))
 
@@ -142,20 +152,38 @@ def _searched(
     values = yield from order_statistics(clipped, ranks)
     own_positions = [_positions(sample, its_values) for sample, its_values in zip(clipped, values, strict=True)]
     pooled_positions = yield from add_up("ranks", *own_positions, kind=np.int64)
-    most_moved = member.members * (member.min_rows - 1)  # by clipping, at one end
     own_doubts = []
-    for at, (below, up_to) in enumerate(pooled_positions):
-        clipped_below, clipped_up_to = own_positions[at]
-        truly_below, truly_up_to = _positions(samples[at], values[at])
-        has_raised_rows = truly_below > clipped_below  # Clipping lifted own rows from below the value.
-        has_lowered_rows = truly_up_to < clipped_up_to  # It brought own rows down from above the value.
-        # The rows that equal the value have the ranks from `below` to `up_to` - 1. Undoing the clipping moves each end
-        # of that range by at most `most_moved`, so the value is still right if its rank is farther from the end.
-        may_be_high = has_raised_rows & (below + most_moved > ranks[at])
-        may_be_low = has_lowered_rows & (up_to - most_moved <= ranks[at])
-        own_doubts.append(may_be_high | may_be_low)
-    doubts = yield from filled_cells_of(member, own_doubts)  # whether any member has a doubt
+    for sample, its_values, its_ranks, own, pooled in zip(
+        samples, values, ranks, own_positions, pooled_positions, strict=True
+    ):
+        own_doubts.append(_may_be_changed(member, its_ranks, _positions(sample, its_values), own, pooled))
+    doubts = yield from filled_cells_of(member, own_doubts)  # `has_rows` for each sample: whether any member doubts
     return [Searched(its_values, ~is_doubted) for its_values, is_doubted in zip(values, doubts, strict=True)]
+
+
+def _may_be_changed(member: StudyMember, ranks: Array, unclipped: Array, clipped: Array, pooled: Array) -> Array:
+    """Return for each rank whether this member's clipping may have changed the value that was found there.
+
+    For example, the rows of the ranks 10 to 29 equal that value, and clipping can have raised 8 rows. Then the first 8
+    of them may really be smaller, and the value is certain only from the rank 18 on. Lowered rows do the same above.
+
+    Args:
+        member: this member.
+        ranks: those that were searched in one sample.
+        unclipped: the values' `_positions` among this member's rows before clipping.
+        clipped: the same after clipping.
+        pooled: the sum of `clipped` over all members.
+    """
+    unclipped_below, unclipped_up_to = unclipped
+    clipped_below, clipped_up_to = clipped
+    has_raised_rows = clipped_below < unclipped_below
+    has_lowered_rows = clipped_up_to > unclipped_up_to
+
+    first_rank, end_rank = pooled  # The rows that equal a value have the ranks in range(first_rank, end_rank).
+    most_clipped = member.members * (member.min_rows - 1)  # rows of all members, at one end
+    may_be_too_high = has_raised_rows & (ranks < first_rank + most_clipped)
+    may_be_too_low = has_lowered_rows & (ranks >= end_rank - most_clipped)
+    return np.asarray(may_be_too_high | may_be_too_low)
 
 
 def _positions(ordered: Array, values: Array) -> Array:
@@ -182,11 +210,12 @@ def _common_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[Array]
         own_beyond = [len(own) - own.searchsorted(its_keys) for own, its_keys in zip(own_keys, tried, strict=True)]
         is_large = yield from large_cells(member, np.array(own_beyond))
         keys |= is_large.sum(1).astype(np.uint64) << bit
-    return np.asarray(_floats_of(keys, 64).reshape(-1, 2) * [-1, 1])
+    negated_lows, highs = _floats_of(keys, 64).reshape(-1, 2).T
+    return np.column_stack([-negated_lows, highs])
 
 
 def _clipped(member: StudyMember, ordered: Array, low: float, high: float) -> Array:
-    """Return sorted values, clipped at the common limits, or at this member's own if these are farther out."""
+    """Return sorted values, clipped at the common limits, or at the local limits if these are farther out."""
     if low > high:  # That can happen if the members' values hardly overlap.
         return without_extremes(member, ordered)
     if len(ordered) >= member.min_rows:
@@ -201,7 +230,7 @@ def quantile_cuts(member: StudyMember, samples: Sequence[Array], rows: Array, bi
     Args:
         member: this member.
         samples: its samples.
-        rows: the pooled size of each sample. One that is empty or hidden gets no cut.
+        rows: the pooled size of each sample. It is negative if it is hidden; a sample gets cuts only if it is above 0.
         bins: the most bins; one number, or one for each sample.
     """
     ranks = []

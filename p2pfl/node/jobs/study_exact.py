@@ -37,7 +37,7 @@ MinRows = Annotated[int, Field(ge=1, le=MAX_MIN_ROWS)]
 
 
 class _Conditions(Settings):
-    """What an approval adds to the charter. With `exposed`, the approver agrees to that for its own sums."""
+    """What an approval adds to the charter. `exposed` says that the approver consents to being exposed."""
 
     min_rows: MinRows = 1
     levels: dict[Name, Levels] = Field(default_factory=dict)
@@ -45,24 +45,28 @@ class _Conditions(Settings):
 
 
 def with_conditions(charter: StudyCharter, conditions: Mapping[str, Values]) -> StudyCharter:
-    """Return the charter with what the approvals ask for. `conditions` has theirs by member, unchecked."""
+    """Return the charter with what the approvals ask for. `conditions` are by member, and not yet validated."""
     approvals = {
         name: validate(_Conditions, dict(conditions[name]), f"{name}'s approval") for name in sorted(conditions)
     }
     columns = charter.columns
-    for approval in approvals.values():  # It cannot add to levels that the study itself fixes.
+    for approval in approvals.values():
+        # Where the proposer has fixed a column's levels in the study, approvals add none.
         added = {name: levels for name, levels in approval.levels.items() if name not in charter.study.levels}
         columns = extended(columns, added, charter.study.needs().outcome_names())
     study = charter.study.changed(
         min_rows=max([charter.study.min_rows, *(each.min_rows for each in approvals.values())])
     )
-    consenting = tuple(name for name, approval in approvals.items() if approval.exposed)
-    exposed = consenting if approvals else None  # None before the start, when no approval counts yet
-    return charter.model_copy(update={"study": study, "columns": columns, "exposed": exposed})
+    # The charter's `exposed` lists the members that consent. It is None until the start, when the approvals are known.
+    consenting = tuple(name for name, approval in approvals.items() if approval.exposed) if approvals else None
+    return charter.model_copy(update={"study": study, "columns": columns, "exposed": consenting})
 
 
 def check_terms(job: OwnJob[StudyCharter]) -> Checked:
-    """Check all that needs no rows. It adds no levels, since they would show that this member's rows have them."""
+    """Check everything that needs no rows. Return notes, warnings, and the conditions of an approval.
+
+    These conditions add no levels: that would tell the others which values occur in this member's rows.
+    """
     study = _with_own_min_rows(job)
     _verify_terms(job, study)
     propensity_model(job)  # Raises if the study uses an earlier job's model that this member lacks.
@@ -70,7 +74,7 @@ def check_terms(job: OwnJob[StudyCharter]) -> Checked:
     warnings = [*missing_records(job), *unknown_history(job), *derived_warnings, *cost_warnings(job)]
     others = {*job.charter.names()} - {job.member}
     if exposed := [name for name in exposed_members(job, study.colluders) if name in others]:
-        warnings.append(_exposure(exposed, "they approve"))
+        warnings.append(_exposure_text(exposed, "they approve"))
     return Checked(tuple(notes), tuple(warnings), _conditions(job, levels={}))
 
 
@@ -138,14 +142,20 @@ def _verify_consent(job: OwnJob[StudyCharter]) -> None:
     """Refuse to start a study that exposes a member's sums without consent."""
     exposed = exposed_members(job, job.charter.study.colluders)
     others = {*job.charter.names()} - {job.member}
-    # This member's operator decides for itself, and for exposed members that do not take part in this study.
-    if names := [name for name in exposed if name not in others and name not in job.options.consent]:
-        raise InvalidConfig(_exposure(names, "you approve"))
-    # The others decide in their approvals. Before the start, these are not known yet, and each may still consent.
-    consenting = others if job.charter.exposed is None else job.charter.exposed
-    if names := [name for name in exposed if name in others and name not in consenting]:
+
+    # This member's operator consents for this member, and for exposed members that do not take part in this study.
+    decided_here = [name for name in exposed if name not in others]
+    if without_consent := [name for name in decided_here if name not in job.options.consent]:
+        raise InvalidConfig(_exposure_text(without_consent, "you approve"))
+
+    consenting = job.charter.exposed
+    if consenting is None:  # The approvals are not known yet, so each of the others may still consent.
+        return
+    exposed_others = [name for name in exposed if name in others]
+    if without_consent := [name for name in exposed_others if name not in consenting]:
         # An approval cannot change, so waiting would not help.
-        raise CannotStart(_exposure(names, f"it is proposed anew (--like {job.id[:8]}), and they approve"))
+        condition = f"it is proposed anew (--like {job.id[:8]}), and they approve"
+        raise CannotStart(_exposure_text(without_consent, condition))
 
 
 def _with_own_min_rows(job: OwnJob[StudyCharter]) -> Study:
@@ -170,7 +180,7 @@ def _conditions(job: OwnJob[StudyCharter], levels: Mapping[str, list[str]]) -> V
     return conditions
 
 
-def _exposure(names: Sequence[str], condition: str) -> str:
+def _exposure_text(names: Sequence[str], condition: str) -> str:
     """Return the line which says that these members are exposed, and on what condition the study starts."""
     flags = " ".join(f"--consent {name}" for name in names)
     return (
