@@ -1,12 +1,13 @@
 """Runs AD-PSGD (Lian et al. 2018, arXiv 1710.06952) in virtual time: peers of different speed that never wait.
 
-Real peers work in rounds, so this algorithm has an engine of its own. In a turn, a peer makes its local steps from a
-copy of its model, each of which takes `cost.step_seconds`. It then averages its model with that of a random neighbor,
-which takes a latency in each direction and the time to send one vector. The average takes effect at the end of this
-time. The neighbor continues its own turn meanwhile. Exchanges do not share bandwidth.
+The lab's other engines work in rounds, so this algorithm has one of its own. In a turn, a peer makes its local steps
+from a copy of its model, each of which takes `cost.step_seconds`. It then averages its model with that of a random
+neighbor, which takes a latency in each direction and the time to send one vector. The average takes effect at the end
+of this time. The neighbor continues its own turn meanwhile. Exchanges do not share bandwidth.
 
-There is one row in the curves for every n turns of all n peers together. So a row stands for as many gradients as a
-round of any other algorithm. Results are determined by the scenario and the seed, bit for bit.
+The result is a `Curve`, a table of measurements. It has one row for every n turns of all n peers together. So a row
+stands for as many gradients as a round of any other algorithm. Results are determined by the scenario and the seed, bit
+for bit.
 """
 
 import heapq
@@ -55,7 +56,7 @@ class _PeerSampler:
     peer: int
 
     def draw(self, round: int, first: int, steps: int) -> Tensor:
-        """Draw as `Sampler` says: int64 [1, steps, B]."""
+        """Return this peer's part of what `sampler` draws: indices of examples, int64 [1, steps, batch size]."""
         return self.sampler.draw(round, first, steps)[self.peer : self.peer + 1]
 
 
@@ -79,7 +80,15 @@ def run_asynchronous(
     scenario: Scenario, setup: Setup, seed: int, evaluated: set[int], watch: Callable[[int], None] | None,
     observer: Observer,
 ) -> Curve:  # fmt: skip
-    """Run one seed; see `p2pfl.lab.peers.run_peers`.
+    """Run one seed.
+
+    Args:
+        scenario: what to run.
+        setup: the scenario's task, data and algorithm, ready for use.
+        seed: the seed.
+        evaluated: the numbers of rounds after which the models are evaluated.
+        watch: is called with the number of rounds after each row.
+        observer: adds the user's own measurements to each row.
 
     Raises:
         InvalidConfig: AD-PSGD does not support a setting.
@@ -99,8 +108,8 @@ def _verified_neighbors(scenario: Scenario, setup: Setup, topology: Schedule) ->
     matrix = topology.at(0)
     neighbors = []
     for peer in range(scenario.peers):
-        heard = matrix.indices[peer][matrix.weights[peer] != 0]
-        neighbors.append(sorted(set(heard.tolist()) - {peer}))
+        senders = matrix.indices[peer][matrix.weights[peer] != 0]  # the nonzero columns of its sparse row
+        neighbors.append(sorted(set(senders.tolist()) - {peer}))
     if setup.has_own_optimizer:
         raise InvalidConfig(
             f"{name} needs plain SGD, and {type(setup.task).__name__}.optimizer is not; set training.learning_rate"
@@ -113,8 +122,9 @@ def _verified_neighbors(scenario: Scenario, setup: Setup, topology: Schedule) ->
 class _Pairs:
     """A run of one seed. A heap holds the current turns by when they end.
 
-    The dense engine makes the local steps: each peer is an experiment with one peer, whose rounds are its turns.
-    `_begin` computes the steps of a turn at once, and `_end` applies them when the turn's virtual time is over.
+    A peer's `State` is a dict of tensors, in which "x" is its model. `_begin` computes the local steps of a turn at
+    once, and only stores their update in the state. `_end` averages the model and adds that update, when the turn's
+    virtual time is over.
     """
 
     def __init__(
@@ -130,24 +140,17 @@ class _Pairs:
         self._neighbors = _verified_neighbors(scenario, setup, topology)
         self._neighbor_draws = [stream(seed, f"pairs/{peer}") for peer in range(peers)]
 
-        # What makes the local steps.
+        # The local steps are made by the engine for rounds, in `p2pfl.lab.dense`.
         setup.verify_stackable()
-        self._kernel = kernel_for(setup.task, setup.pool, None)
+        self._kernel = kernel_for(setup.task, setup.pool, None)  # computes the gradients
         start = torch.from_numpy(initial(setup.task, seed))
         dtype = setup.pool.inputs.dtype if setup.pool.inputs.is_floating_point() else torch.float32
-        self._space = Space(1, self._kernel.blocks, dtype)
-        sampler = sampler_of(setup.shares(seed), scenario.training.batch_size, derived(seed, "minibatches"))
-        base = Experiment(
-            task=setup.task, pool=setup.pool, test=setup.data.test, sampler=sampler, exchange=Mixing(topology),
-            algorithm=setup.algorithm, initial=start, peers=1, local_steps=setup.steps, lr=setup.rate,
-            rounds=scenario.training.rounds,
-        )  # fmt: skip
-        self._experiments = [replace(base, sampler=_PeerSampler(sampler, peer)) for peer in range(peers)]
+        self._space = Space(1, self._kernel.blocks, dtype)  # how one peer's model is laid out in a flat tensor
+        self._experiments = self._single_peer_experiments(topology, start)
 
         # What changes from turn to turn.
         x = self._space.from_rows(start.to(dtype))
         self._states: list[State] = [setup.algorithm.init(x, self._space) for _ in range(peers)]
-        """Each peer's state after the local steps of its turn. "x" also contains later averages with others."""
         self._locals: list[RoundLocal] = []
         """The local work of each peer's current turn."""
         self._turns = [0] * peers
@@ -161,6 +164,17 @@ class _Pairs:
         self._exchange_seconds = 2 * scenario.cost.latency + vector_bytes / scenario.cost.bandwidth
         self._exchange_bytes = 2 * vector_bytes
         self._exchanges = 0
+
+    def _single_peer_experiments(self, topology: Schedule, start: Tensor) -> list[Experiment]:
+        """Return for each peer an experiment in which it is the only peer, and each of its turns is a round."""
+        scenario, setup = self._scenario, self._setup
+        sampler = sampler_of(setup.shares(self._seed), scenario.training.batch_size, derived(self._seed, "minibatches"))
+        base = Experiment(
+            task=setup.task, pool=setup.pool, test=setup.data.test, sampler=sampler, exchange=Mixing(topology),
+            algorithm=setup.algorithm, initial=start, peers=1, local_steps=setup.steps, lr=setup.rate,
+            rounds=scenario.training.rounds,
+        )  # fmt: skip
+        return [replace(base, sampler=_PeerSampler(sampler, peer)) for peer in range(scenario.peers)]
 
     def run(self, watch: Callable[[int], None] | None) -> Curve:
         """Run to the end, or until the stopping rule applies."""
@@ -190,7 +204,7 @@ class _Pairs:
         return self._training_seconds * self._scenario.slowness_of(peer) + self._exchange_seconds
 
     def _begin(self, peer: int) -> RoundLocal:
-        """Make the local steps of a peer's next turn, from its present model."""
+        """Make the local steps of a peer's next turn on a copy of its model, and keep their update in its state."""
         turn = self._turns[peer]
         local = RoundLocal(self._kernel, self._space, self._experiments[peer], turn, overwrite=False)
         with seeded(derived(self._seed, "torch", peer, turn)):
@@ -200,37 +214,40 @@ class _Pairs:
         return local
 
     def _end(self, peer: int) -> None:
-        """Average a peer's model with that of a random neighbor, and end its turn."""
+        """End a peer's turn: it and a random neighbor take the mean of their models, and it adds its update."""
         other = self._neighbor_draws[peer].choice(self._neighbors[peer])
         mean = (self._states[peer]["x"] + self._states[other]["x"]).mul_(0.5)
         self._states[other] = {**self._states[other], "x": mean}
         state = {**self._states[peer], "x": mean}
         local = self._locals[peer]
-        self._states[peer] = self._setup.algorithm.apply(state, Request((mean,)), local, self._space)
-        self._losses[peer].append(float(local.loss(None)[0]))
+        averaged = Request(vectors=(mean,))  # The reply to a request for averaging has the request's type.
+        self._states[peer] = self._setup.algorithm.apply(state, averaged, local, self._space)
+        (loss,) = local.loss(working=None)  # the mean over the turn's steps, for the experiment's only peer
+        self._losses[peer].append(float(loss))
         self._exchanges += 1
 
-    def _record(self, curve: Curve, complete: int, seconds: float, evaluator: ModelEvaluator) -> None:
-        """Add the row that stands for `complete` rounds, at the virtual time `seconds`."""
+    def _record(self, curve: Curve, rounds: int, seconds: float, evaluator: ModelEvaluator) -> None:
+        """Add the row that stands for so many rounds, at the virtual time `seconds`."""
         losses = np.array([np.mean(each) if each else math.nan for each in self._losses])
         self._losses = [[] for _ in self._losses]
         reported = losses[~np.isnan(losses)]
         row: dict[str, float] = {
             "seed": self._seed,
-            "round": complete,
+            "round": rounds,
             "train_loss": float(reported.mean()) if len(reported) else math.nan,
-            "working": len(reported) if complete else self._scenario.peers,
+            "working": len(reported) if rounds else self._scenario.peers,  # peers that have ended a turn
             "modelled_bytes": self._exchanges * self._exchange_bytes / self._scenario.peers,
             "modelled_seconds": seconds,
         }
-        if complete in self._evaluated:
-            row |= evaluator.measure(self._models(), losses, curve, complete)
+        if rounds in self._evaluated:
+            row |= evaluator.measure(self._models(), losses, curve, rounds)
         else:
             row["consensus"] = consensus_distance(self._models())
         self._observer.add_to(row, lambda: torch.from_numpy(self._models()), torch.from_numpy(losses))
         curve.add(row)
 
     def _models(self) -> NDArray[np.float32]:
+        """Return all peers' models, [peers, parameters]."""
         rows = [self._space.rows(state["x"]) for state in self._states]
         models: NDArray[np.float32] = torch.cat(rows).to(torch.float32).numpy()
         return models
