@@ -1,4 +1,9 @@
-"""Runs all members' scripts in one process, with the same cryptography as between real peers."""
+"""Runs a vertical job of all members in one process, with the same cryptography as between real peers.
+
+In a vertical job, members have different columns about the same people, and the *label holder* has the target. Each
+member's part of the protocol is a *script*: a generator that does no I/O, but yields steps. `Write` and `Read` exchange
+bytes with another member, and `Work` asks for slow functions to be called. Here those steps are made in memory.
+"""
 
 import os
 from collections import defaultdict
@@ -17,6 +22,7 @@ from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
 
 Mapper = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
+"""Calls the tasks of a `Work`: the built-in `map` one after another, or a thread pool's `map` in parallel."""
 
 
 class _Network:
@@ -53,8 +59,9 @@ class _Network:
         self._next_steps[name] = self._scripts[name].send(result)
 
     def _results_of(self, name: str, work: Work) -> list[Any]:
-        total = work.total
-        if not total and len(work.tasks) > 1:  # A single task has no parts to count.
+        """Call the tasks. If the work has a text, report after each how many parts are done, and of how many."""
+        total = work.total  # It is set if these tasks continue earlier work, of which `work.done` parts are done.
+        if not total and len(work.tasks) > 1:  # For a single task it stays 0, which shows no count.
             total = len(work.tasks)
         results = []
         for result in self._mapper(lambda task: task(), work.tasks):
@@ -67,7 +74,7 @@ class _Network:
 def run_scripts(
     scripts: Mapping[str, Script[Any]], progress: Progress = lambda *_: None, mapper: Mapper = map
 ) -> dict[str, Any]:
-    """Return what each script returns. `mapper` calls the tasks of a `Work`; a thread pool's `map` does so at once.
+    """Run the scripts in turns, each until it has to wait. Return their results, by member.
 
     Raises:
         P2pflError: a script has failed. Of several errors, it is that of the first script.
@@ -84,13 +91,13 @@ def run_scripts(
             except StopIteration as end:
                 results[name] = end.value
                 running.remove(name)
-            except P2pflError as error:  # The others go on: the first script may be about to say more.
+            except P2pflError as error:  # The others go on, since the first script's error is preferred.
                 errors[name] = error
                 running.remove(name)
 
     for place, name in enumerate(scripts):
         if name in errors:
-            # The first script is the label holder's, in whose place the user is. Others' errors say whose they are.
+            # The user acts as the label holder, whose script is the first. Other errors get their member's name.
             raise errors[name] if place == 0 else type(errors[name])(f"{name}: {errors[name]}")
     if running:
         raise AssertionError(f"the scripts of {', '.join(running)} wait for each other")
@@ -100,9 +107,9 @@ def run_scripts(
 def sides_of(
     terms: VerticalTerms, names: Iterable[str], suite: Suite, entropy: Entropy = os.urandom
 ) -> dict[str, Side]:
-    """Return the sides of all members, the label holder's first."""
+    """Return for each member the `Side`, the inputs of its script. The label holder comes first."""
     partners = tuple(sorted(set(names) - {terms.holder}))
-    salt = bytes(32)  # In the place of a charter's hash.
+    salt = bytes(32)  # Real peers use the hash of the job's charter.
     return {name: Side(terms, name, partners, suite, entropy, salt) for name in (terms.holder, *partners)}
 
 
@@ -114,6 +121,6 @@ def rehearse(
     mapper: Mapper = map,
     multiplier: Multiplier = products,
 ) -> dict[str, Outcome]:
-    """Run a job, and return each member's outcome."""
+    """Run a job on each member's table in `members`, and return each member's outcome."""
     sides = {name: replace(side, multiplier=multiplier) for name, side in sides_of(terms, members, suite).items()}
     return run_scripts({name: script(side, members[name]) for name, side in sides.items()}, progress, mapper)

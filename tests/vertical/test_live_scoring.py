@@ -151,15 +151,15 @@ def test_requests_that_wait_share_one_exchange_and_each_gets_its_own_answers(pai
     expected = pair.result().predict(pair.rows[:6])["p(yes)"].tolist()
     ask, has_begun, may_go_on = held_up(pair)
     result = pair.result(ask=ask)
-    line = result.scorer.asker._lines["shop"]
-    all_wait, wait = threading.Barrier(6, may_go_on.set), line.wait
-    monkeypatch.setattr(line, "wait", lambda *arguments: (all_wait.wait(30), wait(*arguments))[1])
+    worker = result.scorer.asker._workers["shop"]
+    all_wait, wait = threading.Barrier(6, may_go_on.set), worker.wait
+    monkeypatch.setattr(worker, "wait", lambda *arguments: (all_wait.wait(30), wait(*arguments))[1])
     with ThreadPoolExecutor(6) as pool:
         first = pool.submit(result.predict_one, pair.rows[0])
         assert has_begun.wait(30)
         others = list(pool.map(result.predict_one, pair.rows[1:6]))
     assert [each.value for each in (first.result(), *others)] == expected
-    assert line._exchanges <= 2
+    assert worker._exchanges <= 2
 
 
 def test_a_partner_that_has_refused_is_not_called_absent(pair):

@@ -1,11 +1,12 @@
-"""Asks all partners of a job about people, for any number of threads, each with a deadline of its own.
+"""Asks the partners of a vertical model for their parts of the scores of some people.
 
-Each partner has a `_Line`, whose thread makes one exchange at a time; `connection.py` has the exchange. Requests
-that arrive meanwhile wait, and are then asked together. So many clients need no more streams than one, and a large
-table goes on arriving after the request that called for it has stopped waiting.
+Such a model is trained by members that have different columns about the same people. `Asker` runs at the *label
+holder*, the member that scores. A partner first sends its *table* of hidden values for all its people. A *look-up* then
+opens the value of one id, and the partner allows only so many in a day. `connection.py` makes these *exchanges*.
 
-`Asker` runs at the label holder when it scores with a vertical model. A partner first sends its *table* of hidden
-values for all its people. A *look-up* then opens the value of one id, and the partner allows only so many in a day.
+Any number of threads may ask, each with a deadline of its own. Each partner has a `_Worker`, whose thread makes one
+exchange at a time. Requests that arrive meanwhile wait, and are then asked together. So many clients need only one
+stream, and a large table goes on arriving after the request that called for it has timed out.
 """
 
 import os
@@ -28,7 +29,7 @@ from p2pfl.vertical.scoring import Answers
 from p2pfl.vertical.terms import VerticalCharter
 
 LINGER_SECONDS = 30.0
-"""How long a line keeps its stream for the next request. Opening one costs more than an exchange on it."""
+"""How long a worker keeps its stream for the next request. Opening one costs more than an exchange on it."""
 KNOCK_SECONDS = 5.0
 """How long `Asker.knock` waits for a partner."""
 
@@ -40,7 +41,7 @@ NO_FAILURE: Failure = ""
 
 @dataclass(frozen=True, eq=False)
 class _Request:
-    """Rows to score, where lines on the progress go, and in time the partner's answers or why there are none."""
+    """The arguments of `Asker.look_up`, for one partner. The worker's thread sets `outcome`."""
 
     ids: Sequence[bytes]
     x: Array
@@ -49,11 +50,11 @@ class _Request:
 
 
 class Asker:
-    """The label holder's lines to the partners of a job."""
+    """Asks all partners of a job in parallel, through a worker for each."""
 
     def __init__(self, job: OwnJob[VerticalCharter], model: Model) -> None:
         self._columns = len(model.columns)
-        self._lines = {partner: _Line(job, model, partner) for partner in model.widths}
+        self._workers = {partner: _Worker(job, model, partner) for partner in model.widths}
 
     def look_up(
         self, ids: Sequence[bytes], x: Array, tell: Callable[[str], None], deadline: Deadline | None = None
@@ -62,8 +63,8 @@ class Asker:
 
         `x` has the label holder's columns, [columns, rows]. `tell` gets lines on the progress.
         """
-        requests = {partner: line.submit(_Request(ids, x, tell)) for partner, line in self._lines.items()}
-        return {partner: self._lines[partner].wait(request, deadline) for partner, request in requests.items()}
+        requests = {partner: worker.submit(_Request(ids, x, tell)) for partner, worker in self._workers.items()}
+        return {partner: self._workers[partner].wait(request, deadline) for partner, request in requests.items()}
 
     def warm_up(self, deadline: Deadline) -> None:
         """Have the partners prepare and send their tables, so that the first applicant need not wait for that.
@@ -73,22 +74,25 @@ class Asker:
         self.look_up([os.urandom(DUMMY_ID_BYTES)], np.zeros((self._columns, 1)), lambda _: None, deadline)
 
     def knock(self) -> dict[str, Failure]:
-        """Return why each partner does not answer, or `NO_FAILURE`. This keeps its answerer awake, at no look-up."""
-        return {partner: line.knock() for partner, line in self._lines.items()}
+        """Ping each partner, and return why it does not answer, or `NO_FAILURE`.
+
+        A ping costs no look-up. It also keeps the partner's answering process alive, which ends when it is idle.
+        """
+        return {partner: worker.knock() for partner, worker in self._workers.items()}
 
 
-class _Line:
+class _Worker:
     """The requests to one partner, and the thread that serves them.
 
-    The thread ends, and closes its stream, when no request waits after an exchange. If the line `_is_used_repeatedly`,
-    the thread first waits `LINGER_SECONDS` for one. A later request starts a new thread.
+    The thread ends, and closes its stream, when no request waits after an exchange. If the worker
+    `_is_used_repeatedly`, the thread first waits `LINGER_SECONDS` for one. A later request starts a new thread.
     """
 
     def __init__(self, job: OwnJob[VerticalCharter], model: Model, partner: str) -> None:
         self._job = job
         self._partner = partner
-        self._asked = Partner(job, model, partner)  # It outlasts each thread and stream.
-        self._exchanges = 0  # How many have ended, failed ones too, in all threads of this line.
+        self._partner_state = Partner(job, model, partner)  # It is kept from one stream to the next.
+        self._exchanges = 0  # How many have ended, failed ones too, in all threads of this worker.
         self._progress = ""  # The last line on the progress of the present exchange.
         self._refusal = NO_FAILURE  # Why the partner has refused the last exchange that reached it, if it has.
         self._lock = threading.Condition()  # Guards `_waiting` and `_has_thread`.
@@ -111,7 +115,7 @@ class _Line:
         return request
 
     def wait(self, request: _Request, deadline: Deadline | None) -> Answers | Failure:
-        """Return a request's outcome. If it is late, and has not been asked yet, it costs no look-up."""
+        """Return a request's outcome. One that is still queued at the deadline is dropped, and costs no look-up."""
         if deadline is None:
             return request.outcome.result()
         try:
@@ -140,7 +144,7 @@ class _Line:
 
     async def _serve(self) -> None:
         """Serve the waiting requests, until there are none."""
-        connection = Connection(self._job, self._asked)
+        connection = Connection(self._job, self._partner_state)
         try:
             while requests := self._take_waiting():
                 await self._ask_together(connection, requests)
@@ -198,7 +202,7 @@ class _Line:
         return answers
 
     def _why(self, error: P2pflError) -> Failure:
-        """Return the note for rows that an error has kept from the partner."""
+        """Return the line for the user that says why this error has left the partner's answers missing."""
         if isinstance(error, RemoteError):
             return f"{self._partner} broke the protocol: {error.reason}"
         if not isinstance(error, TransportError):
