@@ -2,8 +2,8 @@
 
 In each round a member trains, and the members' vectors are averaged. They have to stop in the same round, so each
 appends its held-out loss to its vector (`shared_losses.py`), and all read the same mean losses in the average. When the
-lowest is `patience` rounds old, each member sends its copy of that round's model in place of a trained one. The next
-average is then that model again.
+lowest is `patience` rounds old, each member *stops*: it sends its copy of that round's model in place of a trained one,
+and sets an *end mark* in its vector. The next average is then that model again.
 
 Any member can falsify the shared losses. So each checks the decision against its own held-out examples. If they
 contradict it, the member has an *objection*, and writes a *veto* into its vectors (`veto.py`). Once a veto is in the
@@ -42,8 +42,8 @@ class StoppingTrainer(Trainer):
 
         the vector shows                        this member
         a veto                                  trains, except in the last round (`_after_veto`)
-        a stop, or that patience is over        stops, or stays stopped (`_stop`)
-        too few losses to rule out a stop       adds its loss, but does not train (`_go_on`)
+        an end mark, or that patience is over   stops, or stays stopped (`_stop`)
+        too few losses to rule out a stop       adds its loss, but does not train (`_wait_for_losses`)
         anything else                           trains, and adds its loss (`_go_on`)
 
     Args:
@@ -62,15 +62,17 @@ class StoppingTrainer(Trainer):
             )
         self._stopping = stopping
         self._shared = SharedLosses(self.size, stopping.clip)
+        """Reads and writes the losses and the end mark, which follow the model in a vector."""
         self._averages = KeptAverages()
+        """Copies of the best and of the latest average, and whether this member has stopped."""
         self._veto = Veto(self._shared, stopping.clip)
         self._own_losses = ValidationCurve(task, data.test.targets, stopping.patience)
         """This member's own held-out losses, against which it checks the shared ones."""
 
-        # To save evaluations. Both models are empty at first.
-        self._evaluated: tuple[Vector, dict[str, float]] = (np.empty(0, np.float32), {})
+        # Two caches, which save evaluating the same model twice. Both models are empty at first.
+        self._last_evaluation: tuple[Vector, dict[str, float]] = (np.empty(0, np.float32), {})
         """The model that was evaluated last, and its metrics."""
-        self._accepted: Vector = np.empty(0, np.float32)
+        self._checked_after_stop: Vector = np.empty(0, np.float32)
         """The last model that passed `_object_if_worse` after the stop."""
 
         # For a member that joins late, see `_add_loss`.
@@ -89,14 +91,16 @@ class StoppingTrainer(Trainer):
 
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """See `Trainer.evaluate`. The last result is kept, because a peer also evaluates for its trace."""
-        model, metrics = self._evaluated
+        model, metrics = self._last_evaluation
         if not np.array_equal(model, vector):
             metrics = super().evaluate(vector)
-            self._evaluated = (vector.copy(), metrics)
+            self._last_evaluation = (vector.copy(), metrics)
         return dict(metrics)
 
     def train(self, vector: Vector, round: int, seconds: float = math.inf, mixed: bool = True) -> Trained:
         """Make local steps from `vector` and add this member's held-out loss to it, or return the best average.
+
+        `mixed` is False if the last round's averaging has failed, so that `vector` is this member's own.
 
         Raises:
             RoundFailed: see `Trainer.train`.
@@ -110,9 +114,10 @@ class StoppingTrainer(Trainer):
         trained = self._after_veto(vector, round, seconds) if has_veto else self._without_veto(vector, round, seconds)
         self._trained_last_round = trained.steps > 0
 
-        if self._veto.is_raised:
+        if self._veto.is_raised:  # This member has an objection, or repeats a veto that it has seen.
             self._veto.write(trained.vector)
         elif self._averages.has_stopped and self._shared.can_all_leave(vector):
+            # All that have stopped have signalled that they can skip the remaining rounds, so tell the peer to do so.
             last_round_with_loss = max(self.losses(vector), default=0)
             trained = replace(trained, ended_in=last_round_with_loss + 1)
 
@@ -121,7 +126,7 @@ class StoppingTrainer(Trainer):
         return replace(trained, note=new_notes[0]) if new_notes else trained
 
     def losses(self, vector: Vector) -> dict[int, float]:
-        """Return the members' mean held-out loss by the number of rounds before, as far as a vector has them."""
+        """Return the members' mean held-out losses in a vector. The key r has that of the model after r rounds."""
         return self._shared.mean_losses(vector)
 
     def _without_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
@@ -156,8 +161,9 @@ class StoppingTrainer(Trainer):
     def _return_to_best(self, vector: Vector, losses: dict[int, float]) -> Trained:
         """Signal the stop, and send the best average. Once the stop is in the average, send that average unchanged."""
         sent = vector.copy()
-        # A member that has stopped signals it again if the sum with its first signal was lost.
-        if not self._averages.has_stopped or not self._shared.has_end_mark(vector):
+        # The end mark of a member that has stopped is missing if that round's sum was lost.
+        is_stop_in_average = self._averages.has_stopped and self._shared.has_end_mark(vector)
+        if not is_stop_in_average:
             self._shared.mark_end(sent)
             if self._averages.best is not None:
                 sent[: self.size] = self._averages.best.model
@@ -169,25 +175,30 @@ class StoppingTrainer(Trainer):
         """Add this member's held-out loss, and make local steps unless the others may have stopped."""
         model = vector[: self.size]
         is_last_round = self._stopping.is_last(round)
-        # Training ends with the best or the last model. Check the first while a veto can still reach the others.
-        if self._stopping.is_last(round + 1) and self._averages.best is not None:
+        is_next_to_last_round = self._stopping.is_last(round + 1)
+        # Training will end with the best average or with the last one. The best is checked now, while a veto can still
+        # reach the others. If the last one turns out worse, only this member's own best model can take its place.
+        if is_next_to_last_round and self._averages.best is not None:
             self._object_if_worse(self._averages.best.model)
         loss = self.evaluate(model)["loss"]
         if is_last_round and self._object_if_worse(model):
             model = self._own_losses.best
-        if self._stopping.may_be_over(round, losses):
-            # Without steps, this member cannot end up training alone. But a liar could keep it waiting for ever, by
-            # cancelling all further losses. So it objects if its own loss still falls.
-            if not is_last_round and self._own_losses.still_falls(round):
-                self._veto.has_objection = True
-            untrained = self._untrained(model, vector)
-            self._add_loss(untrained, round, loss)
-            return untrained
+        if self._stopping.may_be_over(round, losses):  # The latest losses are missing, and might have ended patience.
+            return self._wait_for_losses(model, vector, round, loss)
         trained = self._trained(model, vector, round, seconds)
         # A round without steps has only measured how to scale the inputs. Its loss is not comparable with later ones.
         if trained.steps:
             self._add_loss(trained, round, loss)
         return trained
+
+    def _wait_for_losses(self, model: Vector, vector: Vector, round: int, loss: float) -> Trained:
+        """Add this member's loss, but make no steps: if the others have stopped, it would train alone."""
+        # A liar could keep this member waiting for ever, by cancelling all further losses.
+        if not self._stopping.is_last(round) and self._own_losses.still_falls(round):
+            self._veto.has_objection = True
+        untrained = self._untrained(model, vector)
+        self._add_loss(untrained, round, loss)
+        return untrained
 
     def _add_loss(self, trained: Trained, round: int, loss: float) -> None:
         """Add this member's held-out loss to the vector that is sent."""
@@ -197,7 +208,7 @@ class StoppingTrainer(Trainer):
             self._shared.discard_up_to(trained.vector, round)
 
     def _after_veto(self, vector: Vector, round: int, seconds: float) -> Trained:
-        """Train, or in the last round return this member's best average."""
+        """Train, from the model before the stop if there was one. In the last round, send this member's best model."""
         model = self._averages.resume(vector[: self.size])
         if round < self._stopping.rounds - 1:
             return self._trained(model, vector, round, seconds)
@@ -222,13 +233,13 @@ class StoppingTrainer(Trainer):
 
     def _object_if_worse(self, model: Vector) -> bool:
         """Object if a model is clearly worse than one that this member has seen; return whether it is."""
-        if self._averages.has_stopped and np.array_equal(model, self._accepted):
+        if self._averages.has_stopped and np.array_equal(model, self._checked_after_stop):
             return False
         outputs = self._outputs(model)
         with blame(self._task, "loss", RoundFailed):
             is_worse = self._own_losses.rejects(outputs)
         if self._averages.has_stopped and not is_worse:
-            self._accepted = model.copy()
+            self._checked_after_stop = model.copy()
         self._veto.has_objection |= is_worse
         return is_worse
 
