@@ -1,4 +1,11 @@
-"""The options of `p2pfl demo`, and which of them go together. `run.py` makes a federation of them."""
+"""The options of `p2pfl demo`, and which of them go together. `run.py` makes a federation of them.
+
+The demo can add three kinds of noise for differential privacy:
+
+    in sums         protects a member's whole data    `noise`, `epsilon`, or both; a missing one follows from the other
+    for rows        protects each row of a table      `epsilon` without `noise`, for the task `tabular`
+    in gradients    protects each example             `example_noise`, for other tasks
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,18 +28,18 @@ class DemoSettings:
         bits: bits of a masked value. With 16 or 8, members that have the same model send their changes to it.
         parts: into how many random parts the model is divided, of which each round averages one.
         alpha: the Dirichlet concentration of the peers' shares of data; smaller values make them differ more.
-        noise: in sums, as a multiple of `terms.CLIP_NORM`; 0 for none, or for what `epsilon` needs if that is set.
-        epsilon: the privacy budget at a delta of 1e-5; 0 for what all rounds spend. For the task `tabular` it is that
-            of each row, as in `p2pfl propose`; for other tasks that of a member's whole data.
-        example_noise: in gradients, as a multiple of `terms.EXAMPLE_CLIP`; 0 for none.
+        noise: the deviation of the noise in sums, as a multiple of the largest norm of an update; 0 if not given.
+        epsilon: the privacy budget of the whole run, at a delta of 1e-5; 0 if not given.
+        example_noise: the deviation of the noise in gradients, as a multiple of their largest norm; 0 for none.
         chaos: whether peers are killed, frozen and disconnected during the run.
-        liar: what the second peer does, see `p2pfl.simulation.liars.LIES`; `none` for a run to compare with; empty for
-            a demo without liars.
+        liar: how the second peer cheats, a name in `p2pfl.simulation.liars.LIES`. Empty for the usual demo; "none" for
+            the demo of a liar with only honest peers, to compare with.
         data: a file or folder of which each peer reads a share; empty for the task's own data.
-        target: the column of that file to predict, for the task `tabular`. The draft then chooses the local steps.
-        reading: how to read that table, as `reading` under `[data]`.
-        patience: see `p2pfl.core.terms.TrainingTerms`; 0 to train in all rounds. None: as `charter new` drafts it for a
-            table of one's own; otherwise 0.
+        target: the column of that file to predict, for the task `tabular`. `local_steps` and `batch_size` are then
+            ignored, and chosen to suit the table.
+        reading: options for reading that table, with the keys of `data.reading` in `peer.toml`.
+        patience: training stops after so many rounds without a lower held-out loss; 0 for never. None is the default:
+            that of `p2pfl charter new` for a user's table, and otherwise never.
     """
 
     peers: int = 8
@@ -61,7 +68,7 @@ class DemoSettings:
 
     @property
     def has_noise_for_rows(self) -> bool:
-        """Whether the run has the noise that `p2pfl propose` drafts for a table."""
+        """Whether noise protects each row of a table."""
         return self.task == "tabular" and bool(self.epsilon) and not self.noise
 
     @property

@@ -1,13 +1,18 @@
-"""The bytes of the upload log, a peer's record of its uploads, votes and noisy steps; see `upload_log`.
+"""The bytes of the upload log, in which a peer records its uploads, votes and noisy steps before it makes them.
 
-After a magic line, the file is a sequence of frames. The first frame's body is the head, each other body one record:
+After a crash, the log keeps the peer from uploading or voting twice in a round, and from spending its privacy budget
+again. `upload_log.py` reads and writes the file. An `Owner` is the peer and the charter to which a log belongs.
+
+After a magic line, the file is a sequence of frames. The first frame's body is the *head*, which names the owner.
+Each other body is one record:
 
     length (4 bytes, little endian) | CRC-32 of the length | body, JSON | SHA-256 of the previous SHA-256 and this frame
 
 A write that a crash interrupted leaves the beginning of a frame, or zeros, at the end of the file. Such an end is torn:
-it is cut off, and `p2pfl.node.disk.checkpoints` adds what the lost record may have said. Any other mismatch is damage.
+it is cut off, and `p2pfl.node.disk.checkpoints` makes up for the lost record. Any other mismatch is damage.
 
-Records that no checkpoint needs any more are *pruned*: the head keeps only their number and their privacy cost.
+A *checkpoint* is a saved state from which the peer can restart. Records from before the oldest one are *pruned*: the
+head keeps only their number, their steps and their privacy cost.
 """
 
 import hashlib
@@ -29,15 +34,15 @@ from p2pfl.node.disk.state_file import (
 )
 
 UPLOAD_LOG_MAGIC = b"p2pfl ledger\n"
-"""These bytes are stored, so they keep an older word. This is not the consortium's ledger."""
+"""The first line. "Ledger" is an older name of the upload log, and does not mean the consortium's ledger here."""
 UPLOAD_LOG_BYTES = 16 << 20
 """Largest size of an upload log. It holds the records of a few rounds, each below a kilobyte for a hundred members."""
 
 HEAD_BYTES = 1 << 12
 """More bytes than the first frame of an upload log has."""
 
-_FRAME_HEAD = 8
-"""Bytes of a frame before its body: the length and its CRC-32."""
+_PREFIX_BYTES = 8
+"""Bytes of a frame's prefix, which precedes its body: the length and its CRC-32."""
 
 NO_CHECKPOINT = -1
 """In the place of a checkpoint's round, before the first one is written."""
@@ -83,12 +88,12 @@ class LogContents:
     def without(self, oldest: int, newest: int) -> "LogContents":
         """Return the contents after pruning.
 
-        The last record of each kind always stays. If an older checkpoint is restored from a backup, the last upload is
-        the only sign that its update was uploaded meanwhile.
+        The last record of each kind always stays, however old. So a peer whose checkpoints are replaced by older ones
+        from a backup still knows the last round in which it has uploaded.
 
         Args:
-            oldest: the round of the oldest checkpoint; older records go.
-            newest: the round of the newest checkpoint.
+            oldest: the round of the oldest checkpoint. The records of earlier rounds are pruned.
+            newest: the round of the newest checkpoint, for `newest_checkpoint`.
         """
         last_of_kind: dict[type, LogRecord] = {}
         for record in sorted(self.records, key=lambda record: record.round):
@@ -98,9 +103,9 @@ class LogContents:
         )
         gone = [record for record in self.records if not any(record is each for each in kept)]
         return LogContents(
-            kept,
-            self.total - len(kept),
-            max(newest, self.newest_checkpoint),
+            records=kept,
+            pruned_records=self.total - len(kept),
+            newest_checkpoint=max(newest, self.newest_checkpoint),
             pruned_rho=math.fsum([self.pruned_rho, *map(_cost, gone)]),
             pruned_steps=self.pruned_steps + sum(map(_steps, gone)),
         )
@@ -167,20 +172,20 @@ def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
     at = len(UPLOAD_LOG_MAGIC)
     digest = hashlib.sha256(UPLOAD_LOG_MAGIC).digest()
     while at < len(content):
-        head = content[at : at + _FRAME_HEAD]
+        prefix = content[at : at + _PREFIX_BYTES]
         has_only_zeros_left = not any(content[at:])
-        if len(head) < _FRAME_HEAD or has_only_zeros_left:
+        if len(prefix) < _PREFIX_BYTES or has_only_zeros_left:
             return bodies, True
-        length, check = struct.unpack("<II", head)
-        if zlib.crc32(head[:4]) != check:
+        length, check = struct.unpack("<II", prefix)
+        if zlib.crc32(prefix[:4]) != check:
             raise Unusable(f"is damaged at byte {at}, in the head of record {len(bodies)}")
-        body_at = at + _FRAME_HEAD
+        body_at = at + _PREFIX_BYTES
         digest_at = body_at + length
         end = digest_at + len(digest)
         if len(content) < end:
             return bodies, True
         body = content[body_at:digest_at]
-        digest = _chain(digest, head, body)
+        digest = _chain(digest, prefix, body)
         if content[digest_at:end] != digest:
             raise Unusable(f"is damaged between bytes {body_at} and {end}, in record {len(bodies)}")
         bodies.append(body)
@@ -188,16 +193,16 @@ def _split_frames(content: bytes) -> tuple[list[bytes], bool]:
     return bodies, False
 
 
-def _chain(digest: bytes, head: bytes, body: bytes) -> bytes:
-    return hashlib.sha256(digest + head + body).digest()
+def _chain(digest: bytes, prefix: bytes, body: bytes) -> bytes:
+    return hashlib.sha256(digest + prefix + body).digest()
 
 
 def make_frame(previous: bytes, body: bytes) -> tuple[bytes, bytes]:
     """Return the frame for `body` after the frame with the SHA-256 `previous`, and the new frame's SHA-256."""
     length = struct.pack("<I", len(body))
-    head = length + struct.pack("<I", zlib.crc32(length))
-    digest = _chain(previous, head, body)
-    return head + body + digest, digest
+    prefix = length + struct.pack("<I", zlib.crc32(length))
+    digest = _chain(previous, prefix, body)
+    return prefix + body + digest, digest
 
 
 def encode_record(record: LogRecord) -> bytes:
@@ -214,16 +219,17 @@ def encode_record(record: LogRecord) -> bytes:
 
 def _decode_record(body: bytes) -> LogRecord:
     kind, number, *values = json.loads(body)
+    round = Round(int(number))
     if kind == "stepped":
         (steps,) = values
-        return Stepped(Round(int(number)), int(steps))
-    session, *further = values
+        return Stepped(round, int(steps))
     if kind == "voted":
-        (places,) = further
-        return Voted(Round(int(number)), bytes.fromhex(session), tuple(map(int, places)))
-    if kind != "uploading" or len(further) > 1:
+        session, survivors = values
+        return Voted(round, bytes.fromhex(session), tuple(map(int, survivors)))
+    session, *optional_rho = values
+    if kind != "uploading" or len(optional_rho) > 1:
         raise ValueError(kind)
-    return Uploading(Round(int(number)), bytes.fromhex(session), *map(float, further))  # rho, if it has one
+    return Uploading(round, bytes.fromhex(session), *map(float, optional_rho))
 
 
 def _cost(record: LogRecord) -> float:

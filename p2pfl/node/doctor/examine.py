@@ -1,7 +1,11 @@
 """`p2pfl doctor`: checks everything that a member needs to take part, and reports one line for each check.
 
-It changes nothing, and sends no data. First come the checks of this member, then visits to the others (`probes`,
-`member_checks`), if there is a key and a charter or a draft.
+It changes nothing, and sends no data. It first checks this member's folder, its `Home`. Then it *visits* the other
+members: it connects to each, and asks to be dialed back (`probes`, `member_checks`).
+
+The members are listed in the *charter*, their agreement, which is a draft until all have signed. A `Charter` describes
+a single training, which `p2pfl peer` runs. Under any other `BaseCharter`, a member runs `p2pfl serve`: a *standing*
+peer, which stays up and takes jobs.
 """
 
 from collections.abc import Callable
@@ -72,13 +76,15 @@ def examine(
         environment: the environment to look at; by default the real one.
         wait: how long to wait for members who do not answer yet, in seconds; meanwhile their doctors get answers.
         tell: called with a line that names the missing members, whenever they change.
-        test_notices: whether to send a notice to each target.
+        test_notices: whether to send a test message to each place at which the operator gets notifications.
     """
     environment = environment or Environment()
     findings = list(own_checks.version_findings(environment))
     try:
         home = open_home(config)
-        home = home if is_held(home.run_path) else upcoming(home)
+        is_peer_running = is_held(home.run_path)  # A running peer locks that folder.
+        if not is_peer_running:
+            home = upcoming(home)  # Check the charter that the next start will use, which may be a newer version.
     except InvalidConfig as error:
         findings.append(failed("settings", error))
         return Report(
@@ -86,8 +92,8 @@ def examine(
         )
     findings.append(Finding("settings", Level.OK, f"{home.path / home.file}: member {home.config.name}"))
     findings += policy_findings(home)
-    charter, unreadable = _read_charter(home)
-    findings += [*own_checks.extras_findings(home, charter, environment), *unreadable]
+    charter, of_reading = _read_charter(home)
+    findings += [*own_checks.extras_findings(home, charter, environment), *of_reading]
     identity, of_keys = own_checks.key_findings(home, charter)
     findings += of_keys
     if charter is not None:
@@ -97,7 +103,7 @@ def examine(
     findings += standing_checks.notice_findings(home, sends_test=test_notices)
     if charter is not None and identity is not None and _may_visit(home, charter, identity):
         findings += _visit_members(home, charter, identity, environment, wait, tell)
-    return Report(home.config.name, tuple(findings), _next(home, charter, findings))
+    return Report(home.config.name, tuple(findings), _next_step(home, charter, findings))
 
 
 def _work_findings(home: Home, charter: BaseCharter | None, environment: Environment) -> list[Finding]:
@@ -118,9 +124,14 @@ def _work_findings(home: Home, charter: BaseCharter | None, environment: Environ
 
 def _takes_jobs(home: Home, charter: BaseCharter | None) -> bool:
     """Return whether this member runs `p2pfl serve`, and not `p2pfl peer` for a single training."""
-    if charter is None or charter_faults(charter):
+    if charter is None or not _is_in_force(charter):
         return False
-    return has_served(home) or not isinstance(charter, Charter)
+    return has_served(home) or not isinstance(charter, Charter)  # `serve` can run a single training, too.
+
+
+def _is_in_force(charter: BaseCharter) -> bool:
+    """Return whether all members have joined and signed the charter."""
+    return not charter_faults(charter)
 
 
 def _read_charter(home: Home) -> tuple[BaseCharter | None, list[Finding]]:
@@ -136,7 +147,7 @@ def _may_visit(home: Home, charter: BaseCharter, identity: Identity) -> bool:
     if is_finished(home, charter) and not _takes_jobs(home, charter):
         return False
     try:
-        own_membership(home, charter, identity)
+        own_membership(home, charter, identity)  # Raises if the charter does not list this member with its key.
     except InvalidConfig:
         return False
     return True
@@ -151,11 +162,12 @@ def _visit_members(
     tell: Callable[[str], None],
 ) -> list[Finding]:
     try:
-        with commands_turn(home) as is_free:
-            runs = not is_free
+        # The doctor may listen at the member's port only while its peer does not run.
+        with commands_turn(home) as may_listen:
+            peer_runs = not may_listen
             # If a port is taken, `port_findings` reports it. The others are visited all the same, but cannot dial back.
-            listens = is_free and all(bind_fault(address) is None for address in home.config.listen)
-            visits = Visits(home, charter, identity, environment, listens=listens, peer_runs=runs)
+            doctor_listens = may_listen and all(bind_fault(address) is None for address in home.config.listen)
+            visits = Visits(home, charter, identity, environment, listens=doctor_listens, peer_runs=peer_runs)
             trio.run(visits.make, wait, tell)
     except P2pflError as error:
         return [failed("reach", error)]
@@ -163,17 +175,17 @@ def _visit_members(
         if group.subgroup(KeyboardInterrupt) is not None:
             raise KeyboardInterrupt from None
         raise
-    in_force = not charter_faults(charter)
-    return member_findings(charter, visits.results, environment, in_force, listened=runs or listens)
+    in_force = _is_in_force(charter)
+    return member_findings(charter, visits.results, environment, in_force, listened=peer_runs or doctor_listens)
 
 
-def _next(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:
+def _next_step(home: Home, charter: BaseCharter | None, findings: list[Finding]) -> str:
     failures = sum(finding.level is Level.FAIL for finding in findings)
     if failures:
         checks = f"{failures} checks" if failures > 1 else "check"
         return f"correct the {checks} marked FAIL, and run this again"
     folder = quoted(home.path)
-    if charter is None or charter_faults(charter):
+    if charter is None or not _is_in_force(charter):
         return f"p2pfl status {folder} shows who has not signed the charter"
     if is_finished(home, charter) and not _takes_jobs(home, charter):
         return result_step(charter, folder)
