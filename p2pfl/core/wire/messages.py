@@ -13,21 +13,21 @@ from p2pfl.core.wire.sum_messages import Chunk, Have, Proof, StatementMessage, W
 from p2pfl.core.wire.versions import SPOKEN, Versions
 
 MAX_WEIGHT = 2**16
-"""The weight of a whole member: `WEIGHT_ONE` of `p2pfl.crypto.masking.sum_header`."""
+"""The integer that stands for a weight of 1. It equals `WEIGHT_ONE` of `p2pfl.crypto.masking.sum_header`."""
 MAX_ADDRESSES, MAX_ADDRESS_BYTES = 8, 300
-"""The addresses of one member. A host name has at most 253 characters."""
+"""Limits of the addresses in a `Whereabouts`. A host name has at most 253 characters."""
 MAX_SEQUENCE = 2**48
 MAX_PEER_ID_BYTES = 64
 SIGNATURE_BYTES = 64
 MAX_TOPIC, MAX_BODY_BYTES = 255, 128
-"""Limits of a `JobMessage`. With them its header is short enough to precede a payload."""
+"""Limits of a `JobMessage`. They keep it within the size that is allowed for a message with a payload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first message on a link: the sender's charter and protocol versions.
+    """The first message on a link: the sender's charter, and the range of protocol versions that it speaks.
 
-    The header begins with the lowest version. If the sender speaks more versions, one more field has the highest.
+    When encoded, it begins with the lowest version. The highest takes a further field, unless it is the same.
     """
 
     kind: ClassVar[int] = 0
@@ -49,8 +49,8 @@ class Ping:
 class Bye:
     """The sender leaves after this round, and has sent all its updates up to it.
 
-    Groups end with further rounds without training, which give all members the same final average. A sender that lacks
-    this average names at most the last training round, so that nobody takes it to have the final model.
+    If peers average in groups, extra rounds follow the training, and give all of them the same final model. Receivers
+    conclude from a `round` among these that the sender has that model. So a sender without it gives a training round.
     """
 
     kind: ClassVar[int] = 3
@@ -64,7 +64,7 @@ class Whereabouts:
 
     Attributes:
         member: the member's peer id.
-        sequence: the record with the highest number is the current one.
+        sequence: counts up; of two such messages about a member, the one with the higher number holds.
         addresses: multiaddresses.
         signature: 64 bytes, by the member; see `p2pfl.node.network.discovery`.
     """
@@ -86,8 +86,8 @@ class Update:
         length: the payload's bytes.
         spread: 0 in training rounds. After training, peers go on averaging until their vectors are close. Then this is
             the largest squared distance between two neighbors' vectors that the sender knows of.
-        complete: after training, whether `spread` covers every link that the sender could have heard of; see
-            `p2pfl.gossip.overlay.settle`.
+        complete: after training, whether `spread` is reliable. Peers pass the largest spread on from neighbor to
+            neighbor, and this is false if a message was lost on the way; see `p2pfl.gossip.overlay.settle`.
         weight: the sender's weight, in units of 1 / MAX_WEIGHT.
     """
 

@@ -103,7 +103,7 @@ class Dialer:
         try:
             if self._is_connected(peer):
                 return
-            race = Race(peer, addresses, _Ways(self, peer), self._site.proxy)
+            race = Race(peer, addresses, _Steps(self, peer), self._site.proxy)
             connection = await race.run(Seconds(max(0.0, deadline - trio.current_time())))
         finally:
             attempt.release()
@@ -135,7 +135,7 @@ class Dialer:
             if not self._is_connected(peer):
                 raise Unreachable("leads through this peer, which has no connection to it")
             return
-        race = Race(peer, [address], _Ways(self, peer), self._site.proxy)
+        race = Race(peer, [address], _Steps(self, peer), self._site.proxy)
         connection = await race.run(timeout)
         if connection is None:
             raise race.failures()[address]
@@ -198,8 +198,8 @@ class Dialer:
             await trio.sleep(RENEW_EVERY)
 
 
-class _Ways:
-    """The steps that a `Race` calls to connect to one member; implements `p2pfl.node.network.racing.Ways`."""
+class _Steps:
+    """The steps that a `Race` calls to connect to one member; implements `p2pfl.node.network.racing.Steps`."""
 
     def __init__(self, dialer: Dialer, peer: PeerId) -> None:
         self._dialer = dialer

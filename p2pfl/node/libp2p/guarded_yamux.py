@@ -27,7 +27,7 @@ STALL_DEADLINE = 60.0
 """Longest time to wait for a reader, in seconds, before its stream is closed. libp2p waits for 5 s, which is too short
 for a busy peer. A guess."""
 
-CREDIT_POLL = 0.005
+WINDOW_POLL = 0.005
 """Seconds between checks of the send window: libp2p's yamux has no event for it."""
 
 MAX_PAYLOAD = 65519 - HEADER_SIZE
@@ -41,8 +41,8 @@ MAX_BUFFERED = 64 * 1024 * 1024
 class GuardedYamux(Yamux):
     """libp2p's yamux, corrected: it writes complete frames, limits unread data, and reports resets.
 
-    A fallback in case our own `yamux.YamuxConnection` has a problem. Both use the same bytes on the wire. Lanes use
-    `send`, `receive_into` and `abandon` (`lanes.Muxer`); streams of other protocols use libp2p's methods.
+    It sends the same bytes as our own `yamux.YamuxConnection`. p2pfl's protocols use `send`, `receive_into` and
+    `abandon`, which implement the interface `lanes.Muxer`. libp2p's protocols use the inherited methods.
     """
 
     async def start(self) -> None:
@@ -66,7 +66,7 @@ class GuardedYamux(Yamux):
                 raise ConnectionClosedError("the peer reads nothing", transport="tcp")
 
     async def send(self, stream: YamuxStream, data: memoryview) -> None:
-        """Send all of `data`, as fast as the peer reads; see `lanes.Muxer`.
+        """Send all of `data`, as fast as the peer reads.
 
         Raises:
             MuxedStreamError: the stream is broken, or the peer did not read for `STALL_DEADLINE` seconds.
@@ -78,22 +78,24 @@ class GuardedYamux(Yamux):
                 raise MuxedStreamError("the stream is closed")
             size = min(stream.send_window, MAX_PAYLOAD, len(data) - sent)
             if size <= 0:
-                await self._wait_for_credit(stream)
+                await self._wait_for_window(stream)
                 continue
             stream.send_window -= size
-            header = struct.pack(YAMUX_HEADER_FORMAT, 0, TYPE_DATA, 0, stream.stream_id, size)
+            version = flags = 0
+            header = struct.pack(YAMUX_HEADER_FORMAT, version, TYPE_DATA, flags, stream.stream_id, size)
             await self._write_frame(header + data[sent : sent + size])
             sent += size
 
-    async def _wait_for_credit(self, stream: YamuxStream) -> None:
+    async def _wait_for_window(self, stream: YamuxStream) -> None:
+        """Return once the peer has enlarged the window, or the stream is closed."""
         with trio.move_on_after(STALL_DEADLINE):
             while stream.send_window <= 0 and not stream.closed:
-                await trio.sleep(CREDIT_POLL)
+                await trio.sleep(WINDOW_POLL)
             return
         raise MuxedStreamError("the reader is stalled")
 
     async def receive_into(self, stream: YamuxStream, view: memoryview) -> int:
-        """Wait for data, and receive it into `view`; see `lanes.Muxer`.
+        """Wait for data, receive it into `view`, and return its size; 0 at the end of the stream.
 
         It reads libp2p's buffer directly. libp2p's `read` reports a reset as a clean end, loses data when cancelled,
         and sends a window update for every read.
@@ -110,6 +112,7 @@ class GuardedYamux(Yamux):
                 return await self._take(stream, buffer, view)
             if stream.recv_closed:
                 return 0
+            # libp2p sets this event when a frame arrives. An event cannot be cleared, so it is replaced after use.
             event = self.stream_events[number]
             await event.wait()
             if self.stream_events.get(number) is event:
@@ -121,6 +124,7 @@ class GuardedYamux(Yamux):
         with memoryview(buffer) as source:
             view[:size] = source[:size]
         del buffer[:size]
+        # The peer has sent the full window less what is left of it. All but the buffer's content has been read.
         read_since_update = stream.target_recv_window - stream.recv_window - len(buffer)
         if read_since_update >= stream.target_recv_window // 2:
             # The data was taken from the buffer, so a cancelled caller must still get its size.
@@ -129,7 +133,7 @@ class GuardedYamux(Yamux):
         return size
 
     async def abandon(self, stream: YamuxStream) -> None:
-        """Reset a stream, and wake its reader, which libp2p leaves waiting; see `lanes.Muxer`."""
+        """Reset a stream, and wake its reader, which libp2p leaves waiting."""
         event = self.stream_events.get(stream.stream_id)
         try:
             await stream.reset()
@@ -138,6 +142,7 @@ class GuardedYamux(Yamux):
                 event.set()
 
     async def _read_data_body(self, length: int) -> bytes:
+        """Read the payload of a frame, unless the connection would then have too much unread data."""
         if length + sum(map(len, self.stream_buffers.values())) > MAX_BUFFERED:
             # libp2p closes the connection only after this exception. After others it continues at the wrong position.
             raise trio.TooSlowError("the peer sent more than its window")

@@ -1,14 +1,18 @@
-"""The relay itself: connects peers to peers that have a reservation here (libp2p specs, relay/circuit-v2.md).
+"""A relay, through which members reach peers that cannot be dialed (libp2p specs, relay/circuit-v2.md).
 
-Its messages are libp2p's. libp2p's own relay is not used, because it stores one circuit per peer, so the end of one
-circuit closes another; and because it ends a circuit when a reader pauses for 15 s. `circuits` has the peers' side.
+Such a peer connects to the relay and makes a *reservation*. Another peer, the *source*, then asks the relay for it on a
+stream of the protocol `HOP`. The relay opens a stream of the protocol `STOP` to that *target*, and copies bytes between
+the two streams. Together they are a *circuit*. `circuits.py` has the peers' side.
+
+libp2p's own relay is not used. It stores one circuit per peer, so the end of one circuit closes another, and it ends a
+circuit when a reader pauses for 15 s.
 """
 
 import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import trio
 from libp2p.host.basic_host import BasicHost
@@ -25,13 +29,12 @@ from p2pfl.node.libp2p.circuits import ANSWER_DEADLINE, HOP, STOP, ask, widen
 logger = logging.getLogger(__name__)
 
 RESERVED_FOR = 3600.0
-"""Seconds after which a reservation ends unless it is renewed; the default of go-libp2p's relay. It is of no use
-without a connection to the peer."""
+"""Seconds after which a reservation ends unless it is renewed; the default of go-libp2p's relay."""
 MAX_CIRCUITS, MAX_CIRCUITS_TO_ONE = 256, 32
 """Most circuits through a relay, and to one member behind it. Guesses; each circuit needs two streams."""
 MAX_WIDE = 32
-"""Most circuits that may have large windows, so that all of them together hold at most 1 GiB of unread data. Further
-ones are slower over long distances."""
+"""Most circuits whose flow-control windows are enlarged (`widen`), so that together they hold at most 1 GiB of unread
+data. Further ones are slower over long distances."""
 PIECE = 256 * 1024
 """Bytes copied at a time: the size of a frame."""
 
@@ -58,10 +61,13 @@ class Relay:
         self._is_connected = is_connected
         self._addresses = addresses
         self._reserved: dict[PeerId, float] = {}
+        """When each peer's reservation ends, on trio's clock."""
         self._circuits: Counter[PeerId] = Counter()
+        """The number of open circuits to each target."""
         host.set_stream_handler(HOP, self._handle)
 
     async def _handle(self, stream: NetStream) -> None:
+        """Serve one request, for a reservation or for a circuit."""
         with trio.fail_after(ANSWER_DEADLINE):
             message = await read_delimited_msg(stream, HopMessage)
         source = PeerId(str(stream.muxed_conn.peer_id))
@@ -79,9 +85,9 @@ class Relay:
             await stream.close()
 
     def _reservation(self) -> Reservation:
-        """Return what other implementations require in the answer: when it ends, and the relay's addresses."""
-        own = f"/p2p/{self._host.get_id()}"
-        addresses = [Multiaddr(f"{address.removesuffix(own)}{own}").to_bytes() for address in self._addresses()]
+        """Return a new reservation's end and the relay's addresses, which other implementations of libp2p require."""
+        suffix = f"/p2p/{self._host.get_id()}"
+        addresses = [Multiaddr(f"{address.removesuffix(suffix)}{suffix}").to_bytes() for address in self._addresses()]
         return Reservation(expire=int(time.time() + RESERVED_FOR), addrs=addresses)
 
     async def _answer(
@@ -93,7 +99,8 @@ class Relay:
             )
 
     async def _connect(self, stream: NetStream, source: PeerId, target: PeerId) -> None:
-        status = self._objection(target)
+        """Run a circuit until it ends, or tell the source why there is none."""
+        status = self._admission(target)
         if status == Status.OK:
             self._circuits[target] += 1
             try:
@@ -104,7 +111,8 @@ class Relay:
             await self._answer(stream, status)
             await stream.close()
 
-    def _objection(self, target: PeerId) -> Status.ValueType:
+    def _admission(self, target: PeerId) -> Status.ValueType:
+        """Return OK if a further circuit to the target is allowed, or else why not."""
         if self._reserved.get(target, 0.0) < trio.current_time() or not self._is_connected(target):
             return Status.NO_RESERVATION
         is_full = self._circuits[target] >= MAX_CIRCUITS_TO_ONE or self._circuits.total() >= MAX_CIRCUITS
@@ -114,9 +122,9 @@ class Relay:
         """Open the stream to the target, and copy data until one end closes; return OK, or why there was no circuit."""
         try:
             with trio.fail_after(ANSWER_DEADLINE):
-                far = await self._host.new_stream(ID.from_base58(target), [STOP])
+                target_stream = await self._host.new_stream(ID.from_base58(target), [STOP])
                 request = StopMessage(type=StopMessage.CONNECT, peer=PeerField(id=ID.from_base58(source).to_bytes()))
-                if (await ask(far, request)).status != Status.OK:
+                if (await ask(target_stream, request)).status != Status.OK:
                     return Status.CONNECTION_FAILED
         except Exception as error:  # noqa: BLE001 - libp2p raises many types, and all mean that there is no circuit
             logger.debug("no circuit from %s to %s: %r", source, target, error)
@@ -124,12 +132,14 @@ class Relay:
         try:
             if self._circuits.total() <= MAX_WIDE:
                 widen(stream)
-                widen(far)
+                widen(target_stream)
             await self._answer(stream, Status.OK)
-            await _both(lambda: _copy(stream, far), lambda: _copy(far, stream))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_copy, stream, target_stream)
+                nursery.start_soon(_copy, target_stream, stream)
         finally:
             with trio.CancelScope(shield=True), trio.move_on_after(1):
-                await far.reset()
+                await target_stream.reset()
                 await stream.reset()
         return Status.OK
 
@@ -140,9 +150,3 @@ async def _copy(source: NetStream, sink: NetStream) -> None:
             await sink.write(data)
     with contextlib.suppress(Exception):
         await sink.close()
-
-
-async def _both(*functions: Callable[[], Awaitable[None]]) -> None:
-    async with trio.open_nursery() as nursery:
-        for function in functions:
-            nursery.start_soon(function)

@@ -1,9 +1,10 @@
 """Connects to a member at the first of its addresses that answers, as in RFC 8305 ("Happy Eyeballs").
 
-All names are resolved at once (`resolving`). Each result gets an *attempt*: a connection is opened, and a handshake
-proves who answers. An attempt begins 250 ms after the one before, or as soon as that one fails. So an address that does
-not react costs a quarter of a second, and not the whole time-out. Handshakes wait for each other a little longer, so
-that usually only one connection is made. The first attempt that succeeds cancels the others.
+Each address has a `Lookup`, which resolves its name, and queues the resulting IP addresses as they arrive. All lookups
+run at once. Each result gets an *attempt*: a connection is opened, and a handshake proves who answers. An attempt
+begins 250 ms after the one before, or as soon as that one fails. So an address that does not react costs a quarter of a
+second, and not the whole time-out. Handshakes wait for each other a little longer, so that usually only one connection
+is made. The first attempt that succeeds cancels the others.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,14 +27,14 @@ NO_ANSWER = "no answer"
 """First words of the reason if an address did not react at all, as behind most firewalls."""
 
 NO_WAY = "the machine that dials has no"
-"""First words of the reason if the machine has no way to an address."""
+"""First words of the reason if this machine has no route to an address."""
 
 AT_ONCE = 0.0
 """A time on trio's clock that has always passed."""
 
 
 class NoRoute(Unreachable):
-    """The machine has no way to addresses of this family. Any other reason says more about the member."""
+    """The dialing machine cannot use the address's version of IP. Any other failure is reported in preference."""
 
 
 Opened = TypeVar("Opened")
@@ -42,8 +43,8 @@ Connection = TypeVar("Connection")
 """A connection after its handshake."""
 
 
-class Ways(Protocol[Opened, Connection]):
-    """How to connect to an address, in two steps, so that only one handshake runs at a time."""
+class Steps(Protocol[Opened, Connection]):
+    """How to connect to an address, in two steps, so that a race can delay the handshake of an open connection."""
 
     async def open(self, address: Address) -> Opened:
         """Open a connection to an IP address, or through a relay."""
@@ -72,19 +73,19 @@ class _Candidate:
         self.failures: list[Exception] = []
 
     def reason(self, seconds: float) -> Exception:
-        """Return why this address did not lead to the member."""
-        # What the proxy said is set aside, and added to the reason of the direct attempts.
-        refusal = next((error for error in self.failures if isinstance(error, ProxyRefused)), None)
+        """Return why this address did not lead to the member within `seconds`."""
+        # If the site's proxy has refused an attempt, that is appended to the reason of the attempts without it.
+        proxy_error = next((error for error in self.failures if isinstance(error, ProxyRefused)), None)
         direct = [error for error in self.failures if not isinstance(error, ProxyRefused)]
-        if refusal is None:
+        if proxy_error is None:
             return self._direct_reason(direct, seconds)
         is_only_reason = not direct and not self.running and self.lookup.is_over
         if is_only_reason:
-            return refusal
-        return Unreachable(f"{self._direct_reason(direct, seconds)}; {refusal}")
+            return proxy_error
+        return Unreachable(f"{self._direct_reason(direct, seconds)}; {proxy_error}")
 
     def _direct_reason(self, failures: list[Exception], seconds: float) -> Exception:
-        """Return the most telling reason: a refusal, or else what has run out of time, or else the last failure."""
+        """Return the most telling reason: a refused handshake, or else a time-out, or else the last failure."""
         for error in failures:
             if isinstance(error, RemoteError):
                 return error
@@ -98,22 +99,22 @@ class _Candidate:
 
 
 class Race(Generic[Opened, Connection]):
-    """An attempt to reach a member at several addresses.
+    """Tries several addresses of a member, until one answers.
 
     Args:
         peer: the member.
         addresses: multiaddresses, the most likely one first.
-        ways: how to connect.
+        steps: how to connect.
         proxy: the site's proxy.
     """
 
     def __init__(
-        self, peer: PeerId, addresses: Sequence[str], ways: Ways[Opened, Connection], proxy: Proxy | None = None
+        self, peer: PeerId, addresses: Sequence[str], steps: Steps[Opened, Connection], proxy: Proxy | None = None
     ) -> None:
-        self._ways = ways
+        self._steps = steps
         self._candidates = [_Candidate(text, Lookup(peer, self._notify, proxy)) for text in addresses]
         self._changed = trio.Event()
-        # The earliest times for the next attempt and the next handshake. A failure sets them back.
+        # The earliest times for the next attempt and the next handshake. A failure resets them to `AT_ONCE`.
         self._next_attempt_at = AT_ONCE
         self._next_handshake_at = AT_ONCE
         self._winner: Connection | None = None
@@ -122,7 +123,7 @@ class Race(Generic[Opened, Connection]):
         """Return the first connection, or None if there is none in time; then see `failures`."""
         began = trio.current_time()
         self._timeout = timeout
-        # With little time, a silent address must leave some for the others.
+        # A stuck handshake may hold up the other addresses only for its share of the time-out.
         self._handshake_patience = min(HANDSHAKE_PATIENCE, timeout / max(1, len(self._candidates)))
         with trio.move_on_at(began + timeout):
             async with trio.open_nursery() as nursery:
@@ -154,18 +155,23 @@ class Race(Generic[Opened, Connection]):
         An address waits for the names of more likely ones to be resolved, but for `ATTEMPT_DELAY` at most.
         """
         wait_until = trio.current_time() + ATTEMPT_DELAY
-        while True:
-            ready = next((each for each in self._candidates if each.lookup.has_result), None)
-            if ready is None:
-                if all(each.lookup.is_over for each in self._candidates):
-                    return None
-                await self._changed.wait()
-                continue
+        while (ready := await self._first_with_result()) is not None:
             more_likely = self._candidates[: self._candidates.index(ready)]
             if all(each.lookup.is_over for each in more_likely) or trio.current_time() >= wait_until:
                 return ready
             with trio.move_on_at(wait_until):
                 await self._changed.wait()
+        return None
+
+    async def _first_with_result(self) -> _Candidate | None:
+        """Wait for a lookup to have a queued result, and return the most likely such address; None if none will."""
+        while True:
+            for candidate in self._candidates:
+                if candidate.lookup.has_result:
+                    return candidate
+            if all(each.lookup.is_over for each in self._candidates):
+                return None
+            await self._changed.wait()
 
     async def _await_next_attempt(self) -> None:
         """Wait until the next attempt may begin."""
@@ -173,7 +179,7 @@ class Race(Generic[Opened, Connection]):
         await self._until(lambda: max(self._next_attempt_at, self._next_handshake_at))
 
     async def _until(self, moment: Callable[[], float]) -> None:
-        """Wait until a moment that others may still change."""
+        """Wait until the time that `moment` returns. Other tasks may change it meanwhile, and then call `_notify`."""
         while trio.current_time() < moment():
             with trio.move_on_at(moment()):
                 await self._changed.wait()
@@ -193,17 +199,17 @@ class Race(Generic[Opened, Connection]):
             self._winner = connection
             race.cancel()
         else:  # two ended in the same moment
-            await self._ways.close(connection)
+            await self._steps.close(connection)
 
     async def _connect(self, address: Address) -> Connection:
         """Open a connection, wait until a handshake may begin, and make it."""
-        opened = await self._ways.open(address)
+        opened = await self._steps.open(address)
         try:
             await self._until(lambda: self._next_handshake_at)
             self._next_handshake_at = trio.current_time() + self._handshake_patience
             self._notify()
-            return await self._ways.shake_hands(opened)
+            return await self._steps.shake_hands(opened)
         except BaseException:
             self._next_handshake_at = AT_ONCE
-            await self._ways.close(opened)
+            await self._steps.close(opened)
             raise
