@@ -2,8 +2,9 @@
 
 In such a model, the *label holder* has the target and some columns, and *partners* have other columns about the same
 people. The label holder's `Model` predicts *alone*, from its columns `rows.x`, or *together*, with the partners' scores
-or answers in `rows.given`. A partner has only a `Part`, and no labels to measure it by. Of a set of metrics, the first
-is the main one, and `gain` compares by it.
+or answers in `rows.given`. A partner has only a `Part`, and no labels to measure it by.
+
+`Metrics` are values by name. The first is the main metric, and `gain` is the difference of two models in it.
 """
 
 import statistics
@@ -31,6 +32,7 @@ from p2pfl.vertical.scale import Scale
 from p2pfl.vertical.tree_models import SharedTrees
 from p2pfl.vertical.validation import KnownRows, shuffled_columns
 
+# Under `SharedTrees`, no member can evaluate the joint trees by itself, so their columns cannot be shuffled one by one.
 SHARED_LEAVES_NOTE = (
     "the leaves are shared, so a column's figure is that in the trees which were grown alone; "
     "all that the joint trees add to those is in their own line"
@@ -53,23 +55,24 @@ def _figure(value: float | None) -> str:
     return "nan" if value is None else f"{value:.4g}"
 
 
-def measured_on(member: str, model: Model, chosen: RowsToMeasure, scale: Scale | None) -> Measured:
-    """Measure a model, beside the one on the member's own columns and on the same rows."""
-    rows = chosen.rows
+def measured_on(member: str, model: Model, selection: RowsToMeasure, scale: Scale | None) -> Measured:
+    """Measure a model on the selected rows: together with the partners, and for comparison alone."""
+    rows = selection.rows
     together = model.predict(rows.x, rows.given)
     alone = model.predict(rows.x)
     metrics = rows.metrics(model, together)
     metrics_alone = rows.metrics(model, alone) if rows.given else None
     is_weighted = bool(np.ptp(rows.weights))
 
-    lines = [f"{member}'s model on {len(rows.y):,} {chosen.source}{', with their weights' if is_weighted else ''}:"]
+    lines = [f"{member}'s model on {len(rows.y):,} {selection.source}{', with their weights' if is_weighted else ''}:"]
     lines += metric_lines(metrics_alone, metrics)
-    if metrics_alone is not None and chosen.persons is not None:
+    if metrics_alone is not None and selection.persons is not None:
         added = gain(metrics, metrics_alone)
-        interval = gain_interval(_as_sample(rows, chosen.persons, model), together, alone, SEED)
+        interval = gain_interval(_as_sample(rows, selection.persons, model), together, alone, SEED)
         if added is not None and interval is not None:
             low, high = interval
-            lines.append(f"partners add {added:+.4f} {next(iter(metrics))} (95 % interval {low:+.4f} to {high:+.4f})")
+            main_metric = next(iter(metrics))
+            lines.append(f"partners add {added:+.4f} {main_metric} (95 % interval {low:+.4f} to {high:+.4f})")
 
     def quality(values: Metrics, predicted: Array) -> Quality:
         figures = {name: np.nan if value is None else value for name, value in values.items()}
@@ -78,13 +81,13 @@ def measured_on(member: str, model: Model, chosen: RowsToMeasure, scale: Scale |
     return Measured(
         member,
         quality(metrics, together),
-        chosen.source,
+        selection.source,
         examples=len(rows.y),
         classes=model.classes,
         alone=None if metrics_alone is None else quality(metrics_alone, alone),
         positive=rows.y == 1 if model.classes else None,
-        left_out=chosen.left_out,
-        notes=chosen.notes,
+        left_out=selection.left_out,
+        notes=selection.notes,
         lines=tuple(lines),
         weights=rows.weights if is_weighted else None,
         to_points=None if scale is None else scale.points,
@@ -92,7 +95,10 @@ def measured_on(member: str, model: Model, chosen: RowsToMeasure, scale: Scale |
 
 
 def _as_sample(rows: KnownRows, persons: Array, model: Model) -> Sample:
-    """Return rows as the `Sample` that `gain_interval` takes: none is for training, and each has an id of its own."""
+    """Adapt rows to `gain_interval`, a bootstrap that draws whole persons from the held-out rows of a `Sample`.
+
+    So all rows count as held out. A `Sample` maps rows to ids, and ids to `persons`; here each row has its own id.
+    """
     each_row = np.arange(len(rows.y))
     return Sample(
         x=rows.x,
@@ -107,33 +113,42 @@ def _as_sample(rows: KnownRows, persons: Array, model: Model) -> Sample:
     )
 
 
-def importances_on(member: str, model: Model, chosen: RowsToMeasure, watch: Callable[[int, int], None]) -> Importances:
+def importances_on(
+    member: str, model: Model, selection: RowsToMeasure, watch: Callable[[int, int], None]
+) -> Importances:
     """Measure how far the main metric falls if one of the member's columns, or all of a partner's, are shuffled.
+
+    `watch` is told after each column how many are done, and of how many.
 
     Raises:
         InvalidConfig: all rows have the same target.
     """
-    rows = chosen.rows.at_most(MAX_ROWS)
+    rows = selection.rows.at_most(MAX_ROWS)
     metrics = rows.metrics(model, model.predict(rows.x, rows.given))
     metric, baseline = next(iter(metrics.items()))
     if baseline is None:
         raise InvalidConfig(
-            f"the {chosen.source} have no {metric}, because all have the same target; name a file with others, too"
+            f"the {selection.source} have no {metric}, because all have the same target; name a file with others, too"
         )
     random = np.random.default_rng(SEED)
     columns = []
     for name, predict in shuffled_columns(model, rows):
-        shuffled = [rows.metrics(model, predict(random.permutation(len(rows.y)))) for _ in range(SHUFFLES)]
-        drops = [gain(metrics, each) or 0.0 for each in shuffled]
+        drops = []
+        for _ in range(SHUFFLES):
+            order = random.permutation(len(rows.y))
+            shuffled_metrics = rows.metrics(model, predict(order))  # with this column in that order
+            drops.append(gain(metrics, shuffled_metrics) or 0.0)
         columns.append(Importance(name, statistics.fmean(drops), statistics.stdev(drops)))
         watch(len(columns), len(model.columns) + len(rows.given))
     columns.sort(key=lambda column: -column.drop)
-    notes = (*chosen.notes, SHARED_LEAVES_NOTE) if isinstance(model.together, SharedTrees) else chosen.notes
-    return Importances(member, metric, baseline, len(rows.y), tuple(columns), chosen.left_out, notes)
+    notes = (*selection.notes, SHARED_LEAVES_NOTE) if isinstance(model.together, SharedTrees) else selection.notes
+    return Importances(member, metric, baseline, len(rows.y), tuple(columns), selection.left_out, notes)
 
 
 def shares_of_part(member: str, part: Part | Model, file: Path, options: ReadOptions) -> Importances:
     """Return how much each column counts at a member that has no labels, on the rows of its table.
+
+    That member is a partner, or has got a `Model` of its own from a transfer job.
 
     For a linear model, that is how far the column moves the score of a row from the average. For trees, it is the
     number of distinct splits on the column: only the label holder knows how much each split changes a prediction.

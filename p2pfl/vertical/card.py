@@ -3,13 +3,14 @@
 A person's score is the base, plus the points of the person's bin in each column, plus each partner's points. Points are
 relative to the average person in training, so a negative one is a reason against the applicant.
 
-The model is a weighted sum of *inputs*, which are indicators. One of the kind `from` is 1 if a number is at least
-`input.at`, and one of the kind `level` is 1 if a category has the level at that position. The card finds a bin's points
-by applying the column's inputs to one value in the bin. The label holder has a `Model`, and a partner has a `Part`.
+The members have different columns about the same people. The *label holder* has the target, and stores a `Model`. Each
+*partner* stores a `Part`. Both contain a `Linear`: log odds as a weighted sum of indicators, its *inputs*. An input of
+the kind `from` is 1 if a number is at least `input.at`. One of the kind `level` is 1 if a category has the level at
+that position. The card finds a bin's points by applying the column's inputs to one value in the bin.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -27,7 +28,7 @@ BASE = "(base)"
 MISSING = "(missing)"
 OTHER_LEVELS = "(all others)"
 MAX_NAMED_OTHERS = 3
-"""Levels without points of their own share a line. It names them if they are so few."""
+"""Levels without points of their own share a line. It lists their names if there are at most this many."""
 
 
 class CardLine(NamedTuple):
@@ -72,25 +73,41 @@ class Card:
 def card_of(part: Model | Part, terms: VerticalTerms) -> Card | None:
     """Return a member's card, without the columns that have no points; None if its model is no scorecard.
 
-    A scorecard that predicts a number has no odds, and so no card. A partner is not told that, and has one.
+    A model that predicts a number has no odds, and so no card. A partner does not know the target, and gets one anyway.
     """
-    model = part.together if isinstance(part, Model) else part.score
-    predicts_number = isinstance(part, Model) and not part.classes
-    if not isinstance(model, Linear) or terms.model != "scorecard" or predicts_number:
+    if terms.model != "scorecard":
+        return None
+    return _card_of_label_holder(part, terms) if isinstance(part, Model) else _card_of_partner(part, terms)
+
+
+def _card_of_label_holder(model: Model, terms: VerticalTerms) -> Card | None:
+    linear = model.together  # the label holder's sum in the joint model
+    if not isinstance(linear, Linear) or not model.classes:
         return None
     scale = Scale.of(terms)
-    lines = []
-    if isinstance(part, Model):
-        lines.append(CardLine(BASE, "everybody", scale.offset - scale.factor * model.intercept))
-    for place, (name, column) in enumerate(part.columns.items()):
+    base = CardLine(BASE, "everybody", scale.offset - scale.factor * linear.intercept)
+    partners = tuple(model.widths)  # Its keys are their names.
+    return Card((base, *_lines(linear, model.columns, scale)), scale, partners)
+
+
+def _card_of_partner(part: Part, terms: VerticalTerms) -> Card | None:
+    if not isinstance(part.score, Linear):
+        return None
+    scale = Scale.of(terms)
+    return Card(tuple(_lines(part.score, part.columns, scale)), scale, partners=())
+
+
+def _lines(model: Linear, columns: Mapping[str, ColumnTerms], scale: Scale) -> Iterator[CardLine]:
+    """Yield a line for each bin of each column that has points."""
+    for place, (name, column) in enumerate(columns.items()):
         of_column = _only_column(model, place)
         if not any(of_column.weights):
             continue
         bins = _levels(of_column, column) if column.values else _ranges(of_column, column)
         for label, value in [*bins, (MISSING, math.nan)]:
-            effect = of_column.of(np.array([[value]])).item()
-            lines.append(CardLine(name, label, 0.0 - scale.lost(effect)))  # Plain negation could give -0.0.
-    return Card(tuple(lines), scale, tuple(part.widths) if isinstance(part, Model) else ())
+            log_odds = of_column.of(np.array([[value]])).item()
+            points_lost = scale.lost(log_odds)
+            yield CardLine(name, label, 0.0 - points_lost)  # Plain negation could give -0.0.
 
 
 def _only_column(model: Linear, column: int) -> Linear:

@@ -1,17 +1,16 @@
 """Multiplies one member's private matrix M with vectors v that two members hold as additive shares modulo 2^32.
 
 M has a column for each person. So with a `one_hot` matrix, M v sums the people's values in each bin of a histogram. The
-result is in shares again. The member that has M is its *owner*. The two members have the *places* 0 and 1, so `1 -
-place` is the other one. Functions that communicate are generators (`Circuit`), which both members run in step. Both
-yield the same `Send`; the receiver passes an empty array of the shape that it expects.
+result is in shares again. The member that has M is its *owner*. The two members are numbered by their *places*, 0 and
+1. Functions that communicate are generators (`Circuit`), which both members run in step. Both yield the same `Send`;
+the receiver passes an empty array of the shape that it expects.
 
-The method is the encrypted product of `crypto/homomorphic/ring_lwe.py`, with its parameters and letters. There the
-owner sends back its *answer*, the encrypted M v. Here it keeps the answer:
+The encryption is that of `crypto/homomorphic/ring_lwe.py`, whose polynomials have N coefficients. The steps are:
 
 1. Once, the owner sends the *hint* H: M times public polynomials, hidden by noise, and rounded to 32 bits.
 2. For each vector, the other member draws a new secret s, and sends a *query*: its share of v, encrypted under s.
-3. The owner adds its own share to the query, and multiplies by M. That answer is its share of M v.
-4. Decrypting would subtract the upper 32 bits of H s from the answer. So minus these bits are the other's share.
+3. The owner adds its own share to the query, and multiplies by M. This *answer* is M v + H s, with a small error.
+4. The owner keeps the answer as its share of M v. The other member takes -H s, cut to its upper 32 bits, as its share.
 
 So only hints and queries travel. Both are samples of ring-LWE (Lyubashevsky, Peikert and Regev, Eurocrypt 2010), and
 neither member gets anything that the other has computed from its messages.
@@ -33,7 +32,7 @@ from p2pfl.vertical.shares.party import Party
 
 _FIXED_VARIANCE = 400
 """The part of a sum's error variance that does not depend on M. 228 comes from the rounding of the hint, times the N
-entries of s, and 171 from the noise that `ring_lwe.py` adds to hide M (its two *floods*)."""
+entries of s, and 171 from the noise that `ring_lwe.py` adds to hide secrets."""
 
 
 def error_deviation(ones: float) -> float:
@@ -66,9 +65,9 @@ class OwnMatrix:
         self._cipher = cipher
 
     def times(self, vectors: Array) -> Circuit[Array]:
-        """Return the matrix times shared uint32 [people, k], as shared uint32 [outputs, k]: one round."""
+        """Return the matrix times shared uint32 [people, k], as shared uint32 [outputs, k]. It takes one message."""
         expected = _empty_queries(vectors)
-        queries = yield from result_of(Send("queries", 1 - self._place, self._place, expected))
+        queries = yield from result_of(Send("queries", sender=1 - self._place, receiver=self._place, words=expected))
         queries[:, KEY_WORDS:] += vectors.T
         return self._cipher.answer(queries)
 
@@ -88,10 +87,8 @@ class OtherMatrix:
         secrets = np.empty((k, N), np.int8)
         for vector in range(k):
             secrets[vector], queries[vector] = self._cipher.encrypt(np.zeros(people))
-        # A query is `KEY_WORDS` words of key, and then a mask plus the vector, modulo 2^32. So adding our share to an
-        # encryption of zeros encrypts the share.
-        queries[:, KEY_WORDS:] += vectors.T
-        yield from result_of(Send("queries", self._place, 1 - self._place, queries))
+        queries[:, KEY_WORDS:] += vectors.T  # turns encrypted zeros into our encrypted shares
+        yield from result_of(Send("queries", sender=self._place, receiver=1 - self._place, words=queries))
         # Decryption is the answer minus H s. With zeros for the answer, it gives the share of step 4.
         no_answer = np.zeros((self._hint.shape[1], k), np.uint32)
         return self._cipher.decrypt(self._hint, secrets, no_answer).view(np.uint32)
@@ -110,7 +107,7 @@ HintedMatrix = OwnMatrix | OtherMatrix | EmptyMatrix
 
 
 def hinted_matrix(party: Party, owner: int, matrix: Any, shape: tuple[int, int]) -> Circuit[HintedMatrix]:
-    """Return this member's side of a matrix, whose `times` multiplies it with shared vectors: one round.
+    """Return this member's side of a matrix, whose `times` multiplies it with shared vectors. This sends the hint.
 
     Args:
         party: this member.
@@ -124,21 +121,25 @@ def hinted_matrix(party: Party, owner: int, matrix: Any, shape: tuple[int, int])
     outputs, people = shape
     if outputs == 0:
         return EmptyMatrix()
-    salt = party.new_salt()  # So each matrix has its own public polynomials a.
+    salt = party.new_salt()  # So each matrix has its own public polynomials.
     if party.place != owner:
         expected = np.empty((1, outputs, N), np.uint32)
-        hint = yield from result_of(Send("hint", owner, party.place, expected))
+        hint = yield from result_of(Send("hint", sender=owner, receiver=party.place, words=expected))
         return OtherMatrix(party.place, VectorHolder(party.suite, salt, people, party.entropy), hint)
     if matrix.shape != (outputs, people):
         raise ValueError(f"the matrix has the shape {matrix.shape}, not {shape}")
     cipher = MatrixHolder(party.suite, salt, matrix, party.entropy)
-    hint = np.concatenate([piece() for piece in cipher.hint(limbs=1)], axis=1)
-    yield from result_of(Send("hint", owner, 1 - owner, hint))
+    # Each function computes the hint of some outputs. One limb is the upper 32 bits of each coefficient.
+    hint = np.concatenate([compute() for compute in cipher.hint(limbs=1)], axis=1)
+    yield from result_of(Send("hint", sender=owner, receiver=1 - owner, words=hint))
     return OwnMatrix(owner, cipher)
 
 
 def _empty_queries(vectors: Array) -> Array:
-    """Return room for the queries of vectors [people, k]."""
+    """Return room for the queries of vectors [people, k].
+
+    A query is `KEY_WORDS` words of key, and then a mask plus the vector. What is added to those is added to the vector.
+    """
     if vectors.dtype != np.uint32:
         raise ValueError(f"sums over people take uint32, not {vectors.dtype}")
     people, k = vectors.shape

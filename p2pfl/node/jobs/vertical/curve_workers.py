@@ -1,9 +1,11 @@
-"""Spreads multiplications on the curve over processes, one for each core.
+"""Spreads multiplications on an elliptic curve over worker processes, one for each core.
 
-Threads would not do: with secp256k1 they wait for each other's turn at the interpreter, and SM2 never leaves it.
-A worker is this file as a program. Its standard input is one of a pair of sockets, on which it answers each
-`Multiplication`. It ends when the other socket is closed, and so also if its parent is killed. Secrets travel only
-through these sockets.
+To find the ids that they have in common, the members of a vertical job multiply a point for each id by a secret number.
+One `Multiplication` is such a number with many *factors*, the points or ids. Threads would not make it faster, because
+with both curves (secp256k1 and SM2) they would wait for Python's global lock.
+
+A worker is this file, run as a program. Its standard input is a socket, on which it answers each `Multiplication`. It
+ends when the parent's socket is closed, and so also if the parent is killed. Secrets travel only through these sockets.
 """
 
 import math
@@ -23,27 +25,27 @@ from p2pfl.crypto.curve_products import Multiplication, products
 from p2pfl.crypto.curves import curve_of
 
 WORTH_A_WORKER = 0.15
-"""Seconds of processor time. A smaller multiplication starts no worker, which would take longer than it does."""
+"""Seconds of processor time. A shorter multiplication is done in this process, as starting a worker takes longer."""
 LENGTH_BYTES = 4
 
 
 def allowed_cores(limit: int = 0) -> int:
-    """Return the cores that the system lets this process use; at most `limit`, the member's `cores`, unless it is 0."""
+    """Return the cores that the system lets this process use; at most `limit`, unless that is 0."""
     usable = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return min(limit, usable) if limit else usable
 
 
 class CurveWorkers:
-    """A `Multiplier` with so many `cores`, for a `with` block. Its processes start when they are first needed."""
+    """Computes a `Multiplication` when called. Use it in a `with` block. Its workers start when first needed."""
 
     def __init__(self, cores: int) -> None:
         self._cores = cores
         self._threads = ThreadPoolExecutor(cores)
         self._workers: dict[int, _Worker] = {}
-        """By the id of the one thread that talks to it."""
+        """Each thread of the pool has a worker of its own. The key is the thread's id."""
 
     def __enter__(self) -> Self:
-        """Return this multiplier."""
+        """Return this object."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -53,7 +55,7 @@ class CurveWorkers:
             worker.end()
 
     def __call__(self, multiplication: Multiplication) -> bytes:
-        """Return the `products`.
+        """Return the products of all factors, one after the other.
 
         Raises:
             Malformed: a factor is no point of the curve.
@@ -73,7 +75,7 @@ class CurveWorkers:
                 self._workers[thread] = _Worker()
             return self._workers[thread].products(part)
         except (OSError, EOFError):
-            # The worker was killed, or cannot start. An error would end the job for all members, and for good.
+            # The worker was killed, or cannot start. Compute here, as an error would end the job for all members.
             return products(part)
 
 
