@@ -4,8 +4,8 @@ It bins the columns, grows trees round by round until early stopping ends that, 
 is one tree, or one for each class. A row's *margin* is the sum of the trees' outputs for it.
 
 The members' sums stay in secret shares, and only decisions and rounded figures are revealed. So the functions are
-*circuits*: generators in which each `yield from` is a computation with the other members. The *floor* is the least
-number of rows that a leaf must have, so that it shows no single row (`floor.py`).
+*circuits*: generators in which each `yield from` is a computation with the other members. `roles` says which members
+hold the shares. The *floor* is the least number of rows of a leaf, so that it shows no single row (`floor.py`).
 """
 
 from collections.abc import Sequence
@@ -78,7 +78,7 @@ class Trained(NamedTuple):
 
 
 class _HeldOut:
-    """A member's held-out rows, and their `Predictions.loss` after 0, 1, ... rounds."""
+    """A member's held-out rows, and the weighted sum of their losses after 0, 1, ... rounds, in fixed point."""
 
     def __init__(self, objective: Objective, examples: Examples) -> None:
         is_held = examples.is_held
@@ -115,37 +115,38 @@ def train(
         roles, columns, examples.levels, bins=terms.bins, rows=training_rows, min_rows=member.min_rows
     )
     candidates = Candidates(binned, has_missing, terms.monotone)
-    training = objective.first_predictions(examples.y[is_used], examples.weights[is_used])
-    growth = Growth(member, roles, terms.rules, objective, training, binned, candidates)
+    # `growth` adds the outputs of each tree to these predictions.
+    predictions = objective.first_predictions(examples.y[is_used], examples.weights[is_used])
+    growth = Growth(member, roles, terms.rules, objective, predictions, binned, candidates)
     root_has_room = yield from has_room(roles, growth.rows_at_first_root(), terms.rules.floor)
 
-    held = _HeldOut(objective, examples)
-    rounds = yield from _kept_rounds(member, roles, terms, growth, held)
-    trees = objective.in_target_units([tree for trees in rounds for tree in trees])
+    held_out = _HeldOut(objective, examples)
+    rounds = yield from _kept_rounds(member, roles, terms, growth, held_out)
+    trees = objective.in_target_units([tree for of_round in rounds for tree in of_round])
     # Only a rounded total is revealed. The exact one has so many digits that it could give away two dozen rows' labels.
     if held_rows:
-        total = yield from rough_total(roles, "last loss", held.losses[len(rounds)])
-        return Trained(trees, objective.mean_loss(total, held_weight), held.mean_losses(), root_has_room)
-    total = yield from rough_total(roles, "last loss", training.loss())
+        total = yield from rough_total(roles, "last loss", held_out.losses[len(rounds)])
+        return Trained(trees, objective.mean_loss(total, held_weight), held_out.mean_losses(), root_has_room)
+    total = yield from rough_total(roles, "last loss", predictions.loss())
     return Trained(trees, objective.mean_loss(total, training_weight), [], root_has_room)
 
 
 def _kept_rounds(
-    member: StudyMember, roles: Roles, terms: TrainingTerms, growth: Growth, held: _HeldOut
+    member: StudyMember, roles: Roles, terms: TrainingTerms, growth: Growth, held_out: _HeldOut
 ) -> Circuit[list[Round]]:
-    """Return all rounds; with patience, those up to the lowest held-out loss, and at least one."""
+    """Grow the rounds, and return them; with patience, only those up to the lowest held-out loss, and at least one."""
     rounds: list[Round] = []
     best = 0  # the number of rounds with the lowest held-out loss so far
     while len(rounds) < terms.rules.rounds:
         member.tell("grows trees", len(rounds), terms.rules.rounds)
-        ended = yield from growth.step()
-        if ended is None:  # A step adds one level to the trees, so the first steps complete none.
+        new_trees = yield from growth.step()
+        if new_trees is None:  # A step adds one level to the trees, so the first steps complete none.
             continue
-        rounds.append(ended)
-        held.add(ended)
+        rounds.append(new_trees)
+        held_out.add(new_trees)
         if terms.patience:
-            # The members learn only whether the sum of their changes is negative.
-            change = np.array([held.losses[-1] - held.losses[best]])
+            # The members learn only whether their changes sum to less than 0. `width` is in bits.
+            change = np.array([held_out.losses[-1] - held_out.losses[best]])
             (is_lowest,) = yield from is_below(roles, "lowest loss so far", change, limit=0, width=64)
             if is_lowest:
                 best = len(rounds)

@@ -1,4 +1,8 @@
-"""What an answer says of a model's coefficients: Wald's tests and intervals for each, for terms, and for contrasts."""
+"""Turns a regression's coefficients into a study's `Answer`: tables and a plot of Wald's tests and intervals.
+
+A *term* of the formula has one coefficient or several: the category `job` has `job[nurse]`, `job[clerk]` and so on, but
+none for its *reference* level. A *contrast* is a weighted sum of coefficients, such as `job[nurse] - job[clerk]`.
+"""
 
 import itertools
 import math
@@ -15,11 +19,13 @@ from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_
 from p2pfl.studies.plots import Plot, Series
 
 INTERCEPT = "Intercept"
-_SIGN_AND_FACTOR = re.compile(r"^\s*([-+]?)\s*(?:((?:\d{1,15}\.?|\.\d)\d{0,15})\s*\*\s*)?")
+_NUMBER = r"(?:\d{1,15}\.?|\.\d)\d{0,15}"
+_SIGN_AND_FACTOR = re.compile(rf"^\s*([-+]?)\s*(?:({_NUMBER})\s*\*\s*)?")
+"""What precedes a name in a contrast, such as "- 2 * ". Both parts are optional, so it matches any text."""
 
 
 def covariance_of(to_coefficients: Array, covariance: Array) -> Array:
-    """Return the coefficients' covariance, given `to_coefficients` [coefficients, parameters] and the parameters'."""
+    """Return the covariance of `to_coefficients @ parameters`, given the `covariance` of the parameters."""
     with np.errstate(all="ignore"):
         return np.asarray(to_coefficients @ covariance @ to_coefficients.T)
 
@@ -58,8 +64,8 @@ class Coefficients:
 
         Args:
             terms: the names of each term's coefficients. Without any, there is no table "tests".
-            contrasts: sums of coefficients, such as "job[nurse] - job[clerk]". Without any, there is no such table.
-            references: further names that a contrast may use, and that count as 0.
+            contrasts: as the user wrote them. Without any, there is no table "contrasts".
+            references: the names of reference levels. In a contrast, they count as 0.
         """
         tables = [self.table(), self._covariance_table()]
         notes = self.notes()
@@ -69,8 +75,8 @@ class Coefficients:
             combined = self._combined(contrasts, references)
             table = combined.table()
             tables.append(Table("contrasts", "Contrasts", ["contrast", *table.columns[1:]], table.rows))
-            if unread := ", ".join(itertools.compress(contrasts, ~combined.is_estimated)):
-                notes.append(f"No estimate for the contrast {unread}: join terms that have one, as in 2 * a - b.")
+            if unestimated := ", ".join(itertools.compress(contrasts, ~combined.is_estimated)):
+                notes.append(f"No estimate for the contrast {unestimated}: join terms that have one, as in 2 * a - b.")
         return Answer(tables, notes, [self.plot()])
 
     def table(self) -> Table:
@@ -111,20 +117,21 @@ class Coefficients:
     def joint_test(self, names: Collection[str]) -> tuple[float, int, float]:
         """Return the statistic, df and p of Wald's test that all these coefficients are 0; NaN if it has no value.
 
-        The statistic is F where single coefficients have t, and else chi-squared.
+        The statistic is chi-squared if `self.df` is infinite, and else F.
         """
         is_tested = np.array([name in names for name in self.names]) & self.is_estimated
         df = int(is_tested.sum())
-        root, is_used = whitening_basis(self.covariance[np.ix_(is_tested, is_tested)])
-        if not df or not is_used.all():
+        # root @ root.T is the inverse of the covariance, so b' V⁻¹ b is the squared length of b @ root.
+        root, is_independent = whitening_basis(self.covariance[np.ix_(is_tested, is_tested)])
+        if not df or not is_independent.all():
             return math.nan, df, math.nan
-        statistic = math.fsum(times(self.estimates[is_tested], root) ** 2)
+        statistic = math.fsum(times(self.estimates[is_tested], root) ** 2)  # `times` is @ in a fixed order.
         if self.df == math.inf:
             return statistic, df, chi_squared_p(statistic, df)
         return statistic / df, df, f_p(statistic / df, df, self.df)
 
     def _tests_table(self, terms: Mapping[str, Sequence[str]]) -> Table:
-        """Return the joint test of each term. People see it only if it says more than the single coefficients."""
+        """Return the joint test of each term. It is printed only if some term has several coefficients."""
         rows = [[term, *self.joint_test(set(names))] for term, names in terms.items()]
         columns = ["term", "chi-squared" if self.df == math.inf else "F", "df", "p"]
         is_shown = any(len(names) > 1 for names in terms.values())
@@ -138,8 +145,10 @@ class Coefficients:
     def _combined(self, contrasts: Sequence[str], references: Collection[str]) -> "Coefficients":
         """Return contrasts as coefficients. One has no estimate if it cannot be read, or names a term without one."""
         names = [*self.names, *references]
+        # [contrasts, coefficients]. The factors of the references are dropped.
         factors = np.array([_factors_in(contrast, names)[: len(self.names)] for contrast in contrasts])
-        is_estimated = np.asarray(factors.any(1) & ~factors[:, ~self.is_estimated].any(1))
+        uses_unestimated = factors[:, ~self.is_estimated].any(1)
+        is_estimated = np.asarray(factors.any(1) & ~uses_unestimated)
         return replace(
             self,
             names=contrasts,
@@ -157,15 +166,16 @@ class Coefficients:
 
 
 def _factors_in(contrast: str, names: Sequence[str]) -> Array:
-    """Return the factor of each name in a text such as "2 * age - job[clerk]"; all 0 for another text."""
+    """Return the factor of each name in a text such as "2 * age - job[clerk]"; all 0 if it cannot be read."""
     factors = np.zeros(len(names))
     rest = contrast.strip()
-    while rest:
+    while rest:  # Each pass takes one summand from the front.
         _, sign, number, rest = _SIGN_AND_FACTOR.split(rest, maxsplit=1)
         # Names may hold any character, also signs, so the longest one that fits is meant.
         name = max((name for name in names if rest.startswith(name)), key=len, default="")
         rest = rest.removeprefix(name).lstrip()
-        if not name or rest[:1] not in ("", "+", "-"):
+        is_end_of_summand = not rest or rest.startswith(("+", "-"))
+        if not name or not is_end_of_summand:
             return np.zeros(len(names))
         factors[names.index(name)] += float(sign + (number or "1"))
     return factors

@@ -46,30 +46,31 @@ def event_scale(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit, 
         NoAnswer: a few events would dominate the sums, which would then reveal these people's columns.
     """
     if transform == "km":
-        scale = yield from _share_with_event(member, rows._replace(weights=None), times, fit)
+        g = yield from _cumulative_incidence(member, rows._replace(weights=None), times, fit)
     else:
-        scale = np.log(times) if transform == "log" else times
-    (few_differ,) = yield from few_rows_differ(member, [scale])
+        g = np.log(times) if transform == "log" else times
+    (few_differ,) = yield from few_rows_differ(member, [g])
     if few_differ:
         raise NoAnswer("too few events differ from the others in their time; leave out --zph")
-    total = yield from total_of("mean time", scale.sum())
-    scale = scale - total / fit.events
-    squares = yield from total_of("squares", scale @ scale)
-    if member.min_rows > 1 and (yield from any_member_has(member, scale**2 > MAX_LEVERAGE * squares)):
+    total = yield from total_of("mean time", g.sum())
+    g = g - total / fit.events
+    squares = yield from total_of("squares", g @ g)
+    if member.min_rows > 1 and (yield from any_member_has(member, g**2 > MAX_LEVERAGE * squares)):
         advice = "leave out --zph" if transform == "km" else "take --zph km, or leave it out"
         raise NoAnswer(f"the time of a single event decides the test of proportional hazards; {advice}")
-    if squares <= 1e-24 * total**2 / fit.events:  # What is left of equal times is rounding.
+    if squares <= 1e-24 * total**2 / fit.events:  # The variance is 0, but for rounding errors.
         raise NoAnswer("all events have the same time, so hazards cannot change; leave out --zph")
-    return np.asarray(scale / np.sqrt(squares / fit.events))
+    return np.asarray(g / np.sqrt(squares / fit.events))
 
 
-def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit) -> Sums[Array]:
+def _cumulative_incidence(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit) -> Sums[Array]:
     """Return 1 less the pooled survival just before each of these times.
 
     Members do not share exact event times. So the Kaplan-Meier curve is approximated from a pooled life table, which
     counts the events in intervals of time; `table.times` are the intervals' ends.
     """
-    (ends,) = yield from interval_ends(member, [rows], np.array([[fit.columns.rows, fit.events]]), [np.zeros(0)])
+    pooled_counts = np.array([[fit.columns.rows, fit.events]])
+    (ends,) = yield from interval_ends(member, groups=[rows], counts=pooled_counts, fixed=[np.zeros(0)])
     table = yield from interval_table(member, rows, ends)
     if not len(table.times):
         raise NoAnswer("too few events for --zph km; take --zph identity, or leave it out")
@@ -79,15 +80,16 @@ def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: Co
     at_ends = survival_of(table)
     at_begins = np.r_[1, at_ends[:-1]]
 
-    # Estimate the survival just before each interval's end. If no member has an event earlier in the interval, as with
-    # times in whole years, it is still that of the beginning. Otherwise assume that one event is at the very end, and
-    # take its step back.
+    # Find the intervals in which any member has an event before the very end. With times in whole years, none has.
     interval = table.times.searchsorted(times)  # for each time; `len(begins)` if it is after the last interval
     is_before_end = ~np.isin(times, table.times)
     own_earlier = np.bincount(interval[is_before_end], minlength=len(begins) + 1)[:-1]
-    has_earlier = yield from has_rows(member, own_earlier)  # [intervals], over all members
-    one_step = (at_begins - at_ends) / table.events
-    before_ends = np.where(has_earlier, at_ends + one_step, at_begins)
+    has_earlier = yield from has_rows(member, own_earlier)
+
+    # Estimate the survival just before each interval's end. Without earlier events, it has not fallen yet. With some,
+    # assume that all events but one have happened by then.
+    drop_per_event = (at_begins - at_ends) / table.events
+    before_ends = np.where(has_earlier, at_ends + drop_per_event, at_begins)
 
     # Within an interval, the curve is a straight line. After the last, it goes on falling at that one's rate.
     is_inside = interval < len(begins)
@@ -98,28 +100,28 @@ def _share_with_event(member: StudyMember, rows: FollowUp, times: Array, fit: Co
     return np.asarray(1 - np.where(is_inside, inside, later))
 
 
-def hazards_test(risk_sets: RiskSets, fit: CoxFit, scale: Array, design: Design, mean_weight: float) -> Sums[Table]:
+def hazards_test(risk_sets: RiskSets, fit: CoxFit, g: Array, design: Design, mean_weight: float) -> Sums[Table]:
     """Return the table "zph", with a test for each term that has an estimate, and one for all.
 
     Args:
         risk_sets: this member's rows at risk at each event.
         fit: the model.
-        scale: g, the `event_scale`, [events] in the order of `risk_sets.event_rows`.
-        design: the model's terms, each with its columns.
+        g: the `event_scale`, [events] in the order of `risk_sets.event_rows`.
+        design: the model's terms, each with its columns: one for a number, and several for a category.
         mean_weight: what the fit has divided the weights by.
     """
     risks = risk_sets.risks(fit.columns.z, fit.maximum.parameters)
     # The score is [columns], and all matrices are [columns, columns], for the columns that have an estimate.
-    own_score, own_joint = risk_sets.derivatives(risks, scale)  # Σ g r and Σ g V
-    _, own_information = risk_sets.derivatives(risks, scale**2)  # Σ g² V
-    score, joint, information = yield from add_up("zph", own_score, own_joint, own_information)
+    own_score, own_g_v = risk_sets.derivatives(risks, g)  # Σ g r and Σ g V
+    _, own_g2_v = risk_sets.derivatives(risks, g**2)  # Σ g² V
+    score, g_v, g2_v = yield from add_up("zph", own_score, own_g_v, own_g2_v)
     # The fit works on whitened columns, each of which mixes several terms. This leads back to the design's columns.
     to_columns = np.linalg.inv(fit.columns.basis[fit.columns.is_used]).T
     score = to_columns @ score
-    whitened_variance = information - joint @ fit.maximum.covariance @ joint  # S; the covariance is (Σ V)⁻¹
+    whitened_variance = g2_v - g_v @ fit.maximum.covariance @ g_v  # S; the covariance is (Σ V)⁻¹
     variance = to_columns @ whitened_variance @ to_columns.T
     # A column whose variance is zero, but for rounding, cannot be tested.
-    is_informed = np.diag(variance) > 1e-9 * np.diag(to_columns @ information @ to_columns.T)
+    is_informed = np.diag(variance) > 1e-9 * np.diag(to_columns @ g2_v @ to_columns.T)
 
     used = list(itertools.compress(design.columns, fit.columns.is_used))
     lines = []
