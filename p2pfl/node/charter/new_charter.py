@@ -94,7 +94,7 @@ def draft_charter(
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
     draft = validate(Charter, values, "draft").grown()  # adds the settings that a large number of members needs
-    is_size_known = bool(draft.invited)  # the names of all future members
+    is_size_known = bool(draft.invited)  # `invited` lists the names of all future members.
     sets_regroup = "regroup" in terms.get("averaging", {})  # the setting that turns cohorts on or off
     if is_size_known and not sets_regroup:
         draft = with_cohorts(draft, [draft.size])
@@ -110,8 +110,10 @@ def source_and_version(task: str) -> tuple[str, str | None]:
         InvalidConfig: the built-in task has no such version.
     """
     source, at, number = task.partition("@")
-    if not at or source not in BUILT_IN or ":" in number:
+    is_file_and_class = ":" in number  # such as tabular@2.py:Mine
+    if not at or source not in BUILT_IN or is_file_and_class:
         return task, None
+    # `BUILT_IN` lists the hashes of a task's versions, oldest first.
     versions = {str(place): sha256 for place, sha256 in enumerate(BUILT_IN[source], start=1)}
     if number not in versions:
         raise InvalidConfig(f"the task {source} has no version {number!r}; name one of {', '.join(versions)}")
@@ -189,16 +191,24 @@ def change_draft(folder: Path, draft: AnyCharter, values: Mapping[str, Any], cha
     )
     result = with_settings(draft, values, changes, may_drop_patience=has_default_patience)
     if not isinstance(result, Charter) or not isinstance(draft, Charter):
-        return result
+        return result  # Only the charter of a training has a model and groups.
     changed: dict[str, Any] = {}
     if result.task != draft.task:
         changed["model"] = redraw_model(folder / CHARTER_FILE, result, result.model.seed or 0).model
-    # Cohorts are added if the change brings several groups. A draft that had several before keeps what it has.
-    had_one_group = not draft.size or group_count(draft.size, draft.averaging) == 1
-    sets_regroup = any(change.startswith("averaging.regroup") for change in changes)
-    if result.size and had_one_group and not sets_regroup:
+    if _are_cohorts_undecided(draft, changes) and result.size > 0:
         changed["averaging"] = with_cohorts(result, [result.size]).averaging
     return result.model_copy(update=changed)
+
+
+def _are_cohorts_undecided(draft: Charter, changes: Sequence[str]) -> bool:
+    """Return whether a change of a draft may add cohorts by default.
+
+    It may not if the user sets `averaging.regroup`, or if the draft had several groups, and so has made that choice.
+    The `size` of a draft is the number of its future members, or 0 if that is not known yet.
+    """
+    had_several_groups = draft.size > 0 and group_count(draft.size, draft.averaging) != 1
+    sets_regroup = any(change.startswith("averaging.regroup") for change in changes)
+    return not had_several_groups and not sets_regroup
 
 
 def change_epsilon(
@@ -209,7 +219,7 @@ def change_epsilon(
     Args:
         folder: the draft's folder.
         draft: without members.
-        epsilon: what `--epsilon` says.
+        epsilon: the privacy budget, or "none" for no noise.
         data: the drafter's `[data]`, whose table gives the means and deviations.
         tell: is called with a warning if these are written into the draft, where all members see them.
 
@@ -234,7 +244,9 @@ def change_epsilon(
 
 
 def complete_draft(folder: Path, draft: Charter, task: LoadedTask) -> Charter:
-    """Copy the task's file to a draft whose initial model exists; return the draft with the hash of that model.
+    """Finish the draft of a charter's next version, whose initial model the caller has already written into `folder`.
+
+    This copies the task's file there, and returns the draft with the hash of that model.
 
     Raises:
         InvalidConfig: a file cannot be read or written.
@@ -261,5 +273,5 @@ def topology_terms(topology: str) -> dict[str, Any]:
         graph, names = parse(read_text(path, "a graph"), graphml=path.suffix.lower() == ".graphml", max_nodes=None)
     except InvalidConfig as error:
         raise InvalidConfig(f"{path}: neither GraphML (.graphml) nor two names a line: {error}") from error
-    edges = sorted(tuple(sorted((names[one], names[other]))) for one, other in graph.edges if one != other)
-    return {"topology": "edges", "edges": edges}
+    pairs = [(names[one], names[other]) for one, other in graph.edges if one != other]
+    return {"topology": "edges", "edges": sorted((min(pair), max(pair)) for pair in pairs)}

@@ -1,7 +1,7 @@
 """Finds the oldest release of p2pfl that can read a charter, so that members can be told whether they must upgrade.
 
-A release refuses a charter with a key or a value that it does not know. So this file lists all that the first release,
-0.1, knows. A charter is a TOML document, and a *table* is one of its sections.
+A *charter* is the TOML document in which the members agree on a training. A release refuses a charter with a key or a
+value that it does not know. So this file lists, section by section, all that the first release, 0.1, knows.
 """
 
 from collections.abc import Iterator, Mapping
@@ -30,9 +30,10 @@ _KEYS = {
     "examples": "noise clip epsilon delta samples_min",
     "deadlines": "start round heartbeat silence absent",
 }
-"""The keys of each table that release 0.1 knows. `key=a|b` means that it knows only these values.
+"""The keys that release 0.1 knows in each section, separated by spaces. With `key=a|b`, it knows only these values.
 
-A key that is itself listed as a table holds that table. The key `columns` holds one table "column" for each column."""
+Sections are nested by their names: "privacy" has the key `examples`, so "examples" lists the keys of
+`[privacy.examples]`. As an exception, "column" lists the keys of each `[task.table.columns.NAME]`."""
 _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar10-resnet mnist femnist shakespeare"
 """The built-in tasks of release 0.1."""
 
@@ -70,9 +71,9 @@ def needs_new_release(charter: BaseCharter) -> str:
     return "" if new_setting is None else f"it has {new_setting}"
 
 
-def _new_settings(table: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
-    """Yield the dotted names of the settings in a table that release 0.1 would refuse. Each begins with `path`."""
-    known = _known_keys(table)
+def _new_settings(section: str, values: Mapping[str, Any], path: str) -> Iterator[str]:
+    """Yield the dotted names of the settings in a section that release 0.1 would refuse. Each begins with `path`."""
+    known = _known_keys(section)
     for key, value in values.items():
         allowed_values = known.get(key, [])
         has_new_value = bool(allowed_values) and str(value) not in allowed_values
@@ -85,12 +86,12 @@ def _new_settings(table: str, values: Mapping[str, Any], path: str) -> Iterator[
             yield from _new_settings(key, value, f"{path}{key}.")
 
 
-def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a table's values without the keys that are None and that release 0.1 lacks, in nested tables too.
+def without_unused_keys(section: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a section's values without the keys that are None and that release 0.1 lacks, in nested sections too.
 
     A hash of the result is then the same as in release 0.1, although later releases have added optional keys.
     """
-    known = _known_keys(table)
+    known = _known_keys(section)
     kept = {key: value for key, value in values.items() if value is not None or key in known}
     for key, value in kept.items():
         if key == "columns":
@@ -100,10 +101,10 @@ def without_unused_keys(table: str, values: Mapping[str, Any]) -> dict[str, Any]
     return kept
 
 
-def _known_keys(table: str) -> dict[str, list[str]]:
-    """Return the keys that release 0.1 knows in a table, each with its allowed values. An empty list allows any."""
+def _known_keys(section: str) -> dict[str, list[str]]:
+    """Return the keys that release 0.1 knows in a section, each with its allowed values. An empty list allows any."""
     known = {}
-    for entry in _KEYS[table].split():
+    for entry in _KEYS[section].split():
         key, _, allowed = entry.partition("=")
         known[key] = allowed.split("|") if allowed else []
     return known

@@ -1,4 +1,9 @@
-"""The parts of a member's status. `p2pfl.node.monitoring.status` fills them in, and `p2pfl status` prints them."""
+"""The parts of a member's status. `p2pfl.node.monitoring.status` fills them in, and `p2pfl status` prints them.
+
+A *charter* is the members' signed agreement, and a *draft* is a proposed next version of it. A member's *peer* is its
+running process. It writes its progress into a *status file*, its events into a *trace*, and what it sends into an
+*upload log*, from which the spent privacy budget is computed.
+"""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -73,14 +78,14 @@ class Status:
         finished: whether its peer has completed all rounds of this charter.
         charter: None if it cannot be read.
         charter_fault: why the charter, the status file or the upload log cannot be read.
-        members: the presence of each other member; `unknown` unless the peer runs.
+        members: for each other member, a word on whether it is present; `unknown` unless the peer runs.
         rounds: the number of rounds in the charter.
         peer: the content of the status file; None if there is none under this charter.
         model: None until one is saved.
         privacy: what is spent of the charter's privacy budgets; None if it has none, or the upload log cannot be read.
         first_round: the first round in the peer's trace; 0 unless older parts were deleted.
-        following: the draft of the next charter; None if there is none.
-        changes: all drafts of the next charter that this member keeps.
+        following: the one draft that is to become the next charter; None if there is none.
+        changes: all drafts that this member keeps, also rival and closed ones.
         next: the next command to run, or what to wait for.
     """
 
@@ -109,6 +114,7 @@ class Status:
 
     def to_json(self) -> dict[str, Any]:
         """Return the status as values that JSON can hold."""
+        # `asdict` cannot convert these two fields, so they are filled in below.
         values = asdict(replace(self, peer=None, changes=()))
         values["changes"] = [
             {

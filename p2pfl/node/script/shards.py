@@ -1,6 +1,9 @@
-"""Tensors that `fully_shard` has divided among the ranks. Such a tensor is a `DTensor`; a rank's part is its *shard*.
+"""Reads, writes and stores the tensors of a model that a user's training script has spread over several processes.
 
-Each function also takes an ordinary tensor, which is its own only shard.
+torch's `fully_shard` (FSDP) divides each tensor among the processes, the *ranks*. Such a tensor is a `DTensor`, and a
+rank's part is its *shard*. Its `device_mesh` lists the ranks, and its `placements` say how it is cut. `p2pfl.join`
+needs whole tensors to average them with other members. The functions also take ordinary tensors, which are their only
+shard.
 """
 
 import functools
@@ -16,9 +19,9 @@ from torch import Tensor
 from p2pfl.core.errors import InvalidConfig
 
 _MODULE = "torch.distributed.tensor"
-"""Takes a second to import. If the script has not done so, no tensor is sharded."""
+"""This module takes a second to import, so it is only looked up. Unless the script imports it, nothing is sharded."""
 _SHARD = "p2pfl shard"
-"""The key by which a dict in a kept state is known to stand for a `DTensor`."""
+"""The key that marks a dict by which `with_plain_shards` has replaced a `DTensor`."""
 
 
 def is_sharded(value: object) -> bool:
@@ -40,7 +43,7 @@ def whole(tensor: Any) -> Tensor:
 
 
 def whole_at_rank_0(tensor: Any) -> Tensor:
-    """Return what `whole` does at rank 0, and anything at the others. That spares them most of the traffic."""
+    """Like `whole`, but only the result at rank 0 may be used. That spares the other ranks most of the traffic."""
     if not (is_sharded(tensor) and _is_divided_by_rows(tensor)):
         return whole(tensor)
     shard = shard_of(tensor)
@@ -63,9 +66,9 @@ def _is_divided_by_rows(tensor: Any) -> bool:
     return bool(has_all_ranks and tensor.placements == (sys.modules[_MODULE].Shard(0),))
 
 
-@functools.lru_cache(maxsize=16)
+@functools.lru_cache(maxsize=16)  # torch computes the ranks anew at each access.
 def _ranks_in(mesh: Any) -> list[Any]:
-    """Return the ranks of a `DeviceMesh`, with a level of lists for each dimension. torch would compute them anew."""
+    """Return the ranks of a `DeviceMesh`, with a level of lists for each dimension."""
     ranks: list[Any] = mesh.mesh.tolist()
     return ranks
 
@@ -85,7 +88,7 @@ def copy_into(tensor: Any, values: Tensor) -> None:
 
 
 def sum_over_shards(tensor: Any, number: int) -> int:
-    """Return the sum of one number for each shard, modulo 2**64. If it is sharded, all ranks call this together."""
+    """Sum each rank's `number` modulo 2**64, if `tensor` is sharded. Then all ranks must call this together."""
     if not is_sharded(tensor):
         return number
     total = torch.tensor([number], device=tensor.device)
@@ -95,7 +98,7 @@ def sum_over_shards(tensor: Any, number: int) -> int:
 
 
 def with_plain_shards(state: Any) -> Any:
-    """Return an object's state with a dict in place of each `DTensor`: this rank's shard, and where it belongs."""
+    """Make a nested state, such as an optimizer's, storable: replace each `DTensor` by its shard and its layout."""
     if is_sharded(state):
         return {_SHARD: shard_of(state), "layout": _layout(state), "shape": list(state.shape), "stride": state.stride()}
     if isinstance(state, dict):
@@ -106,7 +109,7 @@ def with_plain_shards(state: Any) -> Any:
 
 
 def with_sharded_tensors(state: Any, model_tensors: Iterable[Tensor]) -> Any:
-    """Undo `with_plain_shards`.
+    """Undo `with_plain_shards`. Each tensor gets the mesh and placements of a model tensor with its layout.
 
     Raises:
         InvalidConfig: none of the model's tensors is divided among the ranks as one in the state was.
@@ -123,9 +126,13 @@ def _rebuilt(state: Any, tensor_by_layout: Mapping[str, Any]) -> Any:
         return {key: _rebuilt(item, tensor_by_layout) for key, item in state.items()}
     if state["layout"] not in tensor_by_layout:
         raise InvalidConfig("p2pfl.join: the model was sharded in another way before the restart; shard it as then")
-    alike = tensor_by_layout[state["layout"]]
+    model_tensor = tensor_by_layout[state["layout"]]
     return sys.modules[_MODULE].DTensor.from_local(
-        state[_SHARD], alike.device_mesh, alike.placements, shape=torch.Size(state["shape"]), stride=state["stride"]
+        state[_SHARD],
+        model_tensor.device_mesh,
+        model_tensor.placements,
+        shape=torch.Size(state["shape"]),
+        stride=state["stride"],
     )
 
 

@@ -1,7 +1,8 @@
 """What a member checks in a proposed training before it approves: the files, and reasons for a warning.
 
-`job` calls these. Each function that warns returns one line or none. Several concern a job that *continues* an earlier
-one, and so begins with that job's last average.
+`job.py` calls these. A proposal has a *charter*, the terms of the training, with the hashes of the task's code and of
+the initial model. Each function that warns returns a tuple with one line or none. Several concern a job that
+*continues* an earlier one: its initial model should be the final model of that job, the last average.
 """
 
 import codecs
@@ -34,11 +35,11 @@ def verify_files(job: Job[Charter]) -> None:
     for name, sha256 in hashes.items():
         if sha256_of(job.files / name, "a file of the proposal") != sha256:
             raise InvalidConfig(f"the proposal's file {name} is not the one that its terms name; refuse it")
-    name = task.source.rpartition(":")[0]
-    if task.source not in BUILT_IN and not _is_utf8(job.files / name):
+    task_file, _, _ = task.source.rpartition(":")  # A user's task is given as file.py:ClassName.
+    if task.source not in BUILT_IN and not _is_utf8(job.files / task_file):
         raise InvalidConfig(
-            f"{name}: Python would not read it as UTF-8, so it may run other code than people see; its proposer must "
-            "save it as UTF-8, with LF or CRLF, and without a line that names another coding"
+            f"{task_file}: Python would not read it as UTF-8, so it may run other code than people see; its proposer "
+            "must save it as UTF-8, with LF or CRLF, and without a line that names another coding"
         )
 
 
@@ -64,7 +65,7 @@ def full_batch_warnings(charter: Charter, examples: int) -> tuple[str, ...]:
 
 
 def small_weight_warnings(charter: Charter) -> tuple[str, ...]:
-    """Warn if the other members may weigh next to nothing in a sum."""
+    """Warn if the least weight of a member, `alpha_min`, is below its default. A sum then hides an update poorly."""
     averaging = charter.averaging
     if averaging.weights != "samples" or averaging.alpha_min >= AveragingTerms().alpha_min:
         return ()
@@ -88,7 +89,7 @@ def continued_run(job: OwnJob[Charter]) -> Path | None:
 
 
 def earlier_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
-    """Repeat what this member was told about the model with which the job begins. That depends on its rows."""
+    """Repeat the warning that this member got about the final model of the continued job, if it got one."""
     if job.continues is None or (earlier_run := continued_run(job)) is None:
         return ()
     warning = ending.model_warning(earlier_run)
@@ -96,23 +97,25 @@ def earlier_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
 
 
 def initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
-    """Check that the initial model is the result of the job that the proposal names, and say who gets it anew."""
+    """Warn if the initial model may not be the continued job's result, or if it goes to members outside that job."""
     if job.continues is None:
         return ()
     earlier = _continued_job(job)
-    average = None if earlier is None else earlier.folder / RUN_FOLDER / AVERAGE_FILE
-    if earlier is None or average is None or not average.exists():
-        return (
-            f"this member has no result of job {job.continues[:8]}, and cannot tell whether this one begins with it",
-        )
-    if tensors_digest(job.files / job.charter.model.file, tensors_in(average)) != earlier.result:
-        return (f"the initial model is not this member's result of job {job.continues[:8]}",)
-    new = ", ".join(name for name in job.charter.names() if name not in earlier.datasets)
-    return (f"{new} took no part in job {job.continues[:8]}, and with this proposal gets its model",) if new else ()
+    job_id = job.continues[:8]
+    if earlier is None or not (average := earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists():
+        return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
+    initial_digest = tensors_digest(job.files / job.charter.model.file, tensors_in(average))
+    if initial_digest != earlier.result:
+        return (f"the initial model is not this member's result of job {job_id}",)
+    earlier_members = earlier.datasets.keys()
+    newcomers = ", ".join(name for name in job.charter.names() if name not in earlier_members)
+    if not newcomers:
+        return ()
+    return (f"{newcomers} took no part in job {job_id}, and with this proposal gets its model",)
 
 
 def start_without_noise(job: OwnJob[Charter]) -> tuple[str, ...]:
-    """Say if this job's noise may be taken to cover a model that was trained without any."""
+    """Warn if a job with differential privacy continues one without it, whose model its guarantee does not cover."""
     if job.continues is None or job.charter.privacy is None:
         return ()
     earlier = _continued_job(job)

@@ -71,7 +71,8 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
         )
     joined = JoinedScript(task)
     verify_terms(joined, charter.training, charter.averaging, charter.example_budget is not None)
-    if is_held(run) or has_finished(run, charter):
+    is_locked_by_another_peer = is_held(run)
+    if is_locked_by_another_peer or has_finished(run, charter):
         return task  # The run will refuse to begin, and say why.
     link = _wait_for_script(run, script_pid)
     joined.accept_hello(link.hello, link)
@@ -79,7 +80,7 @@ def with_script(task: Task, charter: Charter, run: Path, *, trains: bool) -> Tas
 
 
 def _wait_for_script(run: Path, script_pid: str | None) -> ScriptLink:
-    """Return the link once a script has connected, and store its hello. `script_pid`: the one that started the peer."""
+    """Return the link once a script has connected, and store its hello. A peer that a script started ends with it."""
     if script_pid is None:
         sys.stderr.write("waiting for a script that calls p2pfl.join\n")
     else:
@@ -88,19 +89,6 @@ def _wait_for_script(run: Path, script_pid: str | None) -> ScriptLink:
     link = ScriptLink(run)
     write_atomic(run / HELLO_FILE, encode(link.hello, "the script's model"), KEY_MODE)
     return link
-
-
-def same_of(task: Task) -> Mapping[str, str]:
-    """Return the digests of what a task's script gave as `same`, by key; none if it has no script."""
-    link = vars(task).get("_p2pfl_link")
-    return {} if link is None else link.same
-
-
-def warn_script(task: Task, warning: str) -> None:
-    """Let a task's script show a warning when its next round begins. Do nothing if it has no script."""
-    link = vars(task).get("_p2pfl_link")
-    if link is not None:
-        link.warnings.append(warning)
 
 
 def _as_last_joined(task: Task, run: Path) -> Task:
@@ -123,8 +111,8 @@ class JoinedScript(LoopTask):
     """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
-        # When a task is copied, its attributes named `_p2pfl…` are shared instead. The wrapped task keeps its constants
-        # in such attributes, so they are taken over. The wrapped task and the link get such names to be shared too.
+        # p2pfl stores what it knows of a task, such as its constants, in attributes named `_p2pfl…`, which this wrapper
+        # takes over. Copies of a task share such attributes. So the wrapped task and the link get that prefix, too.
         vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
         self._p2pfl_task = task
         self._personal: dict[str, Tensor] = {}
@@ -134,7 +122,7 @@ class JoinedScript(LoopTask):
 
     def accept_hello(self, hello: Mapping[str, Any], link: ScriptLink | None = None) -> None:
         """Store what a script has said of itself, and the link to it. Without a link, this task cannot train."""
-        self._personal = hello["own"]  # The key is fixed, since hellos are stored.
+        self._personal = hello["own"]  # Stored hellos have the personal tensors under this key.
         self._examples = hello["examples"]
         vars(self)[OWN_SHAPES] = frozenset(self._personal)  # so that loading a model does not insist on their shapes
         if link is not None:
@@ -154,12 +142,12 @@ class JoinedScript(LoopTask):
         return self._examples
 
     def train(self, model: nn.Module, round: int) -> Any:
-        """Let the script train. If it dies meanwhile, the next one gets the same round."""
+        """Let the script train `model`, and return its loss. If it dies, wait for a new one to repeat the round."""
         link = self._p2pfl_link
         answer = None
-        while answer is None:
+        while answer is None:  # `ask` returns None if the script has died.
             link.wait()
-            kept = [self._kept] if link.needs_kept_state else []
+            kept = [self._kept] if link.needs_kept_state else []  # Only a newly connected script gets the states.
             link.needs_kept_state = False
             answer = link.ask(
                 {"round": round, "tensors": self._tensors(model), "kept": kept, "warnings": link.warnings}
@@ -194,3 +182,22 @@ class JoinedScript(LoopTask):
         """Return the tensors to send. A script gets the constants only once."""
         already_sent = () if self._p2pfl_link.needs_constants else constants_of(self)
         return {name: raw_of(tensor) for name, tensor in tensors_of(model).items() if name not in already_sent}
+
+
+def same_of(task: Task) -> Mapping[str, str]:
+    """Return the digests of what a task's script gave as `same`, by key; none if it has no script."""
+    link = _link_of(task)
+    return {} if link is None or link.same is None else link.same
+
+
+def warn_script(task: Task, warning: str) -> None:
+    """Let a task's script show a warning when its next round begins. Do nothing if it has no script."""
+    link = _link_of(task)
+    if link is not None:
+        link.warnings.append(warning)
+
+
+def _link_of(task: Task) -> ScriptLink | None:
+    """Return the link that `JoinedScript.accept_hello` has stored in a task; None for a task without a script."""
+    link: ScriptLink | None = vars(task).get("_p2pfl_link")
+    return link
