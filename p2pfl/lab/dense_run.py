@@ -284,7 +284,7 @@ class DenseRun:
 
     def _honest_peers(self, place: int) -> slice:
         """Return which of all seeds' peers are the honest ones of the seed at `place`."""
-        return self._engine.parts[place]
+        return self._engine.honest_peers[place]
 
     def _peer_table(
         self, seed: int, round: int, losses: NDArray[np.float64], evaluation: Evaluation

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.options import options_for
-from p2pfl.lab.dense.kernels.optimizers import is_steered
+from p2pfl.lab.dense.kernels.optimizers import is_customized
 from p2pfl.lab.settings.plugins import load_own
 from p2pfl.lab.settings.rates import RATES, Constant, RateSchedule
 from p2pfl.lab.settings.scenario import Scenario
@@ -77,4 +77,4 @@ def _optimizer_of_task(task: Task, algorithm: Algorithm) -> LocalOptimizer:
         rates = {float(group["lr"]) for group in optimizer.param_groups}
         return LocalOptimizer(rates.pop() if len(rates) == 1 else math.nan, is_from_task=True)
     # Even plain SGD must run as the task made it if it has hooks or a scheduler, or leaves out some parameters.
-    return LocalOptimizer(sgd_rate, is_from_task=is_steered(optimizer, model))
+    return LocalOptimizer(sgd_rate, is_from_task=is_customized(optimizer, model))

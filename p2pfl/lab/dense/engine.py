@@ -23,7 +23,7 @@ from torch import Tensor
 
 from p2pfl.lab.dense.evaluation import Evaluation, Evaluator
 from p2pfl.lab.dense.experiment import Experiment, State, verify_experiment
-from p2pfl.lab.dense.kernels import OWN, kernel_for
+from p2pfl.lab.dense.kernels import OPTIMIZER_PREFIX, kernel_for
 from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.dense.plugin_checks import called, verify_numbers, verify_request, verify_state
 from p2pfl.lab.dense.sampling import derived
@@ -56,11 +56,11 @@ class Engine:
     Attributes:
         space: the layout of the flat tensors.
         tier: the implementation of local training.
-        state: the tensors kept between rounds. Later rounds overwrite them. `save` returns copies, from which an engine
-            of the same tier can resume in `round`.
+        state: the tensors kept between rounds, by name; "x" has the models. Later rounds overwrite them. `save` returns
+            copies, from which an engine of the same tier can resume in `round`.
         round: the number of the next round.
-        parts: the evaluated peers of each variant, whose mean model and distances to it are measured.
-        sample: the peers in each variant whose own models are evaluated, int64 [m].
+        honest_peers: for each variant, the slice of its peers that are evaluated. Simulated attackers come after these.
+        sample: the few honest peers whose models are also evaluated one by one, counted from a variant's first peer.
 
     Raises:
         InvalidConfig: the experiment's settings contradict each other.
@@ -77,12 +77,12 @@ class Engine:
         verify_experiment(experiment, self.space)
         self._evaluator = Evaluator(experiment.task, self._kernel.blocks, test)
         per_variant = experiment.peers // experiment.variants
-        judged = experiment.judged or per_variant
-        self.parts = [slice(first, first + judged) for first in range(0, experiment.peers, per_variant)]
-        self.sample = _sample(judged, experiment.sampled, experiment.seed)
+        honest_count = experiment.judged or per_variant
+        self.honest_peers = [slice(first, first + honest_count) for first in range(0, experiment.peers, per_variant)]
+        self.sample = _sample(honest_count, experiment.sampled, experiment.seed)
         self.round = round
         self._spare: list[Tensor] = []
-        """Tensors of the last round that the next exchange may overwrite; see `Exchange`."""
+        """Tensors that the last round no longer needs. The next exchange writes into them, to save allocations."""
         self.state = self._first_state() if state is None else self._restored(state)
         self._first_round = round
 
@@ -99,23 +99,22 @@ class Engine:
         return state
 
     def _restored(self, saved: State) -> State:
-        """Return the algorithm's state from what `save` returned, and restore the task's optimizer if it has one.
-
-        The names of the optimizer's tensors begin with the prefix `OWN`.
-        """
+        """Return the algorithm's state from what `save` returned, and restore the task's optimizer if it has one."""
         optimizer = self._experiment.own
         if optimizer is None:
             return saved
-        optimizer.restore({name: tensor for name, tensor in saved.items() if name.startswith(OWN)})
-        return {name: tensor for name, tensor in saved.items() if not name.startswith(OWN)}
+        optimizer.restore({name: tensor for name, tensor in saved.items() if name.startswith(OPTIMIZER_PREFIX)})
+        return {name: tensor for name, tensor in saved.items() if not name.startswith(OPTIMIZER_PREFIX)}
 
     def step(self) -> RoundMetrics:
         """Run the next round."""
         experiment = self._experiment
         space = self.space
         number = self.round
+        # A simulation may take peers offline. `working` says who takes part, bool [n]; None means that all do.
         working = None if experiment.working is None else experiment.working(number).to(space.device)
-        local = RoundLocal(self._kernel, space, experiment, number, overwrite=working is None)
+        may_overwrite = working is None  # Offline peers need their old state back.
+        local = RoundLocal(self._kernel, space, experiment, number, overwrite=may_overwrite)
         before = self.state
         with seeded(derived(experiment.seed, "torch", number), space.device):
             after, request = self._train_and_average(local)
@@ -136,7 +135,7 @@ class Engine:
         with called(algorithm, "apply"):
             state = algorithm.apply(state, averages, local, space)
         verify_state(algorithm, "apply", state, space)
-        if self.round == self._first_round:
+        if self.round == self._first_round:  # The values are checked only once.
             verify_numbers(algorithm, averages, state)
         return state, request
 
@@ -152,9 +151,9 @@ class Engine:
         evaluations = []
         # These are many small operations. On a busy machine, several threads take 4 times as long as one.
         with one_thread_each():
-            for judged_peers in self.parts:
-                sampled_peers = (self.sample + judged_peers.start).to(self.space.device)
-                evaluations.append(self._evaluator.measure(self.space, models, judged_peers, sampled_peers))
+            for honest in self.honest_peers:
+                sampled_peers = (self.sample + honest.start).to(self.space.device)
+                evaluations.append(self._evaluator.measure(self.space, models, honest, sampled_peers))
         return tuple(evaluations)
 
 
@@ -172,10 +171,11 @@ def run(experiment: Experiment) -> Iterator[RoundMetrics]:
 def _spare_tensors(request: Request, state: State, space: Space) -> list[Tensor]:
     """Return the flat tensors of a request that are not part of the new state, and so may be overwritten."""
     used = {tensor.untyped_storage().data_ptr() for tensor in state.values()}
+    flat_length = space.n * space.stored  # `stored` is the length of one model, with padding.
     unused = {}
     for vector in request.vectors:
         address = vector.untyped_storage().data_ptr()
-        is_flat = vector.numel() == space.n * space.stored and vector.dtype == space.dtype
+        is_flat = vector.numel() == flat_length and vector.dtype == space.dtype
         if is_flat and address not in used:
             unused[address] = vector
     return list(unused.values())

@@ -70,10 +70,12 @@ def _in_each(subsets: Nodes, links: Links) -> Links:
 def simple_base_graph(nodes: Nodes, degree: int) -> list[Round]:
     """Return the rounds of the simple Base-(degree+1) graph on `nodes` (algorithm 2).
 
-    The digits a_l of n to base degree + 1 divide the nodes into parts of a_l (degree+1)^p_l nodes. First each part
-    averages within itself. Then, part by part, all nodes of later parts meet one node in each of this part's a_l
-    blocks, with weights that give the later parts and each block the mean of all. Finally each block averages within
-    itself.
+    The nodes are split into parts, largest first; see `_parts`. Then there are three stages:
+
+    1. Each part averages within itself.
+    2. In one round for each part, the nodes of all later parts exchange with it. Afterwards each of its blocks has the
+       right mean, that of all nodes, and so have the later parts together.
+    3. As soon as a part has had its exchange, each of its blocks averages within itself.
     """
     has_hypercube = len(nodes) == 1 or _factors(len(nodes), degree + 1) is not None
     if has_hypercube:
@@ -84,10 +86,12 @@ def simple_base_graph(nodes: Nodes, degree: int) -> list[Round]:
     first_exchange = len(_hypercube(_as_one_block(largest), degree))
     round_count = first_exchange + 1 + len(_hypercube(largest, degree))
     rounds: list[Round] = [[] for _ in range(round_count)]
+
+    # Stage 1.
     for part in parts:
         _average_blocks(rounds[:first_exchange], _as_one_block(part), degree)
 
-    # The parts exchange with all later ones in turn, one part in each round.
+    # Stages 2 and 3.
     *earlier_parts, last_part = parts
     for number, part in enumerate(earlier_parts):
         exchange = first_exchange + number
@@ -116,33 +120,37 @@ def average(groups: Nodes) -> Links:
     return Links(receivers, senders, np.full(count * size * size, 1.0 / size))
 
 
-def _exchange(part: Nodes, rest: Nodes, degree: int) -> list[Links]:
-    """Link each node of `rest` to one node in each block of `part`, [blocks, size]; average the part's other nodes.
-
-    If the vectors did not change, these other nodes would all have the same vector by now. The authors let them average
-    because training changes the vectors in between.
-    """
-    blocks = len(part)
-    share = part.size / (part.size + len(rest))  # the part's share of the nodes that are left
-    # Pair i is partners[i] and visitors[i]: node j of `rest` meets node j of each block.
-    partners = part[:, : len(rest)].ravel()
-    visitors = np.tile(rest, blocks)
-    weights = np.full(len(partners), share / blocks)
+def _exchange(part: Nodes, later_nodes: Nodes, degree: int) -> list[Links]:
+    """Return the links with which node j of `later_nodes` meets node j of each block of `part`, [blocks, size]."""
+    block_count = len(part)
+    later_count = len(later_nodes)
+    share = part.size / (part.size + later_count)  # how much of its vector a later node replaces by the part's
+    # Pair i is hosts[i], a node of the part, and visitors[i], a later node.
+    hosts = part[:, :later_count].ravel()
+    visitors = np.tile(later_nodes, block_count)
+    weights = np.full(len(hosts), share / block_count)
     links = [
-        Links(partners, visitors, weights),
-        Links(visitors, partners, weights),
-        Links(partners, partners, 1.0 - weights),  # what each keeps of its own vector
-        Links(rest, rest, np.full(len(rest), 1.0 - share)),
+        Links(hosts, visitors, weights),
+        Links(visitors, hosts, weights),
+        Links(hosts, hosts, 1.0 - weights),  # what each keeps of its own vector
+        Links(later_nodes, later_nodes, np.full(later_count, 1.0 - share)),
     ]
-    # The other nodes average in groups of degree + 1, and those left over in one smaller group.
-    idle = part[:, len(rest) :].ravel()
-    in_full_groups = len(idle) - len(idle) % (degree + 1)
-    groups = (idle[:in_full_groups].reshape(-1, degree + 1), idle[None, in_full_groups:])
-    return links + [average(each) for each in groups if each.size]
+    # The exact average needs nothing of the part's other nodes, whose vectors are equal by now. But training between
+    # the rounds moves these apart, so the paper lets them average, too.
+    idle = part[:, later_count:].ravel()
+    return links + _average_in_groups(idle, degree + 1)
+
+
+def _average_in_groups(nodes: Nodes, size: int) -> list[Links]:
+    """Return the links with which nodes average in groups of `size`, and those left over in one smaller group."""
+    in_full_groups = len(nodes) - len(nodes) % size
+    full_groups = nodes[:in_full_groups].reshape(-1, size)
+    last_group = nodes[None, in_full_groups:]
+    return [average(groups) for groups in (full_groups, last_group) if groups.size]
 
 
 def _average_blocks(rounds: list[Round], blocks: Nodes, degree: int) -> None:
-    """Add links to these rounds with which each row of `blocks` runs its hypercube, again and again."""
+    """Append to each of `rounds` the next step of the hypercubes of `blocks`. A finished hypercube begins again."""
     for links, groups in zip(rounds, cycle(_hypercube(blocks, degree))):
         links.append(average(groups))
 

@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.kernels.base import Kernel, Pulls
 from p2pfl.lab.dense.kernels.fused import FusedKernel, fits
-from p2pfl.lab.dense.kernels.optimizers import OWN, OwnOptimizer
+from p2pfl.lab.dense.kernels.optimizers import OPTIMIZER_PREFIX, OwnOptimizer
 from p2pfl.lab.dense.kernels.stacked import StackedKernel, layers
 from p2pfl.lab.dense.kernels.vmap import VmapKernel
 from p2pfl.learning.task import Examples, Task, make_model
 
-__all__ = ["OWN", "TIERS", "Kernel", "OwnOptimizer", "Pulls", "kernel_for"]
+__all__ = ["OPTIMIZER_PREFIX", "TIERS", "Kernel", "OwnOptimizer", "Pulls", "kernel_for"]
 
 TIERS: Mapping[str, Callable[[Task, Examples], Kernel]] = {
     "fused": FusedKernel,

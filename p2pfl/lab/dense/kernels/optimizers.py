@@ -1,10 +1,12 @@
-"""A task's own optimizer, for the local steps of many peers at once.
+"""Runs the optimizer that a user's task defines, such as Adam, for many simulated peers at once.
 
-An optimizer that updates each parameter separately gives the same result for stacked peers as for each peer alone. Its
-state is stacked, too, and kept between rounds, as in `p2pfl.learning.trainers.trainer`.
+The simulation engine "dense" divides the peers into *chunks* of consecutive peers, and *stacks* each tensor of their
+models along a first axis. An optimizer that updates each number separately gives the same result for such a stack as
+for each peer alone. So one instance serves a whole chunk. Its state, such as momentum, is kept between rounds.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -29,16 +31,27 @@ ELEMENTWISE = (
 """Torch's optimizers that update each parameter only from its own gradients, and leave a parameter of 0 unchanged
 while its gradients are 0."""
 
-OWN = "optimizer/"
+OPTIMIZER_PREFIX = "optimizer/"
 """How the names of an optimizer's tensors begin in the state of an engine."""
 
+_OptimizerState = dict[int, dict[str, Tensor]]
+"""The "state" in an optimizer's `state_dict`: by the index of a parameter, named tensors such as `exp_avg`."""
 
-def is_steered(optimizer: torch.optim.Optimizer, model: nn.Module) -> bool:
+
+class _Chunk(NamedTuple):
+    """The stacked trainable parameters of a chunk of peers, and their optimizer."""
+
+    parameters: list[nn.Parameter]
+    optimizer: torch.optim.Optimizer
+
+
+def is_customized(optimizer: torch.optim.Optimizer, model: nn.Module) -> bool:
     """Return whether an optimizer has a hook or a learning rate schedule, or leaves out trainable parameters."""
     has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    moved = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    is_whole = all(id(parameter) in moved for parameter in model.parameters() if parameter.requires_grad)
-    return bool(has_hooks) or "step" in vars(optimizer) or not is_whole  # each schedule wraps `step`
+    has_schedule = "step" in vars(optimizer)  # A schedule replaces the method `step` of the instance.
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    covers_model = all(id(parameter) in optimized for parameter in model.parameters() if parameter.requires_grad)
+    return bool(has_hooks) or has_schedule or not covers_model
 
 
 class OwnOptimizer:
@@ -50,31 +63,16 @@ class OwnOptimizer:
 
     def __init__(self, task: Task) -> None:
         self._task = task
-        self._optimizers: dict[int, tuple[list[nn.Parameter], torch.optim.Optimizer]] = {}
-        """By the first peer of a chunk: its stacked parameters, and their optimizer."""
-        self._saved: dict[int, dict[int, dict[str, Tensor]]] = {}
-        """By chunk and parameter, what `restore` took and no step has needed yet."""
+        self._chunks: dict[int, _Chunk] = {}
+        """By the number of the chunk's first peer. A chunk is made at its first step."""
+        self._restored: dict[int, _OptimizerState] = {}
+        """The states from `restore` whose chunks have not been made yet, by first peer too."""
         model = make_model(task)
         trainable = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
         self._trainable = [i for i, name in enumerate(layout(model).names) if name in trainable]
         """The indices of the model's tensors that are trained."""
         optimizer = self._new_optimizer([parameter for parameter in model.parameters() if parameter.requires_grad])
-        kind = type(optimizer)
-        if kind not in ELEMENTWISE:
-            raise InvalidConfig(
-                f"{type(task).__name__}.optimizer: {kind.__name__} does not treat each parameter alone, as the "
-                'engine "dense" needs; use the engine "simnet", or set training.learning_rate for plain SGD'
-            )
-        if is_steered(optimizer, model):
-            raise InvalidConfig(
-                f"{type(task).__name__}.optimizer has a schedule or a hook, or leaves out parameters, which the engine "
-                '"dense" does not support; use the engine "simnet", or training.learning_rate and training.schedule'
-            )
-        if len(optimizer.param_groups) != 1:
-            raise InvalidConfig(
-                f'{type(task).__name__}.optimizer has several parameter groups, which the engine "dense" does not '
-                'support; use the engine "simnet", or set training.learning_rate for plain SGD'
-            )
+        _verify_optimizer(task, optimizer, model)
 
     def step(self, part: slice, params: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:
         """Update the models `params` of the peers in the slice `part`, in place.
@@ -86,39 +84,62 @@ class OwnOptimizer:
             params: each tensor of the model, stacked along a first axis with one entry for each peer of the chunk.
             gradients: like `params`.
         """
-        if part.start not in self._optimizers:
-            parameters = [nn.Parameter(params[i].clone()) for i in self._trainable]
-            optimizer = self._new_optimizer(parameters)
-            if part.start in self._saved:
-                groups = optimizer.state_dict()["param_groups"]
-                optimizer.load_state_dict({"state": self._saved.pop(part.start), "param_groups": groups})
-            self._optimizers[part.start] = parameters, optimizer
-        parameters, optimizer = self._optimizers[part.start]
+        if part.start not in self._chunks:
+            self._chunks[part.start] = self._new_chunk(part.start, params)
+        parameters, optimizer = self._chunks[part.start]
         # Point the optimizer's parameters to the chunk's tensors, so that its step changes these in place.
         for i, parameter in zip(self._trainable, parameters, strict=True):
             parameter.data = params[i]
             parameter.grad = gradients[i]
         optimizer.step()
 
+    def _new_chunk(self, first_peer: int, params: Sequence[Tensor]) -> _Chunk:
+        parameters = [nn.Parameter(params[i].clone()) for i in self._trainable]
+        optimizer = self._new_optimizer(parameters)
+        if first_peer in self._restored:
+            groups = optimizer.state_dict()["param_groups"]
+            optimizer.load_state_dict({"state": self._restored.pop(first_peer), "param_groups": groups})
+        return _Chunk(parameters, optimizer)
+
     def state(self) -> dict[str, Tensor]:
         """Return copies of all that the optimizers keep between steps, by chunk, parameter and name."""
-        by_chunk = {first: optimizer.state_dict()["state"] for first, (_, optimizer) in self._optimizers.items()}
+        by_chunk = {first: chunk.optimizer.state_dict()["state"] for first, chunk in self._chunks.items()}
         tensors = {}
-        for first_peer, by_parameter in (by_chunk | self._saved).items():
+        for first_peer, by_parameter in (by_chunk | self._restored).items():
             for parameter, values in by_parameter.items():
                 for name, value in values.items():
                     if value is not None:
-                        tensors[f"{OWN}{first_peer}/{parameter}/{name}"] = torch.as_tensor(value).clone()
+                        tensors[f"{OPTIMIZER_PREFIX}{first_peer}/{parameter}/{name}"] = torch.as_tensor(value).clone()
         return tensors
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
         """Go on from what `state` returned, which may be that of another instance for the same task and chunks."""
-        self._optimizers = {}
-        self._saved = {}
+        self._chunks = {}
+        self._restored = {}
         for key, value in state.items():
-            first_peer, parameter, name = key.removeprefix(OWN).split("/")
-            self._saved.setdefault(int(first_peer), {}).setdefault(int(parameter), {})[name] = value.clone()
+            first_peer, parameter, name = key.removeprefix(OPTIMIZER_PREFIX).split("/")
+            chunk_state = self._restored.setdefault(int(first_peer), {})
+            chunk_state.setdefault(int(parameter), {})[name] = value.clone()
 
     def _new_optimizer(self, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
         with blame(self._task, "optimizer"):
             return self._task.optimizer(parameters)
+
+
+def _verify_optimizer(task: Task, optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+    kind = type(optimizer)
+    if kind not in ELEMENTWISE:
+        raise InvalidConfig(
+            f"{type(task).__name__}.optimizer: {kind.__name__} does not treat each parameter alone, as the "
+            'engine "dense" needs; use the engine "simnet", or set training.learning_rate for plain SGD'
+        )
+    if is_customized(optimizer, model):
+        raise InvalidConfig(
+            f"{type(task).__name__}.optimizer has a schedule or a hook, or leaves out parameters, which the engine "
+            '"dense" does not support; use the engine "simnet", or training.learning_rate and training.schedule'
+        )
+    if len(optimizer.param_groups) != 1:
+        raise InvalidConfig(
+            f'{type(task).__name__}.optimizer has several parameter groups, which the engine "dense" does not '
+            'support; use the engine "simnet", or set training.learning_rate for plain SGD'
+        )
