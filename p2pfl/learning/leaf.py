@@ -32,7 +32,8 @@ def read_leaf(
         folder: has one or more files `*.json`.
         convert: makes examples of one user's lists.
         users: how many users to read; None for all.
-        only: read only these users, if the folder has some of them.
+        only: the users of the training data, if this is the test folder. LEAF either divides each user's examples
+            between the two folders, and then only these users are read; or it divides the users, and then any are.
 
     Returns:
         The examples, user after user, and whose each one is, [n].
@@ -44,35 +45,42 @@ def read_leaf(
     if not files:
         raise InvalidConfig(f"{folder}: has no .json files; name the folder in which LEAF's preprocess.sh wrote them")
     parts: list[Examples] = []
-    owners: list[str] = []
-    for user, of_user in _chosen_users(files, convert, users, only).items():
-        parts += of_user
-        owners += [user] * len(of_user)
+    user_of_part: list[str] = []
+    for user, user_parts in _chosen_users(files, convert, users, only).items():
+        parts += user_parts
+        user_of_part += [user] * len(user_parts)
     if not parts:
         raise InvalidConfig(f"{folder}: its files have no examples")
     try:
         everything = joined(parts)
     except RuntimeError as error:
         raise InvalidConfig(f"{folder}: examples differ in their number of values; put one data set there") from error
-    return everything, np.repeat(owners, [len(part) for part in parts])
+    return everything, np.repeat(user_of_part, [len(part) for part in parts])
 
 
 def _chosen_users(
     files: list[Path], convert: Convert, limit: int | None, only: Collection[str]
 ) -> dict[str, list[Examples]]:
-    """Return the examples of at most `limit` users, by name. A user has one part from each file that names it."""
-    wanted: dict[str, list[Examples]] = {}
-    fallback: dict[str, list[Examples]] = {}  # the other users, collected until one of `only` turns up
+    """Return the examples of at most `limit` users, by name. A user has one part from each file that names it.
+
+    Whether the files have any user of `only` is known only at the end. To read them just once, the other users are
+    collected too, until the first of `only` turns up.
+    """
+    requested: dict[str, list[Examples]] = {}
+    others: dict[str, list[Examples]] = {}
     for path in files:
         for user, x, y in _users(path):
-            is_full = limit is not None and len(wanted) >= limit
-            if is_full and user not in wanted:
+            is_beyond_limit = limit is not None and len(requested) >= limit and user not in requested
+            if is_beyond_limit:
                 continue
-            if not only or user in only:
-                wanted.setdefault(user, []).append(_converted(convert, x, y, path, user))
-            elif not wanted:
-                fallback.setdefault(user, []).append(_converted(convert, x, y, path, user))
-    return wanted or dict(islice(fallback.items(), limit))
+            is_requested = not only or user in only
+            if is_requested:
+                requested.setdefault(user, []).append(_converted(convert, x, y, path, user))
+            elif not requested:
+                others.setdefault(user, []).append(_converted(convert, x, y, path, user))
+    if requested:
+        return requested
+    return dict(islice(others.items(), limit))
 
 
 def _converted(convert: Convert, x: list[Any], y: list[Any], path: Path, user: str) -> Examples:

@@ -18,6 +18,7 @@ from p2pfl.tables.encoding import compression_of, open_bytes
 
 MAX_BYTES = 64 << 30
 """The largest file, also when it is unpacked. A guess far above what members have: 300 million rows of 30 columns."""
+# The first bytes of each binary format that can be read, and of other files that users mistake for tables.
 _SIGNATURES = {
     b"PAR1": "Parquet", b"ARROW1": "Feather", b"FEA1": "Feather", b"\xff\xff\xff\xff": "Arrow",
     b"\xd0\xcf\x11\xe0": "workbook", b"PK\x03\x04": "zip", b"PK\x05\x06": "zip",
@@ -34,6 +35,9 @@ _NO_TABLES = {
     b"Rar!\x1a": "is packed with RAR; unpack it",
     **{b"\x80" + bytes([n]): "is a pickle, which can run code; save the table as Parquet" for n in range(2, 6)},
 }
+_PARQUET_PAGE_STARTS = {b"\x15", b"\x2c"}
+"""The bytes that follow `PAR1` in a Parquet file."""
+_OLD_STATA_VERSIONS = range(102, 116)
 
 
 @dataclass(frozen=True)
@@ -45,30 +49,31 @@ class Source:
 
 
 @contextmanager
-def opened(path: Path, kind: str | None = None) -> Iterator[Source]:
+def opened(path: Path, known_format: str | None = None) -> Iterator[Source]:
     """Yield a table's file; of a zip file, the one in it. Errors of reading within the context become one line.
 
     Args:
         path: the table.
-        kind: its format, if that is known; None tells it from the content.
+        known_format: its format, even if it is in a zip file; None to tell it from the content.
 
     Raises:
         InvalidConfig: the file cannot be read, or holds something other than a table.
     """
-    with _readable(path, "a table"), ExitStack() as stack:
+    with _explaining_errors(path, "a table"), ExitStack() as stack:
         file = path
-        may_be_zip = kind is None or zipfile.is_zipfile(path)
+        # `format_of` may refuse a file by its first bytes. With a known format, it is asked only about zip files.
+        may_be_zip = known_format is None or zipfile.is_zipfile(path)
         if may_be_zip and format_of(path) == "zip":
             file = stack.enter_context(unpacked(path))
-        kind = kind or format_of(file)
+        kind = known_format or format_of(file)
         if kind == "zip":
             raise InvalidConfig(f"{path}: has another zip file in it; unpack it")
-        with _readable(path, kind):
+        with _explaining_errors(path, kind):
             yield Source(file, kind)
 
 
 @contextmanager
-def _readable(path: Path, kind: str) -> Iterator[None]:
+def _explaining_errors(path: Path, kind: str) -> Iterator[None]:
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     damages = (OSError, EOFError, pa.ArrowException, csv.Error, zipfile.BadZipFile, zlib.error, NotImplementedError)
@@ -88,6 +93,8 @@ def _readable(path: Path, kind: str) -> Iterator[None]:
 def format_of(path: Path) -> str:
     """Return the name of a file's format, such as `Parquet`; or `text`, `workbook`, `zip`, `query` or `folder`.
 
+    A *query* is a .sql file, which is run on the member's database to get the table.
+
     Raises:
         InvalidConfig: the file is too large, or holds something other than a table.
         OSError: it cannot be read.
@@ -99,10 +106,7 @@ def format_of(path: Path) -> str:
         return "query"
     with open_bytes(path) as file:
         head = bytes(file.read(4096))
-    for signature, what in _NO_TABLES.items():
-        is_column_name = signature == b"RDX" and head[4:5] != b"\n"  # R writes RDX3 and the end of a line
-        if head.startswith(signature) and not is_column_name:
-            raise InvalidConfig(f"{path}: {what}")
+    _refuse_other_content(path, head)
     kind = _binary_format(path, head)
     if kind is None:
         return _text_format(path, head)
@@ -111,14 +115,23 @@ def format_of(path: Path) -> str:
     return "workbook" if kind == "zip" and _is_workbook(path) else kind
 
 
+def _refuse_other_content(path: Path, head: bytes) -> None:
+    """Raise `InvalidConfig` if a file's first bytes show that it is no table."""
+    if head.startswith(b"RDX") and head[4:5] != b"\n":  # R's first line is like "RDX3". This is a column's name.
+        return
+    what = next((what for signature, what in _NO_TABLES.items() if head.startswith(signature)), None)
+    if what is not None:
+        raise InvalidConfig(f"{path}: {what}")
+
+
 def _binary_format(path: Path, head: bytes) -> str | None:
     """Return the format that the first bytes of a file show; None for text."""
     kind = next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
     if kind == "Parquet":  # A CSV file may begin with a column PAR1, too.
-        has_parquet_page = head[4:5] in {b"\x15", b"\x2c"}
+        has_parquet_page = head[4:5] in _PARQUET_PAGE_STARTS
         return kind if has_parquet_page or path.suffix.lower() == ".parquet" else None
     # Before version 13, Stata had no signature. Its files begin with the format's number, the byte order, 1 and 0.
-    if kind is None and head[1:4] in {b"\1\1\0", b"\2\1\0"} and 102 <= head[0] <= 115:
+    if kind is None and head[1:4] in {b"\1\1\0", b"\2\1\0"} and head[0] in _OLD_STATA_VERSIONS:
         return "Stata"
     return kind
 
@@ -160,7 +173,7 @@ def unpacked(path: Path) -> Iterator[Path]:
         if is_encrypted:
             raise InvalidConfig(f"{path}: is a zip file with a password; unpack it")
         verify_size(path, files[0].file_size)  # zipfile reads no more than that
-        inner = Path(folder) / "table"  # without the ending, so that nobody can have a query run
+        inner = Path(folder) / "table"  # It has no suffix, so that a packed .sql file is never run as a query.
         with archive.open(files[0]) as source, inner.open("wb") as target:
             shutil.copyfileobj(source, target)
         try:
@@ -171,7 +184,10 @@ def unpacked(path: Path) -> Iterator[Path]:
 
 
 def is_hidden(name: str) -> bool:
-    """Return whether a file is one that Spark or macOS put beside the data."""
+    """Return whether a file is one that Spark or macOS put beside the data, such as `_SUCCESS` or `.DS_Store`.
+
+    A name with "=", such as `_year=2024`, is a folder of a partitioned table, and holds data.
+    """
     parts = PurePosixPath(name).parts
     return any(part.startswith((".", "_")) and "=" not in part for part in parts)
 

@@ -1,7 +1,7 @@
 """Searches the XML of an .xlsx file for three things that calamine, the library that reads its cells, does not report.
 
 1. Stray cells far from the table. calamine keeps a sheet as one rectangle in memory, and aborts the process if that is
-   too large. `without_far_cells` makes a copy that it can read.
+   too large. `sheet_trimming.py` makes a copy that it can read.
 2. Formulas that were never calculated. calamine gives them as empty cells, or as 0.
 3. Numbers that are shown in percent. calamine gives 0.12 for a cell that shows 12%.
 
@@ -12,7 +12,6 @@ huge, so they are searched with regular expressions, and not parsed. `spreadshee
 import io
 import re
 import zipfile
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,14 +19,15 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 MAX_SPARSE = 5_000_000
-"""The most cells that a sheet's rectangle may have, at 32 bytes of memory each. A sheet whose XML has more bytes than
-this is really large, and may have one cell for each byte."""
+"""The most cells, at 32 bytes of memory each, in the rectangle of a mostly empty sheet. A sheet with much content may
+have more: as many cells as its XML has bytes."""
 CHUNK = 1 << 22
 """The bytes of XML that are searched at a time."""
+_COLUMN_Z = 26
 
 # A cell with a value is written <c r="B7" s="3"><v>0.12</v></c>: column B, row 7, style 3. A formula adds <f>...</f>.
 # A tag may have a prefix, as in <x:c>. In the next four patterns, the groups are the column's letters and the row.
-_FILLED = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>(?!</)')
+FILLED_CELL = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>(?!</)')
 """The opening tag of a cell that is not empty."""
 _FORMULA = rb'<c r="([A-Z]{1,3})(\d{1,9})"(?![^>]* t="str")[^>]*><f\b[^>]*(?:/>|>[^<]*</f>)'
 """A cell up to the end of its formula, unless the result is a text."""
@@ -36,15 +36,6 @@ _FORMULA_WITH_ZERO = re.compile(_FORMULA + rb"<v>0</v>")
 
 _COLUMN_BEYOND_Z = re.compile(rb' r="([A-Z]{2,3})\d')
 _ROW_NUMBER = re.compile(rb' r="[A-Z]{0,3}(\d{1,9})"')
-
-_ROW_XML = re.compile(rb'<((?:\w+:)?row) [^>]*?\br="(?P<row>\d{1,9})"[^>]*(?:/>|(?<!/)>(?P<cells>.*?)</\1>)', re.S)
-"""A whole row: <row r="7">cells</row>, or <row r="7"/>."""
-_CELL_XML = re.compile(rb'<((?:\w+:)?c) [^>]*?\br="(?P<column>[A-Z]{1,3})\d{1,9}"[^>]*(?:/>|(?<!/)>.*?</\1>)', re.S)
-"""A whole cell: <c r="B7">...</c>, or <c r="B7"/>."""
-_ADDRESS = re.compile(rb'(?P<up_to_row><[\w:]+ [^>]*?\br="[A-Z]*)\d+')
-"""The tag of a row or a cell, as far as its row number: <c r="B7."""
-_MERGED_XML = re.compile(rb'(mergeCell ref="[A-Z]{1,3})(\d{1,9})(:[A-Z]{1,3})(\d{1,9})')
-"""A merged area, mergeCell ref="A1:C2, in four pieces. The second and the fourth are row numbers."""
 
 _PERCENT_FORMATS = {"9", "10"}
 """The built-in formats 0% and 0.00% (18.8.30)."""
@@ -59,7 +50,7 @@ class Scan:
     Attributes:
         part: the name of its file in the workbook.
         size: its bytes.
-        far: if stray cells make the sheet too large to read, its bottom right corner, such as "XFD1048576"; else empty.
+        far_corner: its bottom right corner, such as "XFD1048576", if stray cells make it too large to read; else None.
         without_result: the formulas that have no result.
         zeros: the formulas whose result is 0, in a workbook that asks to be calculated when it is opened.
         formulas: the number of all formulas.
@@ -68,7 +59,7 @@ class Scan:
 
     part: str
     size: int
-    far: str
+    far_corner: str | None
     without_result: tuple[Cell, ...]
     zeros: tuple[Cell, ...]
     formulas: int
@@ -77,7 +68,7 @@ class Scan:
     @property
     def is_uncalculated(self) -> bool:
         """Whether all formulas have the result 0, which then only stands for results that were never calculated."""
-        return 0 < len(self.zeros) == self.formulas
+        return self.formulas > 0 and len(self.zeros) == self.formulas
 
 
 def scan_sheets(path: Path | io.BytesIO) -> dict[str, Scan]:
@@ -101,50 +92,6 @@ def scan_sheets(path: Path | io.BytesIO) -> dict[str, Scan]:
             if part in archive.namelist():
                 scans[sheet.get("name", "")] = _scan(archive, part, is_stale, styles)
         return scans
-
-
-def without_far_cells(path: Path, scan: Scan, header: int) -> io.BytesIO:
-    """Return a workbook in which a sheet has no cells to the right of its header, and no empty rows below it.
-
-    `header` is the number of that row, from 1.
-    """
-    copy = io.BytesIO()
-    with zipfile.ZipFile(path) as archive, zipfile.ZipFile(copy, "w") as target:
-        for name in archive.namelist():
-            content = archive.read(name)
-            target.writestr(name, _compact(content, header) if name == scan.part else content)
-    copy.seek(0)
-    return copy
-
-
-def _compact(sheet: bytes, header: int) -> bytes:
-    """Return a sheet's XML for `without_far_cells`: the filled rows below the header get consecutive numbers."""
-    rows = {int(row["row"]): row["cells"] or b"" for row in _ROW_XML.finditer(sheet)}
-    width = max((_column_number(letters) for letters, _ in _FILLED.findall(rows.get(header, b""))), default=0)
-    filled_below = sorted(number for number, cells in rows.items() if number > header and _FILLED.search(cells))
-
-    def new_number(row: bytes) -> bytes:
-        number = int(row)
-        if number > header:
-            number = header + 1 + bisect_left(filled_below, number)
-        return b"%d" % number
-
-    def cell_if_near(cell: re.Match[bytes]) -> bytes:
-        return cell.group() if _column_number(cell["column"]) <= width else b""
-
-    def compact_row(row: re.Match[bytes]) -> bytes:
-        if not _FILLED.search(row.group()):
-            return b""
-        near_cells = _CELL_XML.sub(cell_if_near, row.group())
-        return _ADDRESS.sub(lambda address: address["up_to_row"] + new_number(row["row"]), near_cells)
-
-    def moved_area(area: re.Match[bytes]) -> bytes:
-        left, top, right, bottom = area.groups()
-        return left + new_number(top) + right + new_number(bottom)
-
-    sheet = _MERGED_XML.sub(moved_area, sheet)
-    sheet = re.sub(rb"<(?:\w+:)?dimension [^>]*/>", b"", sheet)  # It states the old size.
-    return _ROW_XML.sub(compact_row, sheet)
 
 
 def _percent_styles(archive: zipfile.ZipFile) -> list[bytes]:
@@ -174,13 +121,13 @@ def _parsed(archive: zipfile.ZipFile, name: str) -> ElementTree.Element:
 def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: list[bytes]) -> Scan:
     """Search one sheet in a single pass. `is_stale` says that the workbook's stored results may be placeholders."""
     size = archive.getinfo(part).file_size
-    # Upper bounds of the sheet's extent. To save time, the columns A to Z are assumed, and only later ones searched.
+    # A quick upper bound of the sheet's rectangle. It takes the columns A to Z for granted, and includes empty cells.
     rows = 0
-    columns = 26
+    columns = _COLUMN_Z
     # A number or a formula in one of the percent styles. The group is the column's letters.
     percent_cell = re.compile(rb'<c r="([A-Z]{1,3})\d+" s="(?:%b)"(?: t="n")?><[vf]' % b"|".join(percent_styles))
     in_percent = Counter[bytes]()
-    empty: list[tuple[bytes, bytes]] = []
+    without_result: list[tuple[bytes, bytes]] = []
     zeros: list[tuple[bytes, bytes]] = []
     formulas = 0
     for chunk in _chunks(archive, part):
@@ -190,18 +137,19 @@ def _scan(archive: zipfile.ZipFile, part: str, is_stale: bool, percent_styles: l
             in_percent.update(percent_cell.findall(chunk))
         if b"<f" in chunk:
             formulas += chunk.count(b"<f>") + chunk.count(b"<f ")
-            empty += _FORMULA_WITHOUT_RESULT.findall(chunk)
-            zeros += _FORMULA_WITH_ZERO.findall(chunk) if is_stale else []
-    limit = max(MAX_SPARSE, size)
-    # The bounds include cells without a value. If they are too large, a second, slower pass looks at filled cells only.
-    far = _far_corner(archive, part, limit) if rows * columns > limit else ""
-    percent_columns = {_column_number(letters) - 1: count for letters, count in in_percent.items()}
-    return Scan(part, size, far, _places(empty), _places(zeros), formulas, percent_columns)
+            without_result += _FORMULA_WITHOUT_RESULT.findall(chunk)
+            if is_stale:
+                zeros += _FORMULA_WITH_ZERO.findall(chunk)
+    most_cells = max(MAX_SPARSE, size)
+    may_be_too_large = rows * columns > most_cells
+    far_corner = _far_corner(archive, part, most_cells) if may_be_too_large else None  # a second, slower pass
+    percent_columns = {column_number(letters) - 1: count for letters, count in in_percent.items()}
+    return Scan(part, size, far_corner, _places(without_result), _places(zeros), formulas, percent_columns)
 
 
 def _last_column_beyond_z(chunk: bytes) -> int:
     """Return the number of the last column in some XML; 0 if it has none beyond Z."""
-    return max(map(_column_number, set(_COLUMN_BEYOND_Z.findall(chunk))), default=0)
+    return max(map(column_number, set(_COLUMN_BEYOND_Z.findall(chunk))), default=0)
 
 
 def _last_row(chunk: bytes) -> int:
@@ -212,28 +160,28 @@ def _last_row(chunk: bytes) -> int:
 
 def _places(cells: list[tuple[bytes, bytes]]) -> tuple[Cell, ...]:
     """Return the positions of cells that are given as column letters and row number: (6, 1) for B7."""
-    return tuple((int(row) - 1, _column_number(letters) - 1) for letters, row in cells)
+    return tuple((int(row) - 1, column_number(letters) - 1) for letters, row in cells)
 
 
-def _far_corner(archive: zipfile.ZipFile, part: str, limit: int) -> str:
-    """Return the far corner of the cells with a value if they span more than `limit` cells, else nothing.
+def _far_corner(archive: zipfile.ZipFile, part: str, limit: int) -> str | None:
+    """Return the far corner of the cells with a value if they span more than `limit` cells, else None.
 
     Cells without a value do not count: many sheets have formats down to the last row.
     """
     letters: set[bytes] = set()
     rows: list[int] = []
     for chunk in _chunks(archive, part):
-        if cells := _FILLED.findall(chunk):
+        if cells := FILLED_CELL.findall(chunk):
             letters.update(each for each, _ in cells)
             _, first_row = cells[0]
             _, last_row = cells[-1]
             rows += [int(first_row), int(last_row)]
     if not rows:
-        return ""
-    right = max(letters, key=_column_number)
+        return None
+    right = max(letters, key=column_number)
     height = max(rows) - min(rows) + 1
-    width = _column_number(right) - min(map(_column_number, letters)) + 1
-    return f"{right.decode()}{max(rows)}" if height * width > limit else ""
+    width = column_number(right) - min(map(column_number, letters)) + 1
+    return f"{right.decode()}{max(rows)}" if height * width > limit else None
 
 
 def _chunks(archive: zipfile.ZipFile, part: str) -> Iterator[bytes]:
@@ -242,11 +190,11 @@ def _chunks(archive: zipfile.ZipFile, part: str) -> Iterator[bytes]:
     with archive.open(part) as file:
         while chunk := file.read(CHUNK):
             # What follows the last closing tag goes into the next piece, but never more than a chunk of it.
-            whole, end, rest = (rest[-CHUNK:] + chunk).rpartition(b"c>")
-            yield whole + end
+            cells, tag_end, rest = (rest[-CHUNK:] + chunk).rpartition(b"c>")
+            yield cells + tag_end
     yield rest
 
 
-def _column_number(letters: bytes) -> int:
+def column_number(letters: bytes) -> int:
     """Return 1 for the column A, and 27 for AA."""
     return sum((letter - ord("@")) * 26**place for place, letter in enumerate(reversed(letters)))

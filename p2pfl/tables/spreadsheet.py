@@ -21,7 +21,8 @@ from p2pfl.tables.faults import UnclearReading
 from p2pfl.tables.header import MAX_TITLES, header_of, name_of
 from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
-from p2pfl.tables.sheet_scan import Cell, Scan, scan_sheets, without_far_cells
+from p2pfl.tables.sheet_scan import Cell, Scan, scan_sheets
+from p2pfl.tables.sheet_trimming import without_far_cells
 from p2pfl.tables.values import cell_text, column_part, joined
 
 CHUNK_CELLS = 1_000_000
@@ -81,7 +82,8 @@ def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = Non
     try:
         scans = scan_sheets(path)
         trimmed = None  # a copy of the workbook in memory, without the far cells
-        if kept is not None and kept.name in scans and scans[kept.name].far:  # A first reading would refuse the sheet.
+        # Only with kept answers: a first reading would refuse such a sheet.
+        if kept is not None and kept.name in scans and scans[kept.name].far_corner:
             trimmed = without_far_cells(path, scans[kept.name], kept.header)
             scans = scan_sheets(trimmed)
             trimmed.seek(0)
@@ -192,13 +194,13 @@ def _chosen(path: Path, book: Any, wanted: str | None, scans: Mapping[str, Scan]
         raise InvalidConfig(f"{path}: there is no sheet {wanted!r}; it has {_listed(book.sheet_names)}")
     hidden = [each.name for each in sheets if each.visible != SheetVisibleEnum.Visible]
     names = [wanted] if wanted else [each.name for each in sheets if each.name not in hidden]
-    far = [name for name in names if name in scans and scans[name].far]
+    far = [name for name in names if name in scans and scans[name].far_corner]
     largest, filled = _largest_sheet(book, [name for name in names if name not in far])
     for name in far:
         # It is not loaded, so the sheets are compared by the size of their XML.
         may_be_larger = largest is None or largest.name not in scans or scans[name].size > scans[largest.name].size
         if may_be_larger:
-            what = f"the sheet {name!r} has single cells far from its table, as far as {scans[name].far}"
+            what = f"the sheet {name!r} has single cells far from its table, as far as {scans[name].far_corner}"
             advice = "delete them, or set reading.sheet to another sheet"
             raise UnclearReading(f"{path}: {what}", advice=advice, setting="sheet")
     if largest is None:

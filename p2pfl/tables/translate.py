@@ -8,7 +8,7 @@ No row depends on any other row. Differential privacy needs this: its noise hide
 what one row does to the reading of the others. For the same reason, a bad line or cell is never an error. It is left
 out or read as missing, and gets a *note*. Notes depend on all rows, and so they stay with the member.
 
-Version 3 of the task `tabular` imports from here, so this module keeps its path.
+The released task `tabular`, which must never change, imports this module. So it must not be moved.
 """
 
 from collections import Counter
@@ -84,27 +84,26 @@ def translate_table(
     options = options or current_options()
     answers = _answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    columns, notes = _read_columns(path, wanted, answers, options)
+    all_rows, file_notes = _read_columns(path, wanted, answers, options)
 
     # The target comes first, because rows without a usable one are left out.
-    target, column_notes = _translated(
-        columns, terms.target.column, target_column(terms.target), answers, is_target=True
-    )
-    is_used = ~target.missing
-    notes += _unused_notes(columns, is_used, wanted)
-    target = Column(target.terms, target.values[is_used], target.missing[is_used])
-    columns = replace(columns, table=columns.table.filter(is_used), numbers_of_rows=columns.numbers_of_rows[is_used])
+    target_terms = target_column(terms.target)
+    all_targets, column_notes = _translated(all_rows, terms.target.column, target_terms, answers, is_target=True)
+    is_used = ~all_targets.missing
+    row_notes = _notes_on_unused_rows(all_rows, is_used, wanted)
+    target = Column(all_targets.terms, all_targets.values[is_used], all_targets.missing[is_used])
+    columns = replace(all_rows, table=all_rows.table.filter(is_used), numbers_of_rows=all_rows.numbers_of_rows[is_used])
 
     inputs = np.zeros((InputLayout.of(terms).width, len(columns)), np.float32).T  # filled column by column
     profiles = []
     for name, input_positions in places_of(terms).items():
         column, cell_notes = _translated(columns, name, terms.columns[name], answers, is_target=False)
-        encode(_with_stand_in(column), inputs, input_positions)
-        column_notes += [*cell_notes, *_stand_in_notes(columns, name, column)]
+        encode(_imputed(column), inputs, input_positions)
+        column_notes += [*cell_notes, *_notes_on_imputation(columns, name, column)]
         profiles.append(profile_of(name, column, is_target=False))
     profiles.append(profile_of(terms.target.column, target, is_target=True))
 
-    notes += merged(column_notes)
+    notes = [*file_notes, *row_notes, *merged(column_notes)]
     if len(columns):
         notes += [warning for profile in profiles for warning in profile.warnings]
     remarks = [note for note in notes if not note.is_warning]
@@ -157,12 +156,11 @@ def _column_answers(columns: Columns, name: str, answers: FileAnswers) -> Column
 
 def _kept_answers(name: str, answers: FileAnswers) -> ColumnAnswers:
     """Return the kept answers about a column, whose name the file may write in another letter case; or empty ones."""
-    names_in_file = list(answers.columns)
-    names_in_terms = matched_names(names_in_file, [name])
-    if name not in names_in_terms:
-        return ColumnAnswers()
-    name_in_file = names_in_file[names_in_terms.index(name)]
-    return answers.columns[name_in_file]
+    spellings = matched_names(list(answers.columns), [name])  # the file's names, with "AGE" respelled as "age"
+    for spelling, column_answers in zip(spellings, answers.columns.values(), strict=True):
+        if spelling == name:
+            return column_answers
+    return ColumnAnswers()
 
 
 def _translated(
@@ -201,11 +199,11 @@ def _without_repeats(texts: list[str], codes: NDArray[np.int64]) -> TextColumn:
 
 
 def _has_missing_input(terms: ColumnTerms) -> bool:
-    """Return whether the model has an input that marks the missing cells of this column."""
+    """Return whether the model has an input that marks a column's missing cells, which it then reads as zero."""
     return terms.missing == "zero"
 
 
-def _with_stand_in(column: Column) -> Column:
+def _imputed(column: Column) -> Column:
     """Return numbers with the terms' mean in place of missing ones, if the model has no input that marks these."""
     terms = column.terms
     if terms.mean is None or _has_missing_input(terms):
@@ -213,7 +211,7 @@ def _with_stand_in(column: Column) -> Column:
     return Column(terms, np.where(column.missing, terms.mean, column.values), column.missing)
 
 
-def _stand_in_notes(columns: Columns, name: str, column: Column) -> list[Note]:
+def _notes_on_imputation(columns: Columns, name: str, column: Column) -> list[Note]:
     """Return a note if the column has missing cells that the model cannot tell from real values."""
     if _has_missing_input(column.terms) or not column.missing.any():
         return []
@@ -222,10 +220,10 @@ def _stand_in_notes(columns: Columns, name: str, column: Column) -> list[Note]:
     return [Note("unreadable", problem, name)]
 
 
-def _unused_notes(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str]) -> list[Note]:
+def _notes_on_unused_rows(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str]) -> list[Note]:
     """Return notes on the rows without a usable target. Blank lines and repeated headers get a milder note."""
     unused = np.flatnonzero(~is_used)
-    is_empty = np.ones(len(unused), np.bool_)
+    is_empty = np.ones(len(unused), np.bool_)  # for each unused row, whether it is blank or repeats the header
     for name in wanted:
         texts, codes = shown_texts(columns.cells(name).take(unused))
         blank_or_header = [code for code, text in enumerate(texts) if text in {"", name}]
@@ -237,6 +235,6 @@ def _unused_notes(columns: Columns, is_used: NDArray[np.bool_], wanted: list[str
     if not is_empty.all():
         problem = f"no usable target in {rows_text(numbers[~is_empty])}"
         notes.append(Note("row_left_out", f"{problem}; the model learns from {counted(int(is_used.sum()), 'row')}"))
-    elif not is_used.any():
+    elif not is_used.any():  # The file has only empty rows, or none.
         notes.append(Note("row_left_out", f"has no rows; {GUESS_AGAIN}"))
     return notes
