@@ -3,6 +3,9 @@
 The *label holder* is the member with the *target*, the column to predict; the others are its *partners*. Members find
 their common people by an *id*, which is in one column or several, and which all members clean in the same way.
 `read_people` decides how each column is read, reads the file, and returns its usable rows as `People`.
+
+`VerticalTerms` are the job's settings, the same for all members, and `Choices` are this member's own. `ColumnTerms` say
+how one column is read: as a number with a range, or as a category with levels. They are *drafted*, or guessed, here.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -41,7 +44,7 @@ class People:
         classes: the names of the target's two classes; empty if it is a number.
         written: the cells of the id columns as the file has them, by column and row.
         shape: what other members are told about the form of the ids, such as "11 digits: 98 %".
-        notes: lines for the owner.
+        notes: lines for this member's operator.
         weights: float64 [rows], the label holder's sample weights; None without `--weights`.
         is_late: bool [rows], whether a row is from the date of `--held-out-from` on; None without that option.
         forms: for each column of the id, the share of its cells that have each form, such as "11 digits".
@@ -103,23 +106,19 @@ def read_people(
     _verify_choices(terms, choices, is_holder=is_holder)
     target = terms.target if is_holder else None
     weights_and_dates = further_columns(path, terms, options) if is_holder else {}
-    columns, notes = (
-        _drafted_columns(path, choices, target, weights_and_dates, options) if terms.has_target else ({}, [])
-    )
+    needs_columns = terms.has_target  # A job without a target only counts or matches ids.
+    columns, notes = _drafted_columns(path, choices, target, weights_and_dates, options) if needs_columns else ({}, [])
     table = read_table(path, columns | weights_and_dates, options, texts=choices.id, compact=True)
 
     labels = None
     if target is not None:
         labels = labels_of(path, table, terms, options)
         del columns[target]
-    for name, levels in zip(columns, levels_of(columns), strict=True):
-        if terms.has_trees and levels > MAX_BINS:
-            raise InvalidConfig(
-                f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
-            )
+    if terms.has_trees:
+        _verify_levels_for_trees(path, columns)
     _verify_scorecard_choices(path, terms, choices, columns)
     # A partner gives one score for each person, and could not choose among several rows.
-    refuses_duplicates = terms.has_target and not is_holder
+    refuses_duplicates = needs_columns and not is_holder
     people = by_person(
         path, table, columns, terms, labels, notes, refuses_duplicates=refuses_duplicates, options=options
     )
@@ -135,6 +134,14 @@ def _verify_choices(terms: VerticalTerms, choices: Choices, *, is_holder: bool) 
         raise InvalidConfig(f"columns: a {terms.action} reads only ids; leave it out")
     if choices.person and not (is_holder and terms.has_target):
         raise InvalidConfig("person: only the label holder of a model chooses it; leave it out")
+
+
+def _verify_levels_for_trees(path: Path, columns: Mapping[str, ColumnTerms]) -> None:
+    for name, levels in zip(columns, levels_of(columns), strict=True):
+        if levels > MAX_BINS:
+            raise InvalidConfig(
+                f"{path}: column {name!r} has {levels:,} levels, and trees take {MAX_BINS}; merge some, or leave it out"
+            )
 
 
 def _verify_scorecard_choices(path: Path, terms: VerticalTerms, choices: Choices, columns: Collection[str]) -> None:
@@ -167,7 +174,7 @@ def by_person(
         columns: those of its columns that a model may use.
         terms: the job's, which say how ids are cleaned.
         labels: those of the table's rows; None at a partner.
-        notes: lines for the owner so far.
+        notes: lines for the operator so far.
         refuses_duplicates: whether an id may occur only once.
         options: how the table was read.
 
@@ -180,9 +187,10 @@ def by_person(
         raise InvalidConfig(f"{path}: {error}") from None
     row_ids = all_ids.by_row  # Each row's cleaned id, which is empty if the row has none.
     notes = [*notes, *map(without_charter, table.notes), *all_ids.notes]
-    is_usable = row_ids.sizes() > 0
-    if not is_usable.all():
-        notes.append(f"{(~is_usable).sum():,} rows have no id, and are left out")
+    has_id = row_ids.sizes() > 0
+    if not has_id.all():
+        notes.append(f"{(~has_id).sum():,} rows have no id, and are left out")
+    is_usable = has_id.copy()
     if labels is not None:
         notes += labels.notes
         is_usable &= ~np.isnan(labels.y)
@@ -193,8 +201,8 @@ def by_person(
         row_ids = row_ids.take(rows)
 
     # Sorted, so that all members have the common people in one order, which tells nothing about the order of a file.
-    row_of_id, id_of_row = row_ids.distinct()
-    ids = row_ids.take(row_of_id)
+    one_row_per_id, id_of_row = row_ids.distinct()
+    ids = row_ids.take(one_row_per_id)
     if not 0 < len(ids) <= MAX_IDS:
         raise InvalidConfig(f"{path}: has {len(ids):,} usable ids; a job needs 1 to {MAX_IDS:,}")
     if len(ids) < len(rows):
@@ -232,7 +240,7 @@ def without_charter(note: str) -> str:
 
 
 def _duplicates_text(table: Table, id_of_row: Array, rows_in_file: Array) -> str:
-    """Return how many ids occur more than once, with one example. It quotes ids, so it is for the owner only."""
+    """Return how many ids occur more than once, with one example. It quotes ids, so it is never sent."""
     is_repeated = np.bincount(id_of_row) > 1
     example_id = is_repeated.argmax()
     first, second = np.flatnonzero(id_of_row == example_id)[:2]
@@ -256,18 +264,20 @@ def _drafted_columns(
     ids = {folded(name) for name in choices.id}  # Names are compared in a normal form.
     if target is not None and folded(target) in ids:
         raise InvalidConfig(f"{target!r} cannot be both the id and the target")
-    no_inputs = ids | {folded(name) for name in weights_and_dates}
-    drafted, review = draft_terms([path], choices.columns or None, options, target)
+    not_for_model = ids | {folded(name) for name in weights_and_dates}
+    drafted, notes = draft_terms([path], choices.columns or None, options, target)
     columns = {
-        name: _widened(terms, is_target=name == target)
-        for name, terms in drafted.items()
-        if folded(name) not in no_inputs
+        name: _widened(column, is_target=name == target)
+        for name, column in drafted.items()
+        if folded(name) not in not_for_model
     }
     inputs = len(columns) if target is None else len(columns) - 1
     # A label holder may bring only its target, but a partner without columns has nothing to add.
     if inputs > MAX_COLUMNS or (target is None and not inputs):
         raise InvalidConfig(f"{path}: has {inputs:,} usable columns beside the id; a model needs 1 to {MAX_COLUMNS:,}")
-    return columns, [note for note in review if _is_worth_telling(note) and folded(note.column or "") not in no_inputs]
+    return columns, [
+        note for note in notes if _is_worth_telling(note) and folded(note.column or "") not in not_for_model
+    ]
 
 
 def _is_worth_telling(note: Note) -> bool:
@@ -276,14 +286,14 @@ def _is_worth_telling(note: Note) -> bool:
     return is_about_column and (note.is_warning or note.kind in ("column_left_out", "maybe_no_key"))
 
 
-def _widened(terms: ColumnTerms, *, is_target: bool) -> ColumnTerms:
+def _widened(column: ColumnTerms, *, is_target: bool) -> ColumnTerms:
     """Return drafted terms that also take missing and new values, as people who are scored later may have."""
-    changes: dict[str, object] = {"missing": "zero"}
+    changes: dict[str, object] = {"missing": "zero"}  # Empty cells are accepted; the default refuses them.
     if is_target:
-        if terms.kind == "number":
+        if column.kind == "number":
             changes |= {"low": -LARGEST, "high": LARGEST}
-    elif terms.kind == "number":
-        changes["outside"] = "clip"
+    elif column.kind == "number":
+        changes["outside"] = "clip"  # A number beyond the range becomes its nearer end.
     else:
-        changes["other"] = True
-    return terms.model_copy(update=changes)
+        changes["other"] = True  # All new values of a category share one further level.
+    return column.model_copy(update=changes)

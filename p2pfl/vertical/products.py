@@ -2,14 +2,18 @@
 
 In a vertical regression, the *label holder* has the target and a *partner* has further columns about the same people.
 The partner's gradient is such a product: its columns, [outputs, people], times the label holder's residuals. The
-functions are generators that yield messages and slow computations, and do no I/O. There are two encryption schemes.
+functions are generators that yield messages and slow computations, and do no I/O. There are two encryption schemes:
+ring-LWE and Paillier's.
 
-Each scheme has an *asker*, which is the label holder's side, and an *answerer*, which is a partner's. The asker
-encrypts the vector, and the answerer multiplies it by its matrix. The answerer adds a random mask before the asker
-decrypts, or the label holder would see the product, too. docs/design/encrypted-product.md has the cryptography.
+Each scheme has an *asker*, which is the label holder's side, and an *answerer*, which is a partner's. After both have
+run `begin`, each product takes three messages, between the asker's `give` and the answerer's `take`:
+
+1. The *query*: the asker sends its vector, encrypted.
+2. The *answer*: the answerer multiplies that by its matrix, and adds a random mask, which hides the product.
+3. The asker decrypts the answer and sends it back. The answerer subtracts its mask.
 
 Under ring-LWE, a partner first sends a *hint*: an encryption that depends on its matrix, and without which the label
-holder cannot decrypt the answers. A hint's numbers travel as *limbs* of 32 bits.
+holder cannot decrypt the answers. docs/design/encrypted-product.md has the cryptography.
 """
 
 from collections.abc import Mapping
@@ -24,13 +28,13 @@ from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.side import Side, receive_array, send_array
 
 UNIT = 32
-"""A partner multiplies its whitened inputs, which have the variance 1, by this and rounds them to integers. So a row of
-its matrix has a Euclidean length of about `UNIT` * sqrt(people) at most."""
+"""A partner standardizes its columns to the variance 1, multiplies them by this and rounds them to integers. So a row
+of its matrix has a Euclidean length of about `UNIT` * sqrt(people) at most."""
 MAX_PRODUCT = 2**30
 """Vectors are scaled so that their products stay below this. They must fit an int32, with room for noise."""
 ALL_LIMBS = 3
-"""The number of limbs in a complete hint. The label holder needs all of them if the product goes to the partner: it
-must then add noise in the low bits, which hides its secret key."""
+"""A hint's numbers have 96 bits, and travel as three *limbs* of 32 bits. Other protocols send only the top limb. Here
+all are needed: the partner gets the decrypted product, whose rounding errors would tell it about the secret key."""
 PAILLIER_PIECE = 16
 """Numbers that one task encrypts, which takes about half a second with the default key."""
 
@@ -47,7 +51,7 @@ def scale_for(people: int, length: float) -> float:
 def send_hint(side: Side, matrix: Any, limbs: int) -> Script[ring_lwe.MatrixHolder]:
     """Send the label holder the hint for `matrix`, piece by piece. Return the cipher that multiplies by `matrix`."""
     cipher = yield from computed(ring_lwe.MatrixHolder, side.suite, side.salt, matrix, side.entropy)
-    pieces = yield Work(cipher.hint(limbs), "encrypting the columns")
+    pieces = yield Work(cipher.hint(limbs), "encrypting the columns")  # `Work` runs a list of tasks, for their results.
     for piece in pieces:
         yield send_array(side.terms.holder, piece, "<u4")
     return cipher
@@ -63,7 +67,7 @@ def receive_hint(partner: str, outputs: int, limbs: int) -> Script[Array]:
 
 
 class RingAsker:
-    """The label holder's side under ring-LWE, for vectors [people]. `outputs` has the rows of each partner's matrix."""
+    """The label holder's side under ring-LWE. `outputs` maps each partner to the number of rows of its matrix."""
 
     def __init__(self, side: Side, people: int, outputs: Mapping[str, int]) -> None:
         self._side = side
@@ -105,7 +109,7 @@ class RingAnswerer:
         """Return the matrix times the label holder's next vector, float64 [outputs]."""
         holder = self._side.terms.holder
         outputs, people = self._matrix.shape
-        # The query is one encrypted vector: the words of its key, and then one word for each person.
+        # The query is one encrypted vector: a fixed number of 32-bit words, and then one for each person.
         query = yield from receive_array(holder, "<u4", 1, ring_lwe.KEY_WORDS + people)
         mask = drawn(self._side.suite, self._side.entropy, (outputs, 1), np.uint32)
         answer = yield from computed(self._cipher.answer, query, text=text)

@@ -8,6 +8,9 @@ The protocols are in `regression.py`, `joint_trees/` and `transfer.py`. This fil
 that a member stores, and into its report. The functions are *scripts*: generators that yield messages and do no I/O.
 `computed(f, ...)` lets the caller run the slow `f(...)`. `Side` has the job's terms and this member's role, `People`
 its table, and a `Sample` some rows of that table.
+
+Each member stores its piece of a joint model: the label holder a `Model`, and a partner a `Part`. In a regression, a
+partner's piece gives a *score*, the weighted sum of its columns. In trees, it answers *questions*, such as "age < 40?".
 """
 
 from collections.abc import Collection, Sequence
@@ -64,7 +67,8 @@ class Learned:
 
     Attributes:
         model: its model, or its part of the joint one; None if it gets neither.
-        entries: values for the attributes of its `Report`. `sums` counts the sums over labels that a partner got.
+        entries: values for the attributes of its `Report`. Among them, "sums" measures what a partner has learned
+            about the labels: the number of weighted sums of labels or residuals that it got at a time.
         notes: lines for that report.
         held_out: the rows on which the label holder has measured a joint model; else None.
     """
@@ -98,7 +102,7 @@ def learn(side: Side, people: People, places: Array) -> Script[Learned]:
     elif side.terms.has_trees:
         learned = yield from _follow_trees(side, people, common.sample)
     else:
-        learned = yield from _follow(side, people, common.sample)
+        learned = yield from _follow_regression(side, people, common.sample)
     # One person may have several ids. The report counts persons only if they are fewer than the ids.
     persons = common.people if common.people < len(places) else None
     return replace(learned, entries={**learned.entries, "people": persons}, notes=[*common.notes, *learned.notes])
@@ -122,7 +126,7 @@ def _lead(side: Side, people: People, common: Common) -> Script[Learned]:
         widths=values_per_person,
         named_columns=named_columns,
         placeholders=tuple(sorted(each.decode() for each in people.placeholders)),
-        **_attributes_of_every_part(side, people),
+        **_shared_attributes(side, people),
     )
     entries, notes, held_out = yield from computed(measure, side, model, joint, measured_sample)
     return Learned(model, entries, notes, held_out)
@@ -137,39 +141,38 @@ def _lead_trees(side: Side, people: People, everybody: Sample, common: Common) -
     is_thinned = sample is not common.sample
     alone_people = everybody.people_in(everybody.training)
     joint = yield from joint_trees.lead(side, sample, names, alone, alone_people, is_thinned=is_thinned)
-    # For a fair comparison, the label holder now grows as many further trees without the partners. That gives the final
-    # model alone, and for each partner the held-out predictions that could be had without it.
-    alone, without = yield from rivals_of(side.terms, joint, own_trees, sample)
+    # The joint model has more trees than `alone`. For a fair comparison, the label holder grows as many on its own.
+    alone, predictions_without_partner = yield from rivals_of(side.terms, joint, own_trees, sample)
 
-    notes = [*joint.notes, *_notes_on_questions(sample, common.partner_columns)]
+    notes = [*joint.notes, *_notes_on_leaked_labels(sample, common.partner_columns)]
     if is_thinned:
         notes.append(
             f"joint trees and the metrics use a sample of {len(sample.y):,} of the {len(common.sample.y):,} rows of "
             "the common ids, with at least one of each id; they continue trees on all rows"
         )
-    return _Trained(alone, replace(joint, without=without, notes=tuple(notes)), sample)
+    return _Trained(alone, replace(joint, without=predictions_without_partner, notes=tuple(notes)), sample)
 
 
 def _lead_regression(side: Side, people: People, everybody: Sample, common: Common) -> Script[_Trained]:
     alone = yield from regression.train_alone(side, everybody)
-    free_columns = _free_columns(people)
+    exempt_columns = _non_monotone_columns(people)
     joint = yield from regression.lead(
-        side, common.sample, alone, everybody.people_in(everybody.training), free_columns
+        side, common.sample, alone, everybody.people_in(everybody.training), exempt_columns
     )
     if side.terms.monotone:
-        alone = yield from computed(_monotone_alone, alone, everybody, free_columns)
+        alone = yield from computed(_monotone_alone, alone, everybody, exempt_columns)
     return _Trained(alone, joint, common.sample)
 
 
-def _free_columns(people: People) -> set[int]:
-    """Return the places of the columns that this member exempts from monotone bins."""
+def _non_monotone_columns(people: People) -> set[int]:
+    """Return the indices of the columns that this member exempts from `--monotone`: their effect may rise and fall."""
     return {place for place, name in enumerate(people.columns) if name in people.choices.not_monotone}
 
 
-def _monotone_alone(alone: Linear, everybody: Sample, free_columns: set[int]) -> Linear:
+def _monotone_alone(alone: Linear, everybody: Sample, exempt_columns: set[int]) -> Linear:
     """Return the label holder's own model with monotone bins, and with its intercept fitted again."""
     x = everybody.x[:, everybody.training]
-    return with_fitted_constant(monotone(alone, x, free_columns), x, targets_of(everybody))
+    return with_fitted_constant(monotone(alone, x, exempt_columns), x, targets_of(everybody))
 
 
 def _receive_named_columns(side: Side) -> Script[dict[str, tuple[str, ...]]]:
@@ -182,8 +185,11 @@ def _receive_named_columns(side: Side) -> Script[dict[str, tuple[str, ...]]]:
     return named
 
 
-def _notes_on_questions(sample: Sample, partner_columns: int) -> tuple[str, ...]:
-    """Return a note if partners have so many columns that the cuts which the trees choose tell them about labels."""
+def _notes_on_leaked_labels(sample: Sample, partner_columns: int) -> tuple[str, ...]:
+    """Return a note if partners could guess who has the rarer of the two labels.
+
+    A partner sees which of its columns the trees split on. That tells much if it has many, and such people are few.
+    """
     rows = sample.training
     rarer = rarer_count(sample.y[rows], sample.weights[rows], sample.persons_in(rows))
     if partner_columns <= rarer / RARE_FOR_A_SUM:
@@ -197,25 +203,26 @@ def _notes_on_questions(sample: Sample, partner_columns: int) -> tuple[str, ...]
 def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]:
     """Train joint trees as a partner.
 
-    The partner keeps its `turn`: its questions and its secret shares of the leaves. If all partners consent, the label
-    holder gets the leaves instead. `turn` is then None, and the partner keeps only its questions.
+    Ordinarily the values of the leaves stay secret-shared, and the partner stores its questions with its shares. If all
+    partners consent, the label holder gets the leaves in the clear, and the partner stores only its questions.
     """
     consents = "trees" in people.choices.consent
-    turn, questions, usable_columns = yield from joint_trees.follow(side, sample, consents=consents)
+    shared_trees, questions, usable_columns = yield from joint_trees.follow(side, sample, consents=consents)
     names = list(people.columns)
-    asked = dict.fromkeys(names[question.column] for question in questions)
+    asked_columns = dict.fromkeys(names[question.column] for question in questions)
     notes = [
-        f"the trees ask about {len(questions)} cuts of these columns: {', '.join(asked) or 'none'}",
-        *_unused_columns(side, people, usable_columns),
+        f"the trees ask about {len(questions)} cuts of these columns: {', '.join(asked_columns) or 'none'}",
+        *_notes_on_unused_columns(side, people, usable_columns),
     ]
-    attributes = _attributes_of_every_part(side, people)
-    if turn is None:
+    attributes = _shared_attributes(side, people)
+    if shared_trees is None:
         notes.append(f"{side.terms.holder} has the leaves, and gets each scored person's answers at these cuts")
         part = Part(questions=questions, **attributes)
     else:
-        part = Part(format=SHARED_LEAVES_FORMAT, turn=turn, **attributes)
+        part = Part(format=SHARED_LEAVES_FORMAT, turn=shared_trees, **attributes)
     if consents:
         notes.append(f"{side.name} gave --consent trees")
+    # To score people later, the partner makes an encrypted table with a row for each. Its size is limited.
     if not fits_into_table(len(people.ids), part.words, part.entries):
         notes.append(
             f"{len(people.ids):,} people are too many for trees that ask so many questions; "
@@ -224,19 +231,19 @@ def _follow_trees(side: Side, people: People, sample: Sample) -> Script[Learned]
     return Learned(part, {"model": "trees"}, notes)
 
 
-def _follow(side: Side, people: People, sample: Sample) -> Script[Learned]:
+def _follow_regression(side: Side, people: People, sample: Sample) -> Script[Learned]:
     """Train a joint regression or scorecard as a partner."""
-    attributes = _attributes_of_every_part(side, people)
-    score, unit, sums, notes = yield from partner_regression.follow(
-        side, sample, list(people.columns), _free_columns(people)
+    attributes = _shared_attributes(side, people)
+    score, rounding_unit, sums, notes = yield from partner_regression.follow(
+        side, sample, list(people.columns), _non_monotone_columns(people)
     )
-    names_reasons = "reasons" in people.choices.consent
+    shows_names = "reasons" in people.choices.consent
     if side.terms.partner_reasons:
-        shown = tuple(printable(name)[:MAX_NAME] for name in people.columns) if names_reasons else ()
+        shown = tuple(printable(name)[:MAX_NAME] for name in people.columns) if shows_names else ()
         yield send_message(side.terms.holder, NamedColumns(names=shown))
-    notes += _unused_columns(side, people, {input.column for input in score.inputs})
+    notes += _notes_on_unused_columns(side, people, {input.column for input in score.inputs})
     entries = {"model": side.terms.model, "sums": {side.name: sums}}
-    return Learned(Part(score=score, unit=unit, names_reasons=names_reasons, **attributes), entries, notes)
+    return Learned(Part(score=score, unit=rounding_unit, names_reasons=shows_names, **attributes), entries, notes)
 
 
 def _transfer(side: Side, people: People, sample: Sample) -> Script[Learned]:
@@ -251,10 +258,10 @@ def _transfer(side: Side, people: People, sample: Sample) -> Script[Learned]:
         target=str(side.terms.target),
         classes=target.classes or (),
         alone=student,
-        **_attributes_of_every_part(side, people),
+        **_shared_attributes(side, people),
     )
-    notes = _unused_columns(side, people, {input.column for input in student.inputs})
-    if sums <= len(student.inputs):
+    notes = _notes_on_unused_columns(side, people, {input.column for input in student.inputs})
+    if sums <= len(student.inputs):  # A full model needs a sum for each input, and one for the intercept.
         notes.append(
             f"so few people allow {sums} sums, so the model uses the {sums - 1} principal components of its "
             f"{len(student.inputs)} inputs; more common people, or fewer and better columns, improve it"
@@ -267,11 +274,13 @@ def _everybody(side: Side, people: People) -> Script[Sample]:
     return (yield from computed(sample_of, people, np.arange(len(people.ids)), side.terms))
 
 
-def _attributes_of_every_part(side: Side, people: People) -> dict[str, Any]:
-    return {"run": side.salt.hex(), "id": tuple(people.written), "columns": dict(people.columns)}
+def _shared_attributes(side: Side, people: People) -> dict[str, Any]:
+    """Return what both a `Model` and a `Part` store: which training made it, and how the member's table is read."""
+    id_columns = tuple(people.written.keys())
+    return {"run": side.salt.hex(), "id": id_columns, "columns": dict(people.columns)}
 
 
-def _unused_columns(side: Side, people: People, used: Collection[int]) -> list[str]:
-    """Return a note if some of this member's columns gave no input or question. `used` has the others' places."""
+def _notes_on_unused_columns(side: Side, people: People, used: Collection[int]) -> list[str]:
+    """Return a note if some of this member's columns gave no input or question. `used` has the others' indices."""
     unused = ", ".join(name for place, name in enumerate(people.columns) if place not in used)
     return [f"{side.name} does not use {unused}: too few people differ there"] if unused else []

@@ -3,6 +3,9 @@
 In a vertical job, members have different columns about the same people. The *label holder* has the column to predict,
 and the others are *partners*. A job's `action` may be to `train` a joint model, which gives the label holder *scores*
 for each person; or to `value` the partners' columns, which tells it how well each predicts the label.
+
+A joint model may consist of trees. Ordinarily the values of their leaves are secret-shared, so the label holder learns
+only scores. With `--consent trees` it gets *open leaves*, and a partner's answers to the trees' yes-or-no questions.
 """
 
 # ruff: noqa: PLC0415
@@ -20,13 +23,14 @@ if TYPE_CHECKING:
 
 
 FEW_COLUMNS_FOR_TREES = 2
-"""Of so many columns of a partner, four scores of each person explained 98 % in `benchmarks/leaks.py`."""
+"""A partner with at most so many columns is warned. In `benchmarks/leaks.py`, four scores of each person were enough to
+explain 98 % of such columns."""
 VALUED = "valued"
-"""This file is in a partner's folder of a job once it may have given values of its columns. Cleaning leaves it."""
+"""A partner creates a file of this name in the folder of a `value` job, before it answers. It outlasts clean-ups."""
 NOTABLE_SECONDS = 60
 """An approver is told how long matching takes, if it is longer."""
 TRANSFER_TAG_SECONDS = 5e-6
-"""About what matching by oblivious transfers takes for each id of either side."""
+"""Seconds for each id of either side, if ids are matched by oblivious transfers and not on an elliptic curve."""
 PAILLIER_BITS_IN_A_SECOND = 9600
 """One encryption with a key of this size would take a second. The time grows with the cube of the size."""
 
@@ -74,14 +78,14 @@ def _notes_on_time(job: OwnJob[VerticalCharter], ids: int) -> list[str]:
     if matching_seconds > NOTABLE_SECONDS:
         notes.append(f"matching takes about {elapsed_text(matching_seconds)} of processor time")
     if terms.scheme == "paillier" and job.member == terms.holder:
-        products = terms.steps if terms.action == "train" else 1
-        seconds = ids * products * (terms.key_bits / PAILLIER_BITS_IN_A_SECOND) ** 3
+        encryptions_per_id = terms.steps if terms.action == "train" else 1
+        seconds = ids * encryptions_per_id * (terms.key_bits / PAILLIER_BITS_IN_A_SECOND) ** 3
         notes.append(f"Paillier's scheme takes about {elapsed_text(seconds)} if all people are common")
     return notes
 
 
 def _warnings_on_earlier_values(job: OwnJob[VerticalCharter]) -> list[str]:
-    """Return a warning for a partner whose data set has served the label holder's information values before."""
+    """Return a warning for a partner that has done a `value` job with the same data set and label holder before."""
     terms = job.charter.vertical
     if terms.action != "value" or job.member == terms.holder:
         return []
@@ -98,13 +102,14 @@ def _warnings_on_earlier_values(job: OwnJob[VerticalCharter]) -> list[str]:
 def _warnings_on_few_columns(job: OwnJob[VerticalCharter], columns: int) -> list[str]:
     """Return a warning for a partner that brings so few columns that its scores give them away."""
     terms = job.charter.vertical
-    if not counted_scores(job):
+    gives_scores = counted_scores(job) > 0  # False at the label holder, without a training, and with open leaves
+    if not gives_scores:
         return []
     if terms.has_trees and columns <= FEW_COLUMNS_FOR_TREES:
         return [
             f"with so few columns, scores of trees show {terms.holder} nearly each person's range; bring more columns"
         ]
-    # Each score is a linear equation about a person's columns. Half as many as columns leave little unknown.
+    # Each score is a linear equation about a person's columns. Little stays unknown with half as many as columns.
     if not terms.has_trees and 2 * terms.steps > columns:
         return [
             f"{terms.steps} scores for each person show {terms.holder} nearly everything about {columns} columns; "
@@ -114,9 +119,10 @@ def _warnings_on_few_columns(job: OwnJob[VerticalCharter], columns: int) -> list
 
 
 def _warnings_on_many_people(job: OwnJob[VerticalCharter], people: int) -> list[str]:
-    """Return a warning for a partner whose table for scoring could become too large. Nobody else hears of it.
+    """Return a warning for a partner that may have too many people to score with the trees.
 
-    It is no refusal, because trees often stop early, and ask the label holder many of their questions.
+    For scoring, a partner makes a table of limited size, with each person's answers to all questions about its columns.
+    The estimate is the worst case, so it is no refusal: trees often stop early, or ask about other members' columns.
     """
     from p2pfl.vertical.scoring import answers_fit_into_table
 
@@ -124,8 +130,9 @@ def _warnings_on_many_people(job: OwnJob[VerticalCharter], people: int) -> list[
     if not terms.has_trees or job.member == terms.holder:
         return []
     partners = len(job.charter.members) - 1
-    has_open_leaves = "trees" in job.options.consent and partners == 1  # Any other partner may keep them shared.
-    most_trees = terms.trees_of_a_turn(partners)
+    has_open_leaves = "trees" in job.options.consent and partners == 1  # A second partner might not consent.
+    most_trees = terms.trees_of_a_turn(partners)  # The job's trees are divided equally among the partners.
+    # Fewer trees fit if more do, so this count is the largest number that fits.
     fitting_trees = sum(
         answers_fit_into_table(people, trees * terms.depth, has_open_leaves=has_open_leaves)
         for trees in range(1, most_trees + 1)
