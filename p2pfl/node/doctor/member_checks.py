@@ -1,7 +1,10 @@
-"""The doctor's findings about the other members, from its visits to them (`p2pfl.node.doctor.probes`).
+"""The findings of `p2pfl doctor` about the other members: connections, charters, releases, firewalls and clocks.
 
-For each member it says whether that answers, how fast the link is, whether charter and release agree, and whether it
-can dial back. Then it compares the clocks.
+The doctor has dialed each member at its addresses (`probes.py`). The `Visit` has an error for each address that failed
+(`failures`), and ends in one of three ways: the member gave its `answers`; it accepted the connection, but then a
+`fault` happened; or there was no connection, and both are None. This file turns visits into lines with advice.
+
+The *charter* is the document with the members' addresses and settings, which all of them sign.
 """
 
 import statistics
@@ -50,8 +53,9 @@ def member_findings(
     findings: list[Finding] = []
     silent = [name for name, visit in visits.items() if _is_silent(visit)]
     unroutable = [name for name, visit in visits.items() if _all_are(NoRoute, visit)]
-    if len(silent) > 1 and len(silent) + len(unroutable) == len(visits):
-        findings.append(_way_out_finding(in_force))
+    is_nobody_heard = len(silent) + len(unroutable) == len(visits)
+    if is_nobody_heard and len(silent) > 1:  # Then the cause is probably at this site.
+        findings.append(_no_outbound_finding(in_force))
     for name in sorted(visits):
         visit = visits[name]
         findings += _reach_findings(name, visit, in_force)
@@ -66,15 +70,17 @@ def member_findings(
 def _is_silent(visit: Visit) -> bool:
     """Return whether nothing at all came back from any address of a member.
 
-    Behind a proxy, often not even its name can be resolved.
+    Addresses with `NoRoute` were never tried, such as IPv6 on a machine without it. A name that cannot be resolved
+    counts as silence, because sites that require a proxy often block DNS, too.
     """
     errors = [error for error in visit.failures.values() if not isinstance(error, NoRoute)]
-    has_answered = visit.answers is not None or visit.fault is not None
-    return (
-        bool(errors)
-        and not has_answered
-        and all(isinstance(error, NameNotFound) or str(error).startswith(NO_ANSWER) for error in errors)
-    )
+    if _has_connected(visit) or not errors:
+        return False
+    return all(isinstance(error, NameNotFound) or str(error).startswith(NO_ANSWER) for error in errors)
+
+
+def _has_connected(visit: Visit) -> bool:
+    return visit.answers is not None or visit.fault is not None
 
 
 def _all_are(kind: type[Exception], visit: Visit) -> bool:
@@ -82,7 +88,7 @@ def _all_are(kind: type[Exception], visit: Visit) -> bool:
     return bool(visit.failures) and all(isinstance(error, kind) for error in visit.failures.values())
 
 
-def _way_out_finding(in_force: bool) -> Finding:
+def _no_outbound_finding(in_force: bool) -> Finding:
     what = "no address of any member answers: this site seems to let no connection out"
     todo = "if connections leave it through an HTTP proxy, write the proxy's URL into proxy in peer.toml"
     return Finding("reach", Level.FAIL if in_force else Level.WARN, what, todo)
@@ -90,14 +96,14 @@ def _way_out_finding(in_force: bool) -> Finding:
 
 def _reach_findings(name: str, visit: Visit, in_force: bool) -> list[Finding]:
     """Return the findings on how far a visit got: refused, not connected, connected without answers, or answered."""
-    objections = [error for error in visit.failures.values() if isinstance(error, RemoteError)]
-    for error in objections:
+    refusals = [error for error in visit.failures.values() if isinstance(error, RemoteError)]  # by the other side
+    for error in refusals:
         if isinstance(error, WrongCharter):
             return [Finding("charter", Level.FAIL, printable(error.reason), _COMPARE_CHARTERS, name)]
     failures = [f"{address}: {printable(_reason(error))}" for address, error in visit.failures.items()]
-    if visit.answers is None and visit.fault is None:
+    if not _has_connected(visit):
         what = f"does not answer: {'; '.join(failures)}"
-        if objections:
+        if refusals:
             return [Finding("reach", Level.FAIL, what, "compare its address and its key with the charter", name)]
         return [Finding("reach", Level.FAIL if in_force else Level.WARN, what, _advice_to_reach(visit), name)]
     warnings = [
@@ -117,9 +123,9 @@ def _advice_to_reach(visit: Visit) -> str:
     errors = visit.failures.values()
     if any(isinstance(error, ProxyRefused) for error in errors):
         return "ask those who run your proxy"
-    if _all_are(NoRoute, visit):
+    if _all_are(NoRoute, visit):  # One has only IPv4, and the other only IPv6.
         return "that member needs an address of the other kind too, or you both need a relay that has both"
-    if errors and all(str(error).startswith(NO_WAY) for error in errors):
+    if errors and all(str(error).startswith(NO_WAY) for error in errors):  # such as private addresses
         return "that member needs an address that can be reached from outside, or you both need a relay"
     if _all_are(NameNotFound, visit):
         return "compare the name with that member's"
@@ -137,7 +143,7 @@ def link_finding(charter: BaseCharter, name: str, answers: Answers) -> Finding:
     """Return whether a round's data can be sent to a member in time."""
     speed = answers.bytes_per_second
     what = f"round trip {answers.round_trip * 1e3:.3g} ms, {size_text(speed)}/s to it"
-    if not isinstance(charter, Charter):
+    if not isinstance(charter, Charter):  # It describes no training, so there are no rounds.
         return Finding("link", Level.OK, what, member=name)
     values = charter.model.parameters * vectors_of(charter.training, charter.averaging)
     seconds = ROUND_BYTES * values / speed
@@ -161,20 +167,20 @@ def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environ
         common = environment.wire.common(info.wire)
     except WrongVersion:
         what = f"{both}: their protocol versions, {info.wire} and {environment.wire}, are incompatible"
-        todo = _update(info.wire.highest < environment.wire.lowest, name)
+        todo = _advice_to_update(info.wire.highest < environment.wire.lowest, name)
         return [*findings, Finding("versions", Level.FAIL, what, todo, name)]
     if release != environment.release:
         what = f"{both}; they use protocol version {common}"
-        todo = _update(_numbers(release) < _numbers(environment.release), name)
+        todo = _advice_to_update(_version_numbers(release) < _version_numbers(environment.release), name)
         return [*findings, Finding("versions", Level.WARN, what, todo, name)]
     return [*findings, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
 
 
-def _update(is_theirs_older: bool, name: str) -> str:
+def _advice_to_update(is_theirs_older: bool, name: str) -> str:
     return f"update p2pfl on {name if is_theirs_older else 'this member'}"
 
 
-def _numbers(release: str) -> list[int]:
+def _version_numbers(release: str) -> list[int]:
     return [int(part) for part in release.split(".") if part.isdecimal() and len(part) < 10]
 
 
@@ -185,14 +191,12 @@ def _firewall_finding(name: str, answers: Answers, environment: Environment) -> 
     reasons = "; ".join(f"{printable(each.address)}: {printable(each.reason)}" for each in failures)
     if len(failures) < len(answers.dialed_back):
         return Finding("firewall", Level.WARN, f"cannot dial back {reasons}", "another of our addresses works", name)
-    todo = (
-        f"{_cause(failures, environment)}, or announce an address through a relay: two members that cannot be dialed "
-        "never connect"
-    )
+    advice = _advice_to_open(failures, environment)
+    todo = f"{advice}, or announce an address through a relay: two members that cannot be dialed never connect"
     return Finding("firewall", Level.WARN, f"cannot dial this member back: {reasons}", todo, name)
 
 
-def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
+def _advice_to_open(failures: Sequence[DialResult], environment: Environment) -> str:
     """Return who probably blocks connections to this member's addresses, and what to do about it."""
     if all(each.reason.startswith(NO_WAY) for each in failures):
         return "others have no route to it: announce a public address"
@@ -210,35 +214,50 @@ def _cause(failures: Sequence[DialResult], environment: Environment) -> str:
 
 
 def _clock_findings(visits: Mapping[str, Visit]) -> list[Finding]:
-    """Compare all clocks, this machine's included, with their median. Of two clocks, either may be wrong."""
+    """Return a finding for each clock that is off, or one that says that all agree."""
     answers = {name: visit.answers for name, visit in visits.items() if visit.answers is not None}
     if not answers:
         return []
-    # Offsets are in seconds ahead of this machine's clock, whose own is 0. With only two clocks, it is the reference.
-    median = statistics.median([0.0, *(answer.ahead for answer in answers.values())]) if len(answers) > 1 else 0.0
-    lines = []
-    if (level := _clock_level(median)) is not Level.OK:
-        what = f"this machine's clock is {_offset(-median)} the median of all {len(answers) + 1} clocks"
-        lines.append(Finding("clock", level, what, _SET_CLOCK))
-    for name, answer in sorted(answers.items()):
-        off = answer.ahead - median
-        certainly_off = max(0.0, abs(off) - answer.within)
-        if (level := _clock_level(certainly_off)) is not Level.OK:
-            what = f"{_offset(off)} the median of all {len(answers) + 1} clocks"
-            if len(answers) == 1:
-                what = f"{_offset(off)} this machine's clock: one of the two is wrong"
-            lines.append(Finding("clock", level, what, _SET_CLOCK, name))
-    if lines:
-        return lines
+    wrong_clocks = _compare_two_clocks(answers) if len(answers) == 1 else _compare_with_median(answers)
+    if wrong_clocks:
+        return wrong_clocks
     largest = max(abs(answer.ahead) for answer in answers.values())
     members = "member" if len(answers) == 1 else f"{len(answers)} members"
     return [Finding("clock", Level.OK, f"within {largest:.2g} s of the {members} that answered")]
 
 
-def _clock_level(off: float) -> Level:
-    if abs(off) > CLOCK_FAIL:
+def _compare_two_clocks(answers: Mapping[str, Answers]) -> list[Finding]:
+    """Compare this machine's clock with that of the only member that has answered."""
+    [(name, answer)] = answers.items()
+    level = _clock_level(answer.ahead, uncertainty=answer.within)
+    if level is Level.OK:
+        return []
+    what = f"{_offset(answer.ahead)} this machine's clock: one of the two is wrong"
+    return [Finding("clock", level, what, _SET_CLOCK, name)]
+
+
+def _compare_with_median(answers: Mapping[str, Answers]) -> list[Finding]:
+    """Compare three or more clocks, this machine's included, with their median."""
+    # `ahead` is in seconds ahead of this machine's clock, whose own offset is therefore 0.
+    offsets = [0.0, *(answer.ahead for answer in answers.values())]
+    median = statistics.median(offsets)
+    findings = []
+    if (level := _clock_level(-median, uncertainty=0.0)) is not Level.OK:
+        what = f"this machine's clock is {_offset(-median)} the median of all {len(offsets)} clocks"
+        findings.append(Finding("clock", level, what, _SET_CLOCK))
+    for name, answer in sorted(answers.items()):
+        offset = answer.ahead - median
+        if (level := _clock_level(offset, uncertainty=answer.within)) is not Level.OK:
+            what = f"{_offset(offset)} the median of all {len(offsets)} clocks"
+            findings.append(Finding("clock", level, what, _SET_CLOCK, name))
+    return findings
+
+
+def _clock_level(offset: float, uncertainty: float) -> Level:
+    certainly_off = abs(offset) - uncertainty
+    if certainly_off > CLOCK_FAIL:
         return Level.FAIL
-    return Level.WARN if abs(off) > CLOCK_WARN else Level.OK
+    return Level.WARN if certainly_off > CLOCK_WARN else Level.OK
 
 
 def _offset(ahead: float) -> str:

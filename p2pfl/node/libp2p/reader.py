@@ -7,9 +7,9 @@ Bytes arrive in *pieces*: over our own encrypted channel (`records`) a piece is 
 several frames, or a part of one. It is read in one of three ways:
 
 * `_feed` can read anything.
-* `_feed_whole` is a shortcut for a piece that is exactly one frame.
-* The data of a large frame needs no copy. Before the channel decrypts a record, it calls `_place`, which may return the
-  buffer of a waiting consumer. The channel then decrypts straight into it, and `_on_placed` only counts the bytes.
+* `_try_single_frame` is a shortcut for a piece that is exactly one frame.
+* The data of a large frame is not copied. Before the channel decrypts a record, it calls back `_lend_buffer` to get the
+  buffer of a waiting consumer, and decrypts straight into that. `_on_buffer_filled` then only counts the bytes.
 """
 
 from collections.abc import Callable, Coroutine, Mapping
@@ -53,7 +53,7 @@ class FrameReader:
     ) -> None:
         self._channel = channel
         self._records = records_of(channel)
-        """The channel if it is our own; None over standard Noise."""
+        """The channel if it is our own; None if it is libp2p's standard one (Noise)."""
         self._limits = limits
         self._streams = streams
         self._numbers = numbers
@@ -68,8 +68,8 @@ class FrameReader:
         """The stream that gets the data of the current frame; None discards it."""
         self._frame_ends_stream = False
         """Whether the peer closes its side of that stream with this frame."""
-        self._was_placed = False
-        """Whether `_place` has returned a consumer's buffer for the record that was read last."""
+        self._has_lent_buffer = False
+        """Whether `_lend_buffer` has given the channel a buffer for the record that was read last."""
 
     async def run(self) -> None:
         """Read until the connection ends, which raises.
@@ -81,48 +81,57 @@ class FrameReader:
         if self._records is not None:
             await self._feed(memoryview(self._records.leftover()))  # bytes that earlier reads have left over
         while True:
-            # If much of the frame is still to come, and its consumer was just woken by the start of a message, let the
-            # consumer run first. It will offer a buffer for the rest, which `_place` can then use.
-            while self._deframer.left >= OWN_RECORD and self._destination is not None and self._destination.is_waking:
+            # Before the data of a large frame is read, let its consumer run, so that it can offer a buffer for it.
+            while self._deframer.left >= OWN_RECORD and self._is_consumer_about_to_run():
                 await trio.lowlevel.checkpoint()
-            self._was_placed = False
-            piece = await self._receive()  # This may call `_place`, which sets `_was_placed`.
-            if self._was_placed:  # The keep-alive is not told: the frame's header has just counted as a sign of life.
-                self._on_placed(len(piece))
+            self._has_lent_buffer = False
+            piece = await self._receive()
+            if self._has_lent_buffer:  # The channel has called back, and the piece is with its consumer already.
+                self._on_buffer_filled(len(piece))
                 continue
             self._pulse.hear(trio.current_time())
             view = memoryview(piece)
-            if not self._feed_whole(view):
+            if not self._try_single_frame(view):
                 await self._feed(view)
 
-    def _receive(self) -> Coroutine[Any, Any, bytes | memoryview]:
-        return self._read_any() if self._records is None else self._records.read_record(self._place)
+    def _is_consumer_about_to_run(self) -> bool:
+        """Return whether earlier data has woken the consumer of the current frame, which has not run since."""
+        return self._destination is not None and self._destination.is_waking
 
-    async def _read_any(self) -> bytes:
+    def _receive(self) -> Coroutine[Any, Any, bytes | memoryview]:
+        """Return the coroutine that reads the next piece."""
+        if self._records is None:
+            return self._read_standard_channel()
+        return self._records.read_record(self._lend_buffer)
+
+    async def _read_standard_channel(self) -> bytes:
         piece: bytes = await self._channel.read()
         if not piece:
             raise ConnectionClosedError("the peer closed the connection", transport="tcp")
         return piece
 
-    def _place(self, size: int) -> memoryview | None:
+    def _lend_buffer(self, size: int) -> memoryview | None:
         """Return a waiting consumer's buffer if the next record, of `size` bytes, has only data for it; else None."""
-        place = None
+        buffer = None
         if self._destination is not None and size <= self._deframer.left:
-            place = self._destination.get_buffer(size)
-        self._was_placed = place is not None
-        return place
+            buffer = self._destination.get_buffer(size)
+        self._has_lent_buffer = buffer is not None
+        return buffer
 
-    def _on_placed(self, size: int) -> None:
-        """Count `size` bytes that were decrypted into the consumer's buffer."""
+    def _on_buffer_filled(self, size: int) -> None:
+        """Count `size` bytes that were decrypted into the consumer's buffer.
+
+        The keep-alive is not told, because the frame's header has just counted as a sign of life.
+        """
         self._deframer.left -= size
         if self._destination is not None:
             self._destination.buffer_filled(size)
             if self._frame_ends_stream and not self._deframer.left:
                 self._destination.end()
 
-    def _feed_whole(self, piece: memoryview) -> bool:
-        """Do what `_feed` does if `piece` is exactly one ordinary frame, as nearly all are; return whether it is."""
-        number = self._deframer.stream_of(piece)  # For any other piece, this is a number that no stream has.
+    def _try_single_frame(self, piece: memoryview) -> bool:
+        """Deliver `piece` if it is exactly one frame of data, as nearly all are. Return False if it needs `_feed`."""
+        number = self._deframer.stream_of(piece)  # `NO_STREAM` for any other piece
         stream = self._streams.get(number)
         if stream is None or stream.has_ended or not self._allowance.has_room(FRAME_COST):
             return False

@@ -7,6 +7,9 @@ would look too good. So a run keeps a *record*, with a hash of each row on eithe
 * A training calls `for_training` to restore the recorded split, and then `keep_record` to add the new rows.
 * Whatever evaluates a trained model calls `for_measuring`.
 
+Sometimes the split cannot be restored: the member has a separate test file (`test_path`), or its data set is read
+lazily, so that rows cannot be hashed. The task's new split then stays, and the member gets a warning.
+
 The record must not leave the run folder: whoever has it can test whether a row is in the table.
 """
 
@@ -42,8 +45,7 @@ _MAY_BE_TRAINED = "the held-out rows may include some that the model was trained
 class Record(NamedTuple):
     """The sorted hashes of the rows on both sides, uint64 [rows]. Equal rows each have an entry.
 
-    Some data sets, such as those that are read lazily, cannot be hashed row by row. Then `trained` has a single hash of
-    their files, which only shows whether anything has changed, and `held_out` is empty.
+    If rows cannot be hashed, `held_out` is empty, and `trained` is one hash of the files, which shows any change.
     """
 
     trained: Hashes
@@ -65,7 +67,7 @@ def for_training(data: Data, run: Path, charter: Charter, settings: Mapping[str,
     if record is None:
         return data
     rows = _Rows(data, charter, settings)
-    if rows.are_as_in(record):
+    if rows.match(record):
         return data
     was_trained, was_held_out = rows.former_sides(record)
     # Known rows return to their side. New rows stay where the task has put them.
@@ -74,10 +76,11 @@ def for_training(data: Data, run: Path, charter: Charter, settings: Mapping[str,
     # With differential privacy, a row's side must not depend on other rows, and the charter counts on the number of
     # training rows. So the task's split stays then, and the member only gets a warning.
     may_move_rows = rows.can_move and charter.privacy is None
-    if may_move_rows and _leaves_both_sides(is_held_out):
+    may_test_on_trained = not rows.are_hashed or (rows.is_test & was_trained).any()
+    if may_move_rows and _has_both_sides(is_held_out):
         data = rows.split(is_held_out)
         change += "; known rows stay trained or held out, and a row that was edited counts as new"
-    elif not rows.are_hashed or (rows.is_test & was_trained).any():
+    elif may_test_on_trained:
         change += f"; {_MAY_BE_TRAINED}"
     return _with_warning(data, f"{change}; it now has {counted(len(data.train), 'training example')}")
 
@@ -114,26 +117,28 @@ def for_measuring(data: Data, run: Path, charter: Charter, settings: Mapping[str
     if record is None:
         return _without_record(data, run, settings)
     rows = _Rows(data, charter, settings)
-    if rows.are_as_in(record):
+    if rows.match(record):
         return data
     was_trained, was_held_out = rows.former_sides(record)
     change = "the data has changed since the training"
-    if rows.can_move and _leaves_both_sides(was_held_out):
+    if rows.can_move and _has_both_sides(was_held_out):
         remaining = f"{was_held_out.sum():,} of the {len(record.held_out):,} rows that it held out are still there"
         return _with_warning(rows.split(was_held_out), f"{change}; {remaining}, and only they count as held out")
-    if rows.can_move and charter.task.source == "tabular" and not was_held_out.any():
+    is_table = charter.task.source == "tabular"
+    if rows.can_move and is_table and not was_held_out.any():
         raise InvalidConfig(
             f"{settings.get('path')}: has changed since the training, and has none of the rows that were held out; "
             "bring back that table, or name a file with new rows to p2pfl evaluate"
         )
     # The split cannot be restored, so the task's split stays, with a warning.
-    if rows.are_hashed and "test_path" in settings:
-        equal = counted(int((rows.is_test & was_trained).sum()), "held-out row")
+    if rows.are_hashed and rows.has_test_file:
+        is_tested_and_trained = rows.is_test & was_trained
+        equal = counted(int(is_tested_and_trained.sum()), "held-out row")
         return _with_warning(data, f"{change}; the model was trained on rows that equal {equal}")
     return _with_warning(data, f"{change}; {_MAY_BE_TRAINED}")
 
 
-def _leaves_both_sides(is_held_out: Flags) -> bool:
+def _has_both_sides(is_held_out: Flags) -> bool:
     """Return whether a split has a held-out row and a training row."""
     return bool(is_held_out.any() and not is_held_out.all())
 
@@ -165,15 +170,17 @@ class _Rows:
 
     Attributes:
         are_hashed: whether `hashes` are those of the examples. Otherwise there is one, of the data set's files.
-        can_move: whether an example may change sides. It may not if the member names a test file (`test_path`).
+        has_test_file: whether the member names a separate file with the test examples.
+        can_move: whether examples can change sides, so that a recorded split can be restored.
         hashes: uint64 [rows].
         is_test: whether the task has put each example into `data.test`, bool [rows].
     """
 
     def __init__(self, data: Data, charter: Charter, settings: Mapping[str, Any]) -> None:
         self._data = data
-        self.are_hashed = data.train.is_plain and data.test.is_plain
-        self.can_move = self.are_hashed and "test_path" not in settings and _have_one_shape(data.train, data.test)
+        self.are_hashed = data.train.is_plain and data.test.is_plain  # Plain examples are tensors in memory.
+        self.has_test_file = "test_path" in settings
+        self.can_move = self.are_hashed and not self.has_test_file and _have_one_shape(data.train, data.test)
         if self.are_hashed:
             self.hashes = np.concatenate([_hashes(data.test, charter), _hashes(data.train, charter)])
             self.is_test = np.arange(len(self.hashes)) < len(data.test)
@@ -186,7 +193,7 @@ class _Rows:
         """Return the record of the task's own split."""
         return Record(np.sort(self.hashes[~self.is_test]), np.sort(self.hashes[self.is_test]))
 
-    def are_as_in(self, record: Record) -> bool:
+    def match(self, record: Record) -> bool:
         """Return whether both sides have the rows of a record, in any order."""
         now = self.record()
         return np.array_equal(now.trained, record.trained) and np.array_equal(now.held_out, record.held_out)
