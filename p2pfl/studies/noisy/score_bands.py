@@ -4,6 +4,7 @@
 the *survey*, a coarse noisy histogram of all members' scores. Only `count_in_bands` reads rows: it sums them through
 the `Gate`, which adds the noise and charges a share of the privacy budget. All else follows from those noisy counts.
 
+A row's class says whether it has the *event* that the score predicts. A *deviation* is the noise's standard deviation.
 KS is the statistic of Kolmogorov and Smirnov: the largest distance between the distributions of the two classes.
 """
 
@@ -24,7 +25,7 @@ _MANY_BANDS = 32
 """Beyond so many, the number of bands grows more slowly; see `number_of_bands`."""
 _MOST_BANDS = 200
 MANY_TIES = 0.15
-"""A note warns if the two rows share a band in more than this share of the pairs of an event and another row."""
+"""The AUC compares pairs of an event and another row. A note warns if more than this share of them tie in one band."""
 
 
 class Bands(NamedTuple):
@@ -51,8 +52,8 @@ class Bands(NamedTuple):
 def number_of_bands(rows: float, noise: float) -> int:
     """Return the number of bands, given the deviation of the noise in a band's count.
 
-    Each further band adds noise to the AUC, and fewer bands bias it by about 1 / bands². Once that bias is small beside
-    the sampling error, it stays so if the bands grow with the fourth root of the rows.
+    Each band adds noise to the AUC, but few bands bias it, by about 1 / bands². At first the bands grow with the square
+    root of the rows. At `_MANY_BANDS` the bias is small, and from there on the fourth root is enough.
     """
     bands = math.sqrt(max(rows, 0) / noise)
     if bands > _MANY_BANDS:
@@ -64,7 +65,9 @@ def cuts_of_bands(histogram: Histogram, band_count: int) -> Array:
     """Return the scores between the bands. If many scores are 0, they get a band of their own."""
     cuts = histogram.cuts(band_count)
     lowest, _ = histogram.ends()
-    if 0 in cuts and lowest < BELOW_ZERO:  # Else 0 would share its band with -1, as in a count whose sign is reversed.
+    has_negative_scores = lowest < BELOW_ZERO  # `BELOW_ZERO` is a tiny negative number.
+    if 0 in cuts and has_negative_scores:
+        # A band includes its upper cut, so the zeros would share theirs with negative scores. Add a cut between them.
         return np.union1d(cuts, [BELOW_ZERO])
     return cuts
 
@@ -84,13 +87,15 @@ def auc_of(tables: Array) -> Array:
     `tables` is [..., 2 classes, bands], so that `estimate_of` can pass many tables of counts at once.
     """
     others, events = tables[..., 0, :], tables[..., 1, :]
-    return np.asarray((events * (others.cumsum(-1) - others / 2)).sum(-1) / (others.sum(-1) * events.sum(-1)))
+    others_below = others.cumsum(-1) - others / 2
+    pairs = others.sum(-1) * events.sum(-1)
+    return np.asarray((events * others_below).sum(-1) / pairs)
 
 
 def notes_on_ties(counts: Array) -> list[str]:
     """Return a warning if so many pairs share a band that their order within it would matter."""
-    shares = counts / counts.sum(1, keepdims=True)
-    tied = shares[0] @ shares[1]
+    other_shares, event_shares = counts / counts.sum(1, keepdims=True)
+    tied = other_shares @ event_shares
     if not tied > MANY_TIES:
         return []
     return [
@@ -105,10 +110,11 @@ def ks_with_bounds(counts: Array, deviation: float) -> tuple[float, Table]:
         between_classes = np.diff(_shares_up_to(tables), axis=-2)  # [..., 1, bands]
         return np.asarray(np.abs(between_classes).max((-1, -2)))
 
-    estimate = estimate_of(largest_distance, counts, deviation)
+    estimate = estimate_of(largest_distance, counts, deviation)  # with the error that the noise causes
     low, high = estimate.interval(0, 1)
     # Within a band, either class may come first. That adds at most the band's share of the rows.
-    bounds = [float(low), min(float(high) + 1 / counts.shape[1], 1)]
+    _, band_count = counts.shape
+    bounds = [float(low), min(float(high) + 1 / band_count, 1)]
     table = Table("ks", "Bounds of KS", ["at least", "at most"], [bounds], is_shown=False)
     return float(np.clip(estimate.value, 0, 1)), table
 

@@ -49,8 +49,10 @@ STEP = Shares(information=0.06, score=0.1399)
 LEAST_CLASS = 10
 """The rarer class must have at least this many times as many rows as the deviation of a cell's count."""
 _DEVIATIONS_PER_BIN = 5
-"""A number gets only so many bins that each has about this many deviations of the rarer class."""
+"""Limits the bins of a numeric column: the rarer class must have about this many deviations of rows in each."""
 _FEWEST_BINS = 3
+_ADVISED_FACTOR = 4
+"""If no column stands out of the noise, the error advises to bring this many times as many rows."""
 MAX_WIDTH = 100
 """The most columns of the model."""
 PRIOR_SLOPE = -0.7
@@ -74,8 +76,10 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         terms = self.terms
         labels = labels_of(rows[terms.target], terms.positive)
         columns = [rows[name] for name in terms.columns]
+        # Numeric columns need a histogram, unless the user has given their cuts.
         to_cut = {each.name: each.values for each in columns if not each.levels and each.name not in terms.cuts}
-        surveyed = yield from survey(gate, SURVEY_SHARE, to_cut, [Cells(labels, 2)])
+        class_table = Cells(of_row=labels, size=2)  # It asks for the number of rows with each label.
+        surveyed = yield from survey(gate, SURVEY_SHARE, to_cut, [class_table])
         (class_rows,) = surveyed.counts  # [2], without and with the event
 
         binnings, deviation = yield from self._binnings(gate, columns, labels, surveyed)
@@ -97,7 +101,7 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         share = gate.left * BINS_SHARE
         expected_deviation = gate.multiplier(share) * math.sqrt(len(columns))  # A row counts once in each column.
         rarer_rows = class_rows.min()
-        # The survey's own needs are not checked. If it found no range for a number, all its values share one cell.
+        # Refuse the study if noise would drown the rarer class. A column whose range is unknown only gets a note.
         need = at_least(LEAST_CLASS * expected_deviation, "rows of the rarer class", rarer_rows, surveyed.deviation)
         verify_needs([need], surveyed.rows, self.epsilon)
 
@@ -106,8 +110,9 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         all_edges = [self._edges(column, surveyed.histograms.get(column.name), most_bins) for column in columns]
         tables = []
         for column, edges in zip(columns, all_edges, strict=True):
-            # The table [cells, 2 classes] is counted as one flat array.
-            tables.append(Cells(2 * cell_of_row(column, edges) + labels, size=2 * len(edges)))
+            cell_count = len(edges)  # one between each two edges, and one for missing values
+            flat_index = 2 * cell_of_row(column, edges) + labels  # into the table [cells, 2 classes]
+            tables.append(Cells(of_row=flat_index, size=2 * cell_count))
         all_counts, deviation = yield from noisy_counts(gate, "bins", share, tables)
 
         binnings = {}
@@ -134,7 +139,7 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         if not names:
             problem = f"no column has an information value of {self.terms.min_iv:g} that stands out of the noise"
             other_advice = f"{LIST_TEXT}. Or name others with --columns"
-            raise too_noisy(problem, factor=4, all_rows=all_rows, epsilon=self.epsilon, other_advice=other_advice)
+            raise too_noisy(problem, _ADVISED_FACTOR, all_rows, self.epsilon, other_advice)
         return {name: ranked[name] for name in names[:MAX_WIDTH]}
 
     def _answer_of(
@@ -209,13 +214,18 @@ def _fit(gate: Gate, binnings: Mapping[str, Binning], labels: Array, class_rows:
     for step in range(STEPS):
         # The gradient (score) and the curvature (information) of the log likelihood, both with noise.
         derivatives = yield from slope_at(gate, sample, estimates, scaled, shares, bounds)
-        inverse_information = derivatives.power(-1)
+        inverse_information = derivatives.power(-1)  # a matrix power of the information
         newton_target = estimates + scales * (inverse_information @ derivatives.score)
-        # Shrink toward the prior, the more the noisier a coefficient is. The noise averages out over the steps.
-        amplification = (inverse_information * inverse_information).sum(1)
+        # The variance that the score's noise causes in each coefficient. It averages out over the steps.
+        amplification = (inverse_information * inverse_information).sum(1)  # by the product with that matrix
         noise_variances = (scales * derivatives.score_noise) ** 2 * amplification / (step + 1)
-        trust = PRIOR_DEVIATION**2 / (PRIOR_DEVIATION**2 + noise_variances)
-        shrunk_target = prior + trust * (newton_target - prior)
-        # A running mean of the targets. It leaves out that of step 0, which starts far from the optimum.
+        shrunk_target = _posterior_mean(prior, newton_target, noise_variances)
+        # Steps 0 and 1 go all the way. From step 1 on, `estimates` is the running mean of the targets.
         estimates = estimates + (shrunk_target - estimates) / max(step, 1)
     return np.asarray(estimates)
+
+
+def _posterior_mean(prior: Array, measured: Array, noise_variances: Array) -> Array:
+    """Return coefficients that are drawn toward their prior means, the further the noisier they are."""
+    trust = PRIOR_DEVIATION**2 / (PRIOR_DEVIATION**2 + noise_variances)
+    return np.asarray(prior + trust * (measured - prior))
