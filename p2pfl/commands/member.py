@@ -1,4 +1,9 @@
-"""`p2pfl init | doctor | peer | relay | status`: what a member does on its own machine."""
+"""`p2pfl init | doctor | peer | relay | status`: what a member does on its own machine.
+
+A *member* is an organization that takes part, and its *peer* is the process that trains with the others. The *charter*
+is the signed document with the members and the settings of their training. They can sign a new version of it while the
+peers run. Besides that training, they may propose *jobs* to each other, which `p2pfl serve` runs.
+"""
 
 import os
 import sys
@@ -102,10 +107,10 @@ def peer(
         raise InvalidConfig("name the member's folder once: as the argument, or with --config")
     config = folder or config
     has_next_charter = True
-    absent: frozenset[str] = frozenset()  # who was away when the previous version ended
+    absent: frozenset[str] = frozenset()  # the members who were offline when the charter last changed
     tell = (lambda _: None) if quiet else say
     with as_peer(config, tell):
-        # torch takes seconds to load, in which other commands must know of this peer already.
+        # These imports load torch, which takes seconds. `as_peer` comes first, so other commands see that a peer runs.
         from p2pfl.node.jobs.training.run import run_charter
         from p2pfl.node.jobs.training.setup import Peer
         from p2pfl.node.monitoring.advice import result_step
@@ -113,17 +118,17 @@ def peer(
         while has_next_charter:  # once for each version of the charter
             home = begin_training(config, tell, absent)
             prepared = Peer.prepare(home)
-            ended = run_charter(prepared) if quiet else _run_shown(prepared)
+            ended = run_charter(prepared) if quiet else _run_with_live_view(prepared)
             has_next_charter = ended.has_next_charter
             absent = ended.absent
-            if ended.is_training:  # the peer was stopped, and a thread still makes local steps
+            if ended.is_training:  # The peer was stopped in the middle of a round, and its training thread still runs.
                 _end_process(begin_again=has_next_charter)
     if not quiet:
         say(f"the model is in {home.run_path / 'model.safetensors'}")
         say(f"next: {result_step(prepared.federation.charter, quoted(home.path))}")
 
 
-def _run_shown(prepared: "Peer") -> "Ended":
+def _run_with_live_view(prepared: "Peer") -> "Ended":
     """Run a peer, and show its progress."""
     from rich.console import Console
 
@@ -213,11 +218,11 @@ def _overview(folder: Path, state: "Status") -> "Overview | None":
 
 
 def _with_jobs(state: "Status", overview: "Overview", folder: Path) -> "Status":
-    """Add to a status, which tells of the charter's own training, who is reachable and what the jobs need next."""
+    """Complete the status of the charter's training with the jobs: who is reachable, and what to do next."""
     from p2pfl.commands.text.overview import step_for
 
     if overview.serving:
-        # What the training knows of a member comes first. For the other members, the links of `p2pfl serve` tell.
+        # `p2pfl serve` knows to whom it is connected. If the training knows a member's presence too, that wins.
         by_links = {name: "reachable" if name in overview.linked else "away" for name in state.members}
         by_training = {name: presence for name, presence in state.members.items() if presence != "unknown"}
         state = replace(state, members=by_links | by_training)

@@ -1,4 +1,9 @@
-"""`p2pfl score` and `p2pfl monitor`: a model in daily use."""
+"""The commands for a trained model in daily use: `p2pfl score` serves it over HTTP, and `p2pfl monitor` detects drift.
+
+An *applicant* is a row to score. A model may come from a *vertical* job, in which members have different columns about
+the same people. One member then scores, and asks the others, its *partners*, for their parts of each score. A partner
+*answers from* its own table. If it is too slow, the member scores *alone*, with its own columns only.
+"""
 
 from dataclasses import asdict
 from importlib.util import find_spec
@@ -64,13 +69,14 @@ def score(
         folder = run if run.is_dir() else run.parent
         token_file = token_file or folder / TOKEN_FILE
         service = Service(model, token_in(token_file), Limits(max_rows, rate, deadline))
+        # Only a vertical model has a `scorer`, and its `asker` holds the connections to the partners.
         asker = None if model.scorer is None else model.scorer.asker
         if asker is not None:
             server.warm_up(asker)
-        _tell(f"an applicant has: {', '.join(model.fields)}")
-        _tell(f"the token is in {token_file}")
-        _tell(f"scoring at {endpoint.url_of(listener)}/score")
-        trio.run(server.run, service, asker, endpoint, listener, _tell)
+        _log(f"an applicant has: {', '.join(model.fields)}")
+        _log(f"the token is in {token_file}")
+        _log(f"scoring at {endpoint.url_of(listener)}/score")
+        trio.run(server.run, service, asker, endpoint, listener, _log)
 
 
 @scoring_app.command(epilog="Next: correct the table or the clients, or train again.")
@@ -114,12 +120,12 @@ def _show_drift(drift: "Drift") -> None:
     for each in drift.columns:
         line = f"  PSI {each.psi:6.3f}  {printable(each.column)}"
         say(f"{line}: has shifted" if each.has_shifted else line)
-    if drift.misfit:
+    if drift.misfit:  # A partner's table has changed so much that it has stopped answering.
         say(printable(f"this member does not answer from this table: {drift.misfit}"))
         say("correct it; or if it is right, and in the units of the training, add --accept")
     elif drift.rows < MIN_ROWS:
         say(f"fewer than {MIN_ROWS} rows are not judged")
 
 
-def _tell(line: str) -> None:
+def _log(line: str) -> None:
     typer.echo(printable(line), err=True)

@@ -1,6 +1,11 @@
-"""Says the verdict on a job's terms in one plain sentence: what the others learn, and whether it can show one person.
+"""Chooses the sentences with which the web page tells an approver what a proposed job reveals to the other members.
 
-The verdict itself is made in `p2pfl.core.verdict`, and by each kind of job. This file only chooses words for it.
+`p2pfl.core.verdict` judges a job's settings, its *terms*, and gives one of three *verdicts*: noise limits what the job
+shows of any person (`BOUNDED`), it shows only `TOTALS`, or it can show single `PEOPLE`. This file adds plain words.
+
+A job is a training, a statistical study, or a *vertical* job. In that, the *label holder* has the column to predict,
+and its *partners* have further columns about the same people. The sentences are templates, which the page translates
+before it fills them in.
 """
 
 from dataclasses import dataclass
@@ -52,11 +57,12 @@ class PlainVerdict:
 
     Attributes:
         sentence: one of `SENTENCES`, or `VERTICAL_SENTENCE`.
-        what: fills its gap: what is learned.
-        limits: when the sentence does not hold.
-        judgment, summary: the program's own words, most of which are folded away.
+        what: what is learned, for `{what}` in the sentence.
+        limits: sentences on when it does not hold.
+        judgment: the verdict with its technical reasons, which the page shows as details.
+        summary: the technical description of the job, likewise.
         columns: the columns that the job reads; None if the terms do not list them.
-        holder: the label holder of a vertical job, whose name fills the gap in `what`.
+        holder: the label holder of a vertical job, for `{holder}` in `what`.
     """
 
     sentence: str
@@ -72,7 +78,7 @@ def plain_verdict(job: Job[Any]) -> PlainVerdict:
     """Return the words for a job's terms."""
     kind = kind_named(job.kind)
     judgment = judgment_of(job)
-    # The scope of a task with its own code opens the initial model, and lists no columns anyway.
+    # A proposer's own code can read any column. `scope` would list none, and would read the model's file in vain.
     columns = None if _has_own_code(job) else kind.scope(job).columns
     limits = _limits(job, judgment.verdict)
     summary = kind.summary(job)
@@ -94,22 +100,32 @@ def _limits(job: Job[Any], verdict: Verdict) -> tuple[str, ...]:
         return ()
     if verdict is Verdict.TOTALS:
         return (EXCEPTIONS_OF_TOTALS,)
-    if job.kind != "training":
-        trusts_others = job.charter.study.colluders < len(job.charter.members) - 1
-        return (NOISE_LIMITS_A_PERSON, WEAKER_IF_COOPERATING) if trusts_others else (NOISE_LIMITS_A_PERSON,)
+    return _limits_of_noisy_training(job) if job.kind == "training" else _limits_of_noisy_study(job)
+
+
+def _limits_of_noisy_study(job: Job[Any]) -> tuple[str, ...]:
+    # Each member adds a part of the noise. The parts suffice if at most `colluders` members subtract theirs again.
+    other_members = len(job.charter.members) - 1
+    if job.charter.study.colluders < other_members:
+        return (NOISE_LIMITS_A_PERSON, WEAKER_IF_COOPERATING)
+    return (NOISE_LIMITS_A_PERSON,)
+
+
+def _limits_of_noisy_training(job: Job[Any]) -> tuple[str, ...]:
     limits = [NOISE_IS_A_LIMIT]
-    if not _has_noise_for_each_row(job.charter):
+    if not _is_local_noise_enough(job.charter):
         limits.append(UNLESS_COOPERATING)
     if _has_own_code(job):
         limits.append(UNLESS_CODE_LIES)
     return tuple(limits)
 
 
-def _has_noise_for_each_row(charter: Charter) -> bool:
-    """Return whether this member's own noise gives the bound. Otherwise it rests on the others' noise, too."""
+def _is_local_noise_enough(charter: Charter) -> bool:
+    """Return whether the noise that a member adds to its own gradients protects its rows without the others' noise."""
     budget = charter.example_budget
     return budget is not None and budget.epsilon <= SAFE_EPSILON and budget.delta <= SAFE_DELTA
 
 
 def _has_own_code(job: Job[Any]) -> bool:
+    """Return whether the job is a training with the proposer's Python code, in place of a built-in task."""
     return isinstance(job.charter, Charter) and job.charter.task.source not in BUILT_IN
