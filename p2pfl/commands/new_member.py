@@ -264,7 +264,7 @@ def verify_table(home: "Home", charter: Path, remedy: str) -> None:
     from p2pfl.core.charter import Charter
     from p2pfl.node.disk.charter_file import load_any_charter
     from p2pfl.tables.check import check_table
-    from p2pfl.tables.read_options import reading_of
+    from p2pfl.tables.reading_context import reading_of
 
     draft = load_any_charter(charter)
     table = draft.task.table if isinstance(draft, Charter) else None

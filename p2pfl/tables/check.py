@@ -14,8 +14,9 @@ from p2pfl.tables.faults import Fault
 from p2pfl.tables.input_layout import InputLayout, encode, places_of
 from p2pfl.tables.notes import Note
 from p2pfl.tables.profile import ColumnProfile, profile_of
-from p2pfl.tables.read_options import ReadOptions, current_options, remember_file
+from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
+from p2pfl.tables.reading_context import current_options, remember_file
 from p2pfl.tables.shape_faults import shape_faults
 from p2pfl.tables.table import Column, ReadColumn, notes_of, read_each, target_column
 

@@ -3,18 +3,12 @@
 Each option answers a question such as "is 1,234 one thousand?", so they are also called *answers*. A member gives them
 in `peer.toml` under `[data.reading]`, or on the command line with `--read`. They stay with the member. In contrast, the
 *charter* holds what all members have agreed on about a table's columns, and a *draft* is a proposed charter.
-
-The file has three parts: the options, their text form, and their way into a task. Functions that read a table get the
-options as an argument. But a user's task calls `check_table` with nothing but a path. So `reading_of` passes the
-options in through a context variable, and `files_read` brings the notes on each file back out through another.
 """
 
 import json
 import re
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator
@@ -25,7 +19,6 @@ from p2pfl.core.table_terms import Codes, Notation
 from p2pfl.tables.answers import DateOrder, Decimal, FileAnswers
 from p2pfl.tables.expressions import MAX_DERIVED, declarations_for
 from p2pfl.tables.matching import same_texts
-from p2pfl.tables.notes import Note
 
 KEY = "reading"
 """The key of the options in a member's `[data]`."""
@@ -73,7 +66,7 @@ class ReadOptions(Settings):
         line_breaks: whether a quoted cell may go on in the next line, where each row is read by itself.
         columns: answers for single columns, by name.
         derive: further columns for studies, each with its expression as in R: `bmi = "weight / height^2"`.
-        kept: the guessed answers about each file, by its path. p2pfl puts them here, and not the member.
+        kept: how each file is read, by its path, as guessed once and then stored. p2pfl fills this in, not the member.
     """
 
     encoding: str | None = None
@@ -93,7 +86,7 @@ class ReadOptions(Settings):
     @classmethod
     def _check_derive(cls, derive: dict[str, str]) -> dict[str, str]:
         try:
-            declarations_for(derive, derive)  # parses the expressions of all derived columns
+            declarations_for(names=derive.keys(), derive=derive)  # raises if an expression is not valid
         except InvalidConfig as error:
             raise ValueError(str(error)) from error
         return derive
@@ -190,54 +183,3 @@ def key_of(column: str) -> str:
 def setting(column: str, key: str, value: str) -> str:
     """Write an answer for a column as `peer.toml` and `--read` take it."""
     return f"{KEY}.columns.{key_of(column)}.{key} = {value}"
-
-
-# Into a task and out of it
-
-_current: ContextVar[ReadOptions] = ContextVar("reading", default=NO_OPTIONS)
-"""The options of the enclosing `reading_of`."""
-_files: ContextVar[dict[str, list[Note]] | None] = ContextVar("files", default=None)
-"""Where the enclosing `files_read` collects notes, by file name; None outside of one."""
-
-
-def current_options() -> ReadOptions:
-    """Return the options of the enclosing `reading_of`; outside of one, the defaults."""
-    return _current.get()
-
-
-def remember_file(name: str, notes: Sequence[Note], warnings: Sequence[Note] = ()) -> None:
-    """Hand the notes on how the file `name` was read to the enclosing `files_read`, if there is one.
-
-    The plain `notes` are joined into one line. Each warning stays a line of its own. All begin with the file's name.
-    """
-    if (files := _files.get()) is not None:
-        plain = [Note("layout", "; ".join(notes))] if notes else []
-        files[name] = [note.after(name) for note in (*plain, *warnings)]
-
-
-@contextmanager
-def files_read() -> Iterator[dict[str, list[Note]]]:
-    """Yield the notes on each table that is read within the context, by its name."""
-    files: dict[str, list[Note]] = {}
-    token = _files.set(files)
-    try:
-        yield files
-    finally:
-        _files.reset(token)
-        if (outer := _files.get()) is not None:  # An enclosing `files_read` gets these notes, too.
-            outer |= files
-
-
-@contextmanager
-def reading_of(data: Mapping[str, object]) -> Iterator[dict[str, object]]:
-    """Apply the answers in `[data]` to calls of `check_table` within the context; yield the rest of `[data]`.
-
-    Raises:
-        InvalidConfig: an answer has an unknown key or value.
-    """
-    rest = {key: value for key, value in data.items() if key != KEY}
-    token = _current.set(options_of(data))
-    try:
-        yield rest
-    finally:
-        _current.reset(token)

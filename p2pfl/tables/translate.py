@@ -33,7 +33,8 @@ from p2pfl.tables.kept_reading import GUESS_AGAIN, header_names, read_kept, show
 from p2pfl.tables.labels import category_labels
 from p2pfl.tables.notes import Note, merged
 from p2pfl.tables.profile import ColumnProfile, profile_of
-from p2pfl.tables.read_options import ReadOptions, current_options, remember_file
+from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.reading_context import current_options, remember_file
 from p2pfl.tables.shape_faults import name_faults
 from p2pfl.tables.table import Column, own_terms, target_column
 from p2pfl.tables.translate_numbers import translate_numbers

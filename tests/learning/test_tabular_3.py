@@ -20,7 +20,7 @@ from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.private_trainer import ExampleNoise
 from p2pfl.learning.vector import assign, initial
 from p2pfl.node.disk.kept_answers import with_kept_answers
-from p2pfl.tables.read_options import reading_of
+from p2pfl.tables.reading_context import reading_of
 
 NUMBER = {"kind": "number", "low": 0.0, "high": 10.0, "mean": 5.0, "deviation": 3.0, "missing": "zero"}
 COLUMNS = {

@@ -16,7 +16,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.tables.check import check_table
 from p2pfl.tables.guess import guess_answers
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, files_read, with_answers
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
+from p2pfl.tables.reading_context import files_read
 from p2pfl.tables.translate import absent_columns, translate_table
 
 COLUMNS = {

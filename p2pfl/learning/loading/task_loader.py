@@ -33,7 +33,7 @@ from p2pfl.learning.loop_task import LoopData, LoopTask
 from p2pfl.learning.nested import tensors
 from p2pfl.learning.starting_point import CARRIED, carried_by, start_from
 from p2pfl.learning.task_contract import Data, Task
-from p2pfl.tables.read_options import files_read, reading_of
+from p2pfl.tables.reading_context import files_read, reading_of
 
 if TYPE_CHECKING:
     from torch.nn import Module, Parameter

@@ -31,7 +31,8 @@ from p2pfl.node.doctor.step_timing import step_finding
 from p2pfl.node.jobs.training.member_data import data_of, member_weight, trainer_of
 from p2pfl.tables.check import check_table
 from p2pfl.tables.notes import Note
-from p2pfl.tables.read_options import options_of, reading_of
+from p2pfl.tables.read_options import options_of
+from p2pfl.tables.reading_context import reading_of
 from p2pfl.tables.translate import translate_table
 
 SPARE_BYTES = 64 << 20
