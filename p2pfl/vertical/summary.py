@@ -3,6 +3,9 @@
 In a *vertical* job, members have different columns about the same people, whom they match by id. The *holder* is the
 member that has the target, and the others are its *partners*. The sentences state what the protocols leak; they are not
 computed from data. `p2pfl.node.jobs.vertical.job` calls `title` and `lines`.
+
+A job has one *action*: `count` or `match` the common people, `value` the partners' columns, `train` a joint model, or
+`transfer` what the target teaches into a model for each partner. The last three read columns, and so `has_target`.
 """
 
 from typing import NamedTuple
@@ -62,7 +65,7 @@ def _reads(terms: VerticalTerms) -> str:
 
 
 def _sends(terms: VerticalTerms) -> str:
-    if terms.has_transfer_tags:
+    if terms.has_transfer_tags:  # a way of matching ids, which is unrelated to the action `transfer`
         matching = "Ids hidden by oblivious transfers, and tables of random-looking words."
     else:
         matching = "Ids as blinded curve points, and tables of random-looking words."
@@ -103,7 +106,8 @@ def _learned_by_matching(terms: VerticalTerms, members: int) -> list[str]:
     if members <= 2:  # Then the overlap of two members is that of all.
         return learn
 
-    if terms.action == "train" and terms.lookups:
+    may_score_later = terms.action == "train" and terms.lookups > 0  # `lookups` limits the people scored in a day.
+    if may_score_later:
         learn.append(f"{holder} can find its overlap with each partner by scoring its people later.")
     else:
         overlap = f"Nobody learns the overlap of two members, unless partners side with {holder}"

@@ -5,7 +5,8 @@ secret shares; `together` runs several in the same rounds of messages. `best_spl
 
 G is a side's pooled sum of gradients, and H that of its hessians. A split is worth G²/H of its left side plus that of
 its right side (Chen and Guestrin 2016, equation 7). Dividing on shares is dear, so all of this is done in logarithms,
-which count sixteenths of an octave (a factor of 2). Only the winner is opened, with rough logarithms of its two sides.
+which count sixteenths of an octave (a factor of 2): they have `MANTISSA` = 4 bits behind the point. Only the winner is
+*opened*, or revealed, with rough logarithms of each side's *step* -G/H, the value of its leaf, and of its *size* H.
 
 Shared numbers are arrays of bit planes, the lowest first, with eight *lanes* to a byte: one lane for each tried split
 of each node. The letters x and y are such numbers. Shares combine by XOR, so `x ^ roles.ones` inverts x, and
@@ -35,7 +36,7 @@ class OwnSums(NamedTuple):
     Attributes:
         gradients: its part of G.
         hessians: its part of H. All parts add up to at least 1.
-        counts: its rows that count for the floor.
+        counts: its number of rows, for the check that no side is too small.
     """
 
     gradients: Array
@@ -44,12 +45,12 @@ class OwnSums(NamedTuple):
 
 
 class Winners(NamedTuple):
-    """All that is opened of some nodes. The last three are [left and right, nodes].
+    """The best split of each node, as far as it is opened. The last three arrays are [left and right, nodes].
 
     Attributes:
-        places: of each node's best split among those that it has tried.
-        is_negative: whether G is.
-        step_octaves: log |G| - log H in whole octaves. It is more than this, and at most 1 more.
+        places: the index of each node's best split among its tried splits, [nodes].
+        is_negative: whether G is negative.
+        step_octaves: an integer k with k < log2(|G| / H) <= k + 1.
         size_half_octaves: log H in half octaves, rounded down.
     """
 
@@ -97,15 +98,23 @@ def best_splits(roles: Roles, own: OwnSums, directions: Array, floor: int, width
     )
     rank = np.concatenate([worth, is_allowed[None]])  # Its highest bit puts each allowed split above all others.
 
-    tried, nodes = directions.shape
+    return (yield from _open_best(roles, rank, sides, *directions.shape))
+
+
+def _open_best(roles: Roles, rank: Array, sides: _Sides, tried: int, nodes: int) -> Circuit[Winners]:
+    """Find each node's lane with the highest rank in a tournament, and open that lane's place and sides.
+
+    The tournament compares the first planes of a lane, and carries the others along:
+
+        | rank | place among the tried splits | left sign, step, size | right sign, step, size |
+    """
     place_bits = max((tried - 1).bit_length(), 1)
-    # Each lane carries its place among the tried splits, so that the winner can be identified.
-    place_flags = unpack(planes(np.arange(tried), place_bits), tried)  # [place_bits, tried]
+    place_flags = unpack(planes(np.arange(tried), place_bits), tried)  # [place_bits, tried], one bit in each byte
     place = pack(place_flags.repeat(nodes, 1)) & roles.ones
     about_sides = np.concatenate([sides.sign, sides.step, sides.size])
     about_left, about_right = about_sides[:, 0], about_sides[:, 1]
     lanes = np.concatenate([rank, place, about_left, about_right])
-    contenders = unpack(lanes, directions.size).reshape(len(lanes), tried, nodes)
+    contenders = unpack(lanes, tried * nodes).reshape(len(lanes), tried, nodes)
     winners = yield from best(roles, contenders, len(rank))
 
     opened = yield from open_bits("best split", pack(winners[len(rank) :]))  # without the rank
@@ -158,7 +167,10 @@ def _log_of_sum(roles: Roles, x: Array, y: Array) -> Circuit[Array]:
 
 
 def _is_allowed(roles: Roles, is_large: Array, signs: Array, directions: Array) -> Circuit[Array]:
-    """Return for each lane whether its split passes the floor and keeps its column monotone, or is `NO_SPLIT`."""
+    """Return for each lane whether both sides are large enough, and their steps follow the column's direction.
+
+    The candidate `NO_SPLIT`, which sends all rows left, is always allowed, so that each node has a winner.
+    """
     # In a rising column the left child must step down, so its G is positive; and the right one up.
     must_be_negative = pack(np.stack([directions < 0, directions > 0]).reshape(2, -1))
     is_monotone_column = pack(directions.ravel() != 0)
@@ -166,7 +178,7 @@ def _is_allowed(roles: Roles, is_large: Array, signs: Array, directions: Array) 
     is_allowed = yield from all_of(np.stack([is_large, *(has_wrong_sign ^ roles.ones)]))
     place_of_lane, _ = np.indices(directions.shape)
     splits_nothing = pack(place_of_lane.ravel() == NO_SPLIT)
-    # These lanes are public, so they are simply cleared and then set to 1.
+    # Everybody knows which lanes these are, so their shares are simply cleared, and replaced by shares of 1.
     return np.asarray((is_allowed & ~splits_nothing) ^ (splits_nothing & roles.ones))
 
 
@@ -176,11 +188,11 @@ _MIDDLES_OF_HALF_OCTAVES = (1.25, 1.75)
 
 
 def step_of(octaves: int, *, is_negative: bool) -> float:
-    """Return the middle of the range of -G/H that `Winners` leave. Every processor gives the same bits."""
+    """Estimate -G/H as the middle of its opened octave, `Winners.step_octaves`; the same bits on every processor."""
     return math.ldexp(_MIDDLE_OF_OCTAVE if is_negative else -_MIDDLE_OF_OCTAVE, octaves)
 
 
 def size_of(half_octaves: int) -> float:
-    """Return the middle of the range of H that `Winners` leave."""
+    """Estimate H as the middle of its opened half octave, `Winners.size_half_octaves`."""
     octaves, half = divmod(half_octaves, 2)
     return math.ldexp(_MIDDLES_OF_HALF_OCTAVES[half], octaves)

@@ -7,8 +7,9 @@ the noise, and charges a *share* of the privacy budget. There are three steps, e
 2. Each number is limited to a range, and summed with its square. That gives means and deviations (`moments.py`).
 3. Each column is counted in bins, or by its levels. That gives quantiles, shares and missing values.
 
-The size of the noise is always given as its standard deviation. A count *stands out* if it exceeds `STANDS_OUT` times
-that; a smaller one may be nothing but noise. Each figure also gets a line, with its error, in the table "intervals".
+Rows are summed in *cells*, one for each large group and one for all other rows, and each cell gets its own noise. The
+size of the noise is given as its standard deviation, `noise` below. A count *stands out* if it exceeds `STANDS_OUT`
+times that; a smaller one may be nothing but noise. Each figure also gets a line in the table "intervals".
 """
 
 import math
@@ -69,12 +70,12 @@ class _Counts(NamedTuple):
         bins: for a category, the rows with each level, of which the last is "(other)". For a number, the rows up to
             the first edge of its histogram, those between each two edges, and those above the last.
         present: the rows with any value.
-        deviation: of the noise in each bin.
+        noise: the standard deviation of the noise in each bin.
     """
 
     bins: Array
     present: int
-    deviation: float
+    noise: float
 
 
 class NoisyDescribe(NoisyStudy[Describe]):
@@ -93,19 +94,20 @@ class NoisyDescribe(NoisyStudy[Describe]):
 
         limits, moments = yield from self._limited_moments(gate, numbers, histograms, groups)
 
-        # Step 3 takes the rest of the budget. The groups divide a bin's rows among them, and each gets its own noise.
-        expected_deviation = gate.multiplier(gate.left) * math.sqrt(len(columns))
-        rows_per_bin = BIN_DEVIATIONS * (expected_deviation * groups.cells.size)
+        # Step 3 takes the rest of the budget. `gate.multiplier` gives the noise of one count for a share of the budget.
+        expected_noise = gate.multiplier(gate.left) * math.sqrt(len(columns))
+        # The cells divide a bin's rows among them, so a bin needs more rows if there are more cells.
+        rows_per_bin = BIN_DEVIATIONS * (expected_noise * groups.cells.size)
         edges = {name: _bin_edges(histograms[name], limits[name], rows_per_bin) for name in numbers}
         to_count = [_cells_to_count(column, edges.get(column.name), groups.cells) for column in columns]
-        totals, deviation = yield from noisy_counts(gate, "counts", gate.left, to_count)
+        totals, noise = yield from noisy_counts(gate, "counts", gate.left, to_count)
 
         summaries: dict[Key, Summary] = {}
         intervals: list[list[Cell]] = []
         beyond_limits = []
         for column, total in zip(columns, totals, strict=True):
             name = column.name
-            for group, counts in _counts_by_group(total, deviation, groups).items():
+            for group, counts in _counts_by_group(total, noise, groups).items():
                 key = Key(name, group)
                 if column.levels:
                     summaries[key], lines = _category_summary(column, counts)
@@ -122,7 +124,7 @@ class NoisyDescribe(NoisyStudy[Describe]):
             *for_programs,
             intervals_table(["column", "group", "figure"], intervals),
         ]
-        return Answer(tables, self._notes(groups, deviation, limits, beyond_limits))
+        return Answer(tables, self._notes(groups, noise, limits, beyond_limits))
 
     def _limited_moments(
         self, gate: Gate, numbers: Mapping[str, Array], histograms: Mapping[str, Histogram], groups: Groups
@@ -131,18 +133,19 @@ class NoisyDescribe(NoisyStudy[Describe]):
         if not numbers:
             return {}, {}
         closer = yield from closer_look(gate, CLOSER_SHARE / len(numbers), numbers, histograms)
-        share = gate.left * MOMENTS_WEIGHT * len(numbers) / (MOMENTS_WEIGHT * len(numbers) + len(self.terms.columns))
-        sum_deviation = gate.multiplier(share) * math.sqrt(len(numbers) * groups.cells.size)
-        limits = {name: limits_of(histograms[name], closer.get(name), sum_deviation) for name in numbers}
-        moments = yield from noisy_moments(gate, share, numbers, limits, groups)
+        weight_of_both_steps = MOMENTS_WEIGHT * len(numbers) + len(self.terms.columns)
+        budget_share = gate.left * MOMENTS_WEIGHT * len(numbers) / weight_of_both_steps
+        noise = gate.multiplier(budget_share) * math.sqrt(len(numbers) * groups.cells.size)
+        limits = {name: limits_of(histograms[name], closer.get(name), noise) for name in numbers}
+        moments = yield from noisy_moments(gate, budget_share, numbers, limits, groups)
         return limits, moments
 
     def _quantiles(self, edges: Array, counts: _Counts, surveyed: Histogram) -> dict[str, _Figure]:
         """Return the study's quantiles of a number in a group, each by its name in the tables."""
-        if counts.bins.sum() < 2 * STANDS_OUT * counts.deviation * math.sqrt(len(counts.bins)):  # mostly noise
+        if counts.bins.sum() < 2 * STANDS_OUT * counts.noise * math.sqrt(len(counts.bins)):  # mostly noise
             return {percent(share): _Figure() for share in self.terms.quantiles}
-        below = estimate_of(_shares_up_to_edges, counts.bins, counts.deviation)
-        plain_edges = np.where(edges == BELOW_ZERO, 0, edges)
+        below = estimate_of(_shares_up_to_edges, counts.bins, counts.noise)
+        plain_edges = np.where(edges == BELOW_ZERO, 0, edges)  # That tiny negative edge only sets the zeros apart.
         first, last = surveyed.ends()
         quantiles = {}
         for share in self.terms.quantiles:
@@ -152,11 +155,9 @@ class NoisyDescribe(NoisyStudy[Describe]):
             quantiles[percent(share)] = _Figure(value if is_known else None, low, high)
         return quantiles
 
-    def _notes(
-        self, groups: Groups, deviation: float, limits: Mapping[str, Limits], beyond_limits: list[str]
-    ) -> list[str]:
+    def _notes(self, groups: Groups, noise: float, limits: Mapping[str, Limits], beyond_limits: list[str]) -> list[str]:
         notes = [
-            f"{count_note(deviation)} So counts do not add up, and none is shown below 0.",
+            f"{count_note(noise)} So counts do not add up, and none is shown below 0.",
             f"Missing values and {OTHER} count only if they stand out of the noise. An empty cell drowns in it.",
         ]
         if groups.left_out:
@@ -175,7 +176,8 @@ def _bin_edges(histogram: Histogram, limits: Limits, rows_per_bin: float) -> Arr
     """Return the edges of a number's bins, from one limit to the other. A bin has about so many rows of all groups."""
     bins = int(np.clip(math.fsum(histogram.rows) / rows_per_bin, _MIN_BINS, _MAX_BINS))
     # The survey's ends are edges too, so that a quantile in the outermost bin is not spread out up to a limit.
-    ends = [rounded(end, limits.reach * 1e-9) for end in histogram.ends()]
+    precision = limits.reach * 1e-9  # `reach` is half of the distance between the limits.
+    ends = [rounded(end, precision) for end in histogram.ends()]
     around_zero = [BELOW_ZERO, 0]  # Zeros get a bin of their own, because many columns have mostly zeros.
     edges = [*histogram.cuts(bins), *ends, *around_zero, limits.low, limits.high]
     return np.unique(np.clip(edges, limits.low, limits.high))
@@ -195,15 +197,15 @@ def _cells_to_count(column: Column, edges: Array | None, groups: Cells) -> Cells
     return Cells(groups.of_row * width + place_of_row, groups.size * width)
 
 
-def _counts_by_group(total: Array, deviation: float, groups: Groups) -> dict[str, _Counts]:
+def _counts_by_group(total: Array, noise: float, groups: Groups) -> dict[str, _Counts]:
     """Return a column's counts in each group, given the noisy total of the table of `_cells_to_count`."""
     counts = {}
-    for group, totals, group_deviation in groups.totals(total.reshape(groups.cells.size, -1), deviation):
+    for group, totals, group_noise in groups.totals(total.reshape(groups.cells.size, -1), noise):
         bins, missing = totals[:-1], totals[-1]
         present = groups.sizes[group]
-        if missing > STANDS_OUT * group_deviation:
+        if missing > STANDS_OUT * group_noise:
             present = max(present - round(missing), 0)
-        counts[group] = _Counts(bins, present, group_deviation)
+        counts[group] = _Counts(bins, present, group_noise)
     return counts
 
 
@@ -215,7 +217,7 @@ def _shares_up_to_edges(bins: Array) -> Array:
 def _has_many_beyond_limits(counts: _Counts) -> bool:
     """Return whether a number's rows below its lower limit, or those above its upper limit, stand out."""
     below, above = counts.bins[0], counts.bins[-1]
-    return bool(max(below, above) > STANDS_OUT * counts.deviation)
+    return bool(max(below, above) > STANDS_OUT * counts.noise)
 
 
 def _number_summary(
@@ -240,12 +242,12 @@ def _standard_deviation(variance: Estimate | None) -> _Figure:
 
 def _category_summary(column: Column, counts: _Counts) -> tuple[CategorySummary, list[list[Cell]]]:
     """Return the summary of a category in a group, and its lines of the table "intervals"."""
-    has_other_level = counts.bins[-1] > STANDS_OUT * counts.deviation
+    has_other_level = counts.bins[-1] > STANDS_OUT * counts.noise
     levels = column.levels if has_other_level else column.listed_levels
     rows_by_level = counts.bins[: len(levels)]
     shares = [list(_NO_ESTIMATE)] * len(levels)
-    if rows_by_level.sum() > STANDS_OUT * counts.deviation * math.sqrt(len(levels)):
-        estimates = estimate_of(lambda tables: tables / tables.sum(-1, keepdims=True), rows_by_level, counts.deviation)
+    if rows_by_level.sum() > STANDS_OUT * counts.noise * math.sqrt(len(levels)):
+        estimates = estimate_of(lambda tables: tables / tables.sum(-1, keepdims=True), rows_by_level, counts.noise)
         shares = [Estimate(value, error).cells(least=0, most=1) for value, error in zip(*estimates, strict=True)]
     summaries = []
     lines = []

@@ -6,7 +6,8 @@ generators on its own rows, and each `yield from` stands for sums over all membe
 - A *risk set* has the rows that are still under observation when an event occurs. The partial likelihood compares the
   row of each event with its risk set. `RiskSets` computes a member's part of it.
 - The fit uses *whitened* columns z: combinations of the given columns x that are uncorrelated and have the variance 1.
-  Their coefficients are called *parameters*.
+  Their coefficients are called *parameters*. In `Whitened`, `is_used` marks the columns of x that have a parameter, and
+  `basis` [columns of x, parameters] holds the coefficients of the combinations.
 - All members see each sum. So the `verify` functions raise `NoAnswer` if a sum would depend on only a few rows.
 """
 
@@ -115,7 +116,7 @@ def _estimable_parameters(information: Array, events: int) -> Array:
 
 
 def _without_columns(columns: Whitened, is_kept: Array) -> Whitened:
-    """Return the whitened columns with only some parameters, as if the columns of x behind the others were not there.
+    """Drop the parameters that are not `is_kept`, bool [parameters], each together with its column of x.
 
     The i-th whitened column combines the i-th used column of x with earlier ones. So deleting it is not enough: later
     whitened columns still contain that column of x. Gaussian elimination takes it out of them.
@@ -149,9 +150,9 @@ def verify_many_differ_in_blocks(
 ) -> Sums[None]:
     """Refuse columns in which only a few rows differ from the rows that they are compared with.
 
-    Rows are compared only within a *block*: a stratum, or a period that no row's time at risk reaches out of. If a
-    column is constant in each block but for a few rows, then only these rows enter its sums. Somebody could choose the
-    strata or the start times to that end.
+    Rows are compared only within a *block*: a stratum, or a group of rows whose times at risk overlap with no others.
+    If a column is constant in each block but for a few rows, then only these rows enter its sums. A proposer could
+    choose the strata or the start times so as to expose them.
     """
     rows_by_block, block_starts = risk_sets.blocks()
     differing = np.array([_differing_rows(column[rows_by_block], block_starts) for column in x], np.int64)

@@ -8,12 +8,12 @@ run each function here. A `Circuit` is such a function as a generator, which yie
 The trees continue the *start*, a model on the label holder's own columns. A *margin* is a model's raw output: the log
 odds for two classes, or the predicted number.
 
-What is shared for each row is the sum of its leaves so far, its *joint sum*: uint32 with `LEAF_FRACTION` bits behind
-the point. The label holder adds what only it knows (`Targets`). A gradient here points downhill, so it is the target
-less the prediction.
+A row's *joint sum* is the sum of its leaves in all trees so far, shared as uint32 with `LEAF_FRACTION` bits behind the
+point. Only the label holder knows the `Targets`: for two classes, the labels `y` and the start's margins; for a number,
+`y` is the target less the start's prediction. A gradient here is the target less the prediction, so it points downhill.
 
-The *reach* is the largest size that a joint sum can have after so many trees. Both members compute it from the terms.
-Once it could take a value out of the range of an operation, that value is clipped in shares first.
+The *reach* is a public bound on the absolute value of the joint sums, and grows with each tree. Clipping on shares is
+expensive, so values are clipped only when the reach says that they could overflow.
 """
 
 from typing import NamedTuple
@@ -68,6 +68,7 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: flo
     """Return the derivatives of the loss, for the shared `joint_sums` [rows]. The largest weight counts as 1."""
     rows = slice(0, targets.training_rows)
     weights = relative_weights(targets.weights[rows])
+    # A sum over all rows needs so many bits. Those that remain below `MAX_SUM_BITS` are used for precision.
     plain_sum_bits = targets.training_rows.bit_length() + WEIGHT_BITS
     extra_bits = min(MAX_EXTRA_BITS, MAX_SUM_BITS - plain_sum_bits)
 
@@ -94,8 +95,8 @@ def _pairs_of_classes(party: Party, margins: Array, y: Array, weights: Array, ex
 
 def _pairs_of_number(party: Party, residuals: Array, whole_weights: Array, extra_bits: int) -> Circuit[Array]:
     """Return `Derivatives.pairs` of the squared error: the weight times the residual, and the weight."""
-    weighted = yield from scale(party, HOLDER, whole_weights, residuals, WEIGHT_BITS)
-    gradients = shift(party, weighted, LEAF_FRACTION - extra_bits, np.uint32)
+    weighted = yield from scale(party, HOLDER, whole_weights, residuals, WEIGHT_BITS)  # their product
+    gradients = shift(party, weighted, LEAF_FRACTION - extra_bits, np.uint32)  # keeps `extra_bits` behind the point
     hessians = party.public(whole_weights, np.uint32) << np.uint32(extra_bits)
     return np.stack([gradients, hessians], axis=1)
 
@@ -114,7 +115,7 @@ def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: floa
             residuals = yield from clipped(party, residuals, MAX_SQUARED_RESIDUAL << LEAF_FRACTION)
         residuals = yield from circuits.truncate(party.roles, residuals, LEAF_FRACTION - LOSS_FRACTION)
         squares = yield from circuits.multiply(party.roles, residuals, residuals[:, None])
-        # Each loss is compared with others, so all must round the weights alike. No row is left out.
+        # Losses after different trees are compared, so the weights are not rounded at random here, and never to 0.
         whole_weights = np.maximum(np.rint(LARGEST_WEIGHT * weights), 1).astype(np.int64)
         losses = yield from scale(party, HOLDER, whole_weights, squares[:, 0], WEIGHT_BITS)
     return np.asarray(losses.sum(dtype=np.uint64, keepdims=True))
@@ -123,9 +124,10 @@ def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: floa
 def _margins(party: Party, targets: Targets, joint_sums: Array, rows: slice, reach: float) -> Circuit[Array]:
     """Return the log odds as shared uint32, below `MAX_MARGIN` in size. Beyond that they would wrap around."""
     margins = joint_sums[rows] + _fixed(party, targets.start[rows])
-    if MAX_START + reach < MAX_MARGIN:
+    if MAX_START + reach < MAX_MARGIN:  # The start's margins are within `MAX_START`.
         return np.asarray(margins)
-    return (yield from clipped(party, margins, MAX_START << LEAF_FRACTION))  # The sigmoid is flat long before.
+    # Clipping hardly changes a probability, because the sigmoid is flat long before `MAX_START`.
+    return (yield from clipped(party, margins, MAX_START << LEAF_FRACTION))
 
 
 def _residuals(party: Party, targets: Targets, joint_sums: Array, rows: slice) -> Circuit[Array]:
