@@ -56,14 +56,16 @@ class Task(ABC):
     """The names of metrics that fall as the model gets better. The loss and usual names, such as `rmse`, are known."""
 
     starts_from: str | Path | None = None
-    """A checkpoint to start from: a safetensors file, or a folder from `save_pretrained`. Only who drafts the
-    charter or simulates needs it. A relative path starts where the command runs. None: as `model` makes it."""
+    """A checkpoint to start from: a safetensors file, or a folder from `save_pretrained`. Only the member that
+    drafts the charter needs it, and a simulation. A relative path is relative to the working directory. None: start
+    from the weights that `model` gives."""
 
     evaluation_batch: int | None = None
-    """How many examples are evaluated at once. None: `training.batch_size`, for which training has room, too."""
+    """How many examples are evaluated at once. None: `training.batch_size`, which is known to fit into memory."""
 
     changing_buffers: tuple[str, ...] = ()
-    """The names of buffers that training changes so seldom that a short trial takes them for constant."""
+    """The names of buffers that training changes only seldom. p2pfl makes a few trial steps to find the buffers that
+    stay constant, and would otherwise count these among them."""
 
     @property
     def pretrained(self) -> Path:
@@ -72,17 +74,19 @@ class Task(ABC):
         Raises:
             InvalidConfig: the checkpoint is no folder with such files.
         """
-        return vars(self)["pretrained"] if "pretrained" in vars(self) else files_of(self)
+        is_assigned = "pretrained" in vars(self)
+        return vars(self)["pretrained"] if is_assigned else files_of(self)
 
     @pretrained.setter
-    def pretrained(self, value: Any) -> None:  # Tasks may have used this name before it had a meaning.
+    def pretrained(self, value: Any) -> None:
+        # Tasks written before this property existed may assign `self.pretrained` for their own use. That must work.
         vars(self)["pretrained"] = value
 
     def for_member(self, settings: Mapping[str, object]) -> None:  # noqa: B027 - most models are the same for all
         """Set attributes by which this member's model differs, such as the size of its head. Default: none.
 
-        It is called on a copy of the task, before `model` and `data`. Only personal tensors may get other shapes.
-        `settings` is the `[data]` table of the peer's `peer.toml`.
+        It is called on a copy of the task, before `model` and `data`. Only personal tensors, which are never averaged,
+        may get other shapes. `settings` is the `[data]` table of the peer's `peer.toml`.
         """
 
     def with_table(self, table: TableTerms) -> Task:

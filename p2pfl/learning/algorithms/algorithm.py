@@ -1,7 +1,8 @@
 """The interface of all algorithms: a state, a proposal from local work, and what follows from the average.
 
 An engine, which is the simulator or the trainer of a real peer, calls `init` once. In each round it calls `propose`,
-averages the `Request` with other peers, and calls `apply` with the reply, or `missed` if there is none.
+which trains through the engine's `LocalWork` (gradients and SGD steps), and returns a `Request`: the vectors to average
+with other peers. The engine then calls `apply` with the averages, or `missed` if the averaging has failed.
 
 An algorithm keeps nothing between calls. Everything that outlives a round is in the state. A *flat* tensor holds the
 vectors of all n peers that the engine computes at once; its `Space` knows the layout.
@@ -38,9 +39,10 @@ class Algorithm(ABC):
         single_step: whether a round is a single gradient step. The algorithm then refuses more local steps.
         divisible: whether a part of the model can be left out of the averaging.
         vectors: the number of vectors that are averaged, the model first.
-        plain: whether the algorithm uses the learning rate, so that local steps must be plain SGD.
-        repeats: whether a vector that was sent without result becomes part of the next one.
-        outer: whether local steps begin elsewhere than at the last average.
+        plain: whether local steps must be plain SGD, because the algorithm's formulas use the learning rate.
+        repeats: whether the algorithm sends a vector again, as part of the next one, if its averaging has failed.
+        outer: whether the algorithm moves the model after averaging, as DiLoCo's outer step does, so that local steps
+            do not begin at the last average.
     """
 
     name: str
@@ -70,7 +72,8 @@ class Algorithm(ABC):
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Do the local work of a round; return the state until the reply arrives, and what to average.
 
-        The returned state may have additional names. Nothing in `state` is overwritten, except by `local.steps`.
+        The returned state may have additional names. Tensors in `state` stay unchanged, unless they are given to
+        `local.steps` as buffers to write into.
 
         Raises:
             InvalidConfig: the algorithm does not support this learning rate or this number of local steps.
@@ -91,7 +94,7 @@ class Algorithm(ABC):
         """Return the state after a round without reply, in which nothing that the peer sent was used.
 
         By default the peer averages with itself only: its row and column of the mixing matrix are those of the
-        identity, and its request is its reply. This preserves everything that a doubly stochastic matrix preserves.
+        identity, and its request is its reply. That keeps invariants such as the mean of all peers' models.
 
         Args:
             before: the state before the round, except for what `local.steps` has overwritten.
@@ -123,8 +126,8 @@ def conclude(
 ) -> State:
     """Return the state after a round in which only the peers of `replied`, bool [n], got a reply.
 
-    If `reply` was averaged without the other peers, the result preserves what the algorithm preserves: the others' rows
-    and columns of the mixing matrix are those of the identity.
+    It computes both `apply` and `missed` for all peers, and picks one of them for each. The algorithm's invariants hold
+    if `reply` was averaged only among the peers of `replied`.
     """
     applied = algorithm.apply(state, reply, local, space)
     missed = algorithm.missed(before, state, request, local, space)
