@@ -4,6 +4,9 @@ A member proposes a job, and invites others. The job is `WAITING` while they app
 starts it with those who have approved; it is `SIGNING` until all of these have signed its terms, and then `RUNNING`.
 A job has *lapsed* if it never came to run. The ledger is the signed record of all these steps.
 
+`file` is this member's copy of the ledger, and `file.me` the member's name. `job.of(Refuse)` yields a job's entries of
+one type, `job.first(End, name)` returns one member's first such entry, and `job.firsts(End)` that of each member.
+
 Titles, notes and reasons come from other members. Show them as plain text, and never as markup.
 """
 
@@ -114,14 +117,16 @@ class JobView:
 
 
 def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
-    """Return a job as this member sees it now."""
+    """Return a job as this member sees it now. `peer` tells which members have confirmed receiving the proposal."""
     me = file.me
     proposal = proposal_of(job)
     status = job_status(file.ledger, job, me)
     members = () if status.participants is None else tuple(sorted(status.participants.members))
     end = job.first(End, me)
     is_done = end is not None and end.outcome == "done"
-    local = _local_state(file, job, status, takes_part=me in (members or proposal.invited))
+    takes_part = me in (members or proposal.invited)  # Before the start there are no members yet.
+    local = _local_state(file, job, status, takes_part=takes_part)
+    proposal_entry = next(entry for entry in job.entries if entry.id == job.id)
     # A member that has written any entry about the job must have its proposal.
     receivers = {me, *peer.received.get(job.id, ()), *(entry.author for entry in job.entries)}
     return JobView(
@@ -131,7 +136,7 @@ def job_view(file: LedgerFile, job: JobEntries, peer: PeerState) -> JobView:
         title=proposal.title,
         note=proposal.note,
         proposer=job.proposer,
-        proposed_at=next(entry.body.at for entry in job.entries if entry.id == job.id),
+        proposed_at=proposal_entry.body.at,
         invited=proposal.invited,
         min_members=proposal.min_members,
         members=members,
@@ -160,28 +165,30 @@ class _LocalState(NamedTuple):
         needs_person: whether somebody has to answer the proposal, or to mend what keeps the peer from signing.
     """
 
-    step: Step | None
-    problem: str
-    failed_check: str
-    needs_person: bool
+    step: Step | None = None
+    problem: str = ""
+    failed_check: str = ""
+    needs_person: bool = False
 
 
 def _local_state(file: LedgerFile, job: JobEntries, status: JobStatus, *, takes_part: bool) -> _LocalState:
+    """Read the job's folder, but only in the states in which it can hold something to show."""
     me = file.me
     state = status.state
     owes_answer = state is State.WAITING and me in status.waits_for and job.first(Approve, me) is None
     if owes_answer:
         folder = JobFolder.of(file.home, job.id)
         problem = folder.problem if takes_part else ""
-        return _LocalState(step=None, problem=problem, failed_check=folder.failed_check, needs_person=True)
+        return _LocalState(problem=problem, failed_check=folder.failed_check, needs_person=True)
     may_have_problem = takes_part and (state.is_open or state in (State.FAILED, State.DONE))
     if not may_have_problem:
-        return _LocalState(step=None, problem="", failed_check="", needs_person=False)
+        return _LocalState()
     folder = JobFolder.of(file.home, job.id)
     problem = folder.problem
     step = folder.step if state is State.RUNNING else None
     owes_signature = state is State.SIGNING and job.first(Sign, me) is None
-    return _LocalState(step, problem, failed_check="", needs_person=owes_signature and bool(problem))
+    # The peer signs by itself, so a missing signature needs a person only if there is a problem.
+    return _LocalState(step, problem, needs_person=owes_signature and bool(problem))
 
 
 def _reasons_against(job: JobEntries) -> dict[str, str]:
@@ -201,7 +208,8 @@ def _causes(file: LedgerFile, job: JobEntries, status: JobStatus) -> dict[str, C
     """Return the causes that members have given, and those that follow from a later version of the charter."""
     members = proposal_of(job).invited if status.participants is None else status.participants.members
     causes = {name: cause for name, cause in causes_of(job, time.time()).items() if name in members}
-    if job.version == file.ledger.present:
+    is_under_present_charter = job.version == file.ledger.present
+    if is_under_present_charter:
         return causes
     # The charter has changed since the proposal. That ends a job that has not begun, and members may have left.
     has_no_other_cause = all(cause is Cause.MEMBERS for cause in causes.values())

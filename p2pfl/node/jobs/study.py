@@ -7,6 +7,9 @@ the consortium calls along this way. The study's agreed terms are its *charter*,
 A study is either exact, or has noise (differential privacy). Their checks differ, and are in `study_exact.py` and
 `study_noise.py`. `study_draft.py` drafts the terms, `study_summary.py` puts them into words, and `study_run.py` runs
 the protocol.
+
+A member that has computed the answer stores it in `ENDINGS_FOLDER`, under a hash, its *digest*. Once all members agree
+on that answer, the member writes the digest into `CHAIN_FILE`, which thus marks a finished study.
 """
 
 from collections.abc import Collection, Mapping
@@ -37,7 +40,7 @@ class StudyOptions(Settings):
     """What an approver may give.
 
     Attributes:
-        min_rows: raises the study's for all members.
+        min_rows: raises the study's `min_rows`, the fewest rows behind any figure, for all members.
         consent: the members whose sums may be exposed, because earlier studies had other members.
     """
 
@@ -61,8 +64,8 @@ class StudyKind(Kind[StudyCharter]):
     charter_type = StudyCharter
     options = StudyOptions
     shared_result = CHAIN_FILE
-    """A member that missed the end fetches only this file, which names the agreed answer. It has that answer already,
-    because the others cannot end before it has written its own."""
+    """A member that missed the end fetches only this file, the digest of the agreed answer. It has that answer
+    already, because the others cannot end before it has stored it."""
 
     def draft(self, request: Request) -> tuple[str, Values]:
         """Return the title and the terms of a new proposal."""
@@ -71,8 +74,9 @@ class StudyKind(Kind[StudyCharter]):
     def draft_again(self, request: Request, earlier: Job[StudyCharter]) -> tuple[str, Values]:
         """Ask the same question. The columns' values are drafted anew, from the proposer's table as it is now."""
         values = merged(earlier.charter.study.to_json(), request.values)
-        beside = request.beside if "model" in request.values else earlier.files
-        return self.draft(replace(request, values=values, beside=beside))
+        # A study may read a model's file. Unless the request names a new one, it is among the earlier job's files.
+        folder_of_files = request.beside if "model" in request.values else earlier.files
+        return self.draft(replace(request, values=values, beside=folder_of_files))
 
     def charter(self, values: Values, proposer: str, conditions: Mapping[str, Values]) -> StudyCharter:
         """Return the charter with the conditions of the approvals, such as a higher `min_rows`."""
@@ -120,7 +124,8 @@ class StudyKind(Kind[StudyCharter]):
 
     def check(self, job: OwnJob[StudyCharter]) -> Checked:
         """Check the terms and this member's rows, for a person who decides on the approval."""
-        if _has_noise(job.charter):  # An operator who refuses after a note on rows would tell the others of them.
+        if _has_noise(job.charter):
+            # The decision must not depend on the rows: the others see a refusal, and no noise protects that.
             return self.check_terms(job)
         return study_exact.check_terms_and_rows(job)
 
@@ -153,7 +158,8 @@ class StudyKind(Kind[StudyCharter]):
             try:
                 run_machine(job, runtime, machine, lambda record: keep_ending(job.folder, record))
             except (RoundFailed, InvalidConfig) as error:
-                raise JobFailed(str(error)) from error  # Another start would give a cheater another try.
+                # `JobFailed` ends the job for good. A restart would give a cheater another try.
+                raise JobFailed(str(error)) from error
             if machine.agreed is not None:
                 keep_agreed(job.folder, machine.agreed)
         answer = agreed_answer(job)
@@ -161,7 +167,7 @@ class StudyKind(Kind[StudyCharter]):
         return Result(answer.chain, answer.sums)
 
     def digest_of(self, path: Path) -> str:
-        """Return the name of the answer that a fetched `shared_result` contains."""
+        """Return the digest that a fetched `CHAIN_FILE` contains."""
         return read_bytes(path, "the name of an answer").decode("ascii", "replace")
 
     def fetched(self, job: OwnJob[StudyCharter], result: Result, *_: object, **__: object) -> None:

@@ -1,7 +1,8 @@
 """The status file of a running peer: what it is doing, whom it can reach, and how the last round went.
 
-The peer rewrites the file; `p2pfl status` and the metrics read it. Of the other members it holds names and whether they
-are reachable, and no figures.
+The peer reports what happens as events, the same that go into its log, the *trace*. `fold` applies each event to the
+`Progress`, and `StatusWriter` writes that into the file, which `p2pfl status` and the metrics read. Of the other
+members it holds names and whether they are reachable, and no figures.
 """
 
 import json
@@ -30,7 +31,7 @@ from p2pfl.node.disk.store import read_bytes, write_quickly
 
 STATUS_FILE = "status.json"
 METRICS_FILE = "metrics.txt"
-"""Beside it: the metrics of a training that runs under `p2pfl serve`, which serves them."""
+"""The file beside the status file in which a training leaves its metrics, for `p2pfl serve` to publish."""
 MAX_BYTES = 1 << 20
 """Largest size of the file that is read; far more than the names of all members need."""
 PERIOD = 1.0
@@ -38,7 +39,7 @@ PERIOD = 1.0
 LONGEST_PERIOD = 10.0
 """Time after which the file is written even without news, in seconds, so that a reader can tell a peer that hangs."""
 PRESENCES = {"here": "reachable", "late": "late", "unreachable": "away", "left": "left"}
-"""Words of the trace for a member's presence, and those of the status file."""
+"""Translates a member's presence from the word in an event to the word in the status file."""
 
 
 class LastRound(Settings):
@@ -104,13 +105,14 @@ def fold(progress: Progress, event: Event) -> Progress:
     match event:
         case PeerStarted(charter=charter, resumed_at=round):
             return progress.model_copy(update={"charter": charter, "rounds": round})
-        case StateChanged(state, _):
+        case StateChanged(state=state):
+            # In the state `LINKING`, a new peer waits for its neighbors. That wait is over when it leaves the state.
             waiting = () if progress.state == State.LINKING else progress.waiting
             return progress.model_copy(update={"state": str(state), "waiting": waiting})
         case MemberChanged(member, presence):
             return _with_member(progress, member, PRESENCES.get(presence, presence))
         # A member that has left stays "left" when its link goes down.
-        case LinkChanged(neighbor, up, _) if up or progress.members.get(neighbor) != "left":
+        case LinkChanged(neighbor=neighbor, up=up) if up or progress.members.get(neighbor) != "left":
             return _with_member(progress, neighbor, "reachable" if up else "away")
         case MemberConvicted(member, lie, round):
             return progress.model_copy(update={"excluded": {**progress.excluded, member: f"{lie} in round {round}"}})
@@ -125,11 +127,11 @@ def fold(progress: Progress, event: Event) -> Progress:
                 reason=ended.reason,
             )
             return progress.model_copy(update={"last": last, "rounds": ended.round + 1, "waiting": ()})
-        case Waiting(_, missing, _, _):
+        case Waiting(missing=missing):
             return progress.model_copy(update={"waiting": missing})
-        case Evaluated(_, metrics):
+        case Evaluated(metrics=metrics):
             return progress.model_copy(update={"metrics": dict(metrics)})
-        case PeerFinished(outcome, _, _, reason):
+        case PeerFinished(outcome=outcome, reason=reason):
             last_state = "failed" if outcome == "failed" else "done"
             return progress.model_copy(update={"state": last_state, "outcome": outcome, "reason": reason})
     return progress

@@ -14,7 +14,7 @@ from p2pfl.node.script.arrays.leaves import is_leaf, is_writable, with_values
 
 
 class _Container(NamedTuple):
-    """One level of a nest. `refill` takes new children, and returns the same container if that is mutable."""
+    """One level of a nest. `refill` takes new children, and returns the container with them, in place if possible."""
 
     names: list[Any]
     children: list[Any]
@@ -32,10 +32,10 @@ def leaves_of(nest: Any) -> dict[str, Any]:
     for key, part in _parts(nest, ""):
         # Averages are written in place, so the second one would overwrite the first.
         is_mutable = is_writable(part) or (isinstance(part, MutableMapping | list) and len(part) > 0)
-        if is_mutable and key_of_mutable.setdefault(id(part), key) != key:
-            raise InvalidConfig(
-                f"the nest has one object as {key_of_mutable[id(part)]} and as {key}; copy it, or leave one out"
-            )
+        if is_mutable:
+            first_key = key_of_mutable.setdefault(id(part), key)
+            if first_key != key:
+                raise InvalidConfig(f"the nest has one object as {first_key} and as {key}; copy it, or leave one out")
         if is_leaf(part):
             if key in leaves:
                 raise InvalidConfig(f"the nest has two arrays with the key {key}; rename one")
@@ -66,7 +66,7 @@ def _key_below(key: str, name: object) -> str:
 
 
 def _container(value: Any, key: str) -> _Container:
-    if value is None or isinstance(value, str):
+    if value is None or isinstance(value, str):  # These hold no array, and pass through unchanged.
         return _Container([], [], lambda _: value)
     if isinstance(value, dict):
         return _mutable(value, list(value))
@@ -98,9 +98,10 @@ def _mutable(container: Any, names: list[Any]) -> _Container:
 def _pytree(value: Any) -> _Container | None:
     """Return one level of a class that is registered with JAX; None if it is not."""
     tree_util = sys.modules["jax"].tree_util
+    # JAX stops at leaves. So calling everything below `value` a leaf flattens exactly one level.
     paths_and_children, structure = tree_util.tree_flatten_with_path(value, is_leaf=lambda part: part is not value)
     children = [child for _, child in paths_and_children]
-    if any(child is value for child in children):
+    if any(child is value for child in children):  # JAX returns an object of an unknown class as its own leaf.
         return None
     names = [tree_util.keystr(path, simple=True) for path, _ in paths_and_children]
     return _Container(names, children, structure.unflatten)
