@@ -1,4 +1,8 @@
-"""`p2pfl demo` and `p2pfl verify-wire`: real peers on this machine."""
+"""`p2pfl demo` and `p2pfl verify-wire`: real peers on this machine.
+
+`demo` has three modes. By default it runs one training. With `--liar`, it runs trainings in which one peer breaks the
+protocol, to show how the others notice that. `--vertical`, `--study` and `--page` each run a fixed example of jobs.
+"""
 
 import time
 from importlib import import_module
@@ -23,7 +27,7 @@ from p2pfl.core.text import quoted
 
 demo_app = typer.Typer()
 EACH = "each"
-"""What a bare `--liar` stands for: each lie in turn."""
+"""The value that `cli.py` inserts if `--liar` is given without one. It means: show each lie in turn."""
 
 
 @demo_app.command(
@@ -120,7 +124,8 @@ def demo(
         if vertical or study or with_page:
             chosen = {"vertical": vertical, "study": study, "page": with_page}
             kind = next(name for name, is_chosen in chosen.items() if is_chosen)
-            _run_jobs(context, kind, path, may_number, suite, seed)
+            _refuse_training_options(context, kind)
+            _run_jobs(kind, path, may_number, suite, seed)
             return
         # Peers load torch and libp2p while the charter is made here.
         preload()
@@ -128,7 +133,7 @@ def demo(
         run_training(
             path,
             may_number,
-            debug=bool(context.obj),
+            debug=bool(context.obj),  # whether `p2pfl --debug` was given
             peers=peers,
             topology=topology,
             group_size=group_size,
@@ -160,15 +165,21 @@ def _number_for(epsilon: str) -> float:
         raise InvalidConfig(f"--epsilon {epsilon}: is no number; give one such as 3, or none") from None
 
 
-def _run_jobs(context: typer.Context, kind: str, path: Path, may_number: bool, suite: str, seed: int) -> None:
+def _refuse_training_options(context: typer.Context, kind: str) -> None:
+    """Refuse all options but the few that apply to `--vertical`, `--study` or `--page`, whose name is `kind`."""
+    applicable = (kind, "run", "suite", "seed")
+    for parameter in context.command.params:
+        value = context.params[str(parameter.name)]
+        is_given = value not in (parameter.default, (), [])  # A repeatable option that is left out is empty.
+        option = parameter.opts[0]
+        if is_given and option.lstrip("-") not in applicable:
+            raise InvalidConfig(f"{option} does not apply to --{kind}; leave it out")
+
+
+def _run_jobs(kind: str, path: Path, may_number: bool, suite: str, seed: int) -> None:
     """Run the demo of `--vertical`, `--study` or `--page`. `kind` is the option's name, and that of its module."""
     from p2pfl.demo.run import first_free
 
-    for each in context.command.params:
-        is_given = context.params[str(each.name)] not in (each.default, (), [])
-        option = each.opts[0]
-        if is_given and option.lstrip("-") not in (kind, "run", "suite", "seed"):
-            raise InvalidConfig(f"{option} does not apply to --{kind}; leave it out")
     if seed < 0:
         raise InvalidConfig("--seed must not be negative")
     if not may_number and path.exists() and any(path.iterdir()):

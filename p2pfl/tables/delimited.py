@@ -87,13 +87,15 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
     """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    text = layout.text
+    dialect = layout.text
+    header_lines = dialect.header
 
     def check_quotes() -> None:
-        verify_quotes(path, layout.encoding, text.delimiter, text.header, trusts_pairs=bool(options.quotes))
+        verify_quotes(path, layout.encoding, dialect.delimiter, header_lines, trusts_pairs=bool(options.quotes))
 
     # Also read the cell after a spare separator, if there is one, to check below that it is empty.
-    places_and_spare = [*places, *range(len(layout.names), layout.width)]
+    places_without_name = range(len(layout.names), layout.width)
+    places_and_spare = [*places, *places_without_name]
     try:
         cells = _read_if_regular(path, layout, places_and_spare) or _read_irregular(path, layout, places_and_spare)
     except pa.ArrowInvalid as error:
@@ -101,7 +103,7 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
             encoding, notes = encoding_of(path, options.encoding)
             if encoding != "utf-8":
                 return read_cells(path, read_layout(path, options, (encoding, notes)), places, options)
-        if text.quotes:
+        if dialect.quotes:
             check_quotes()
         # Arrow has one class for all these errors, so only its words tell them apart.
         if "skip initial" in str(error):
@@ -109,11 +111,12 @@ def read_cells(path: Path, layout: Layout, places: Collection[int], options: Rea
         if "straddl" in str(error):
             raise InvalidConfig(f"{path}: has a row of more than {size_text(BLOCK_BYTES)}; shorten it") from error
         raise
-    records = text.header + len(cells.table) + len(cells.ragged) + len(cells.others)
+    records = header_lines + len(cells.table) + len(cells.ragged) + len(cells.others)
     # If the file has more lines than records, a stray quote may have joined several rows into one.
-    if text.quotes and may_span_lines(path, records):
+    if dialect.quotes and may_span_lines(path, records):
         check_quotes()
-    return _without_spare(cells) if text.spare == ONLY_ROWS else cells
+    rows_have_spare_separator = dialect.spare == ONLY_ROWS  # The header has none.
+    return _without_spare(cells) if rows_have_spare_separator else cells
 
 
 def _without_spare(cells: Cells) -> Cells:

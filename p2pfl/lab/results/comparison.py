@@ -1,4 +1,8 @@
-"""Compares simulated runs: a table of how they end and how fast they get there, and figures."""
+"""Compares simulated runs: a table of how they end and how fast they get there, and figures.
+
+A run (`Results`) repeats one scenario with several seeds. `spread` gives the median and the quartiles of a metric over
+these seeds, round by round. `compare` builds a `Comparison` from them, which can be printed or saved.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ class Comparison:
         table: a row for each run: `run`, `seeds`, `rounds`, and medians over seeds at the end of the run (`low` and
             `high` are the quartiles of the metric). `rounds_to` is the number of rounds to `level`; nan if the run does
             not reach it.
-        level: see `table`; nan if lower values of the metric are better.
+        level: 95 % of the best run's final value; nan if lower values of the metric are better.
         runs: the runs, in the order of the table.
     """
 
@@ -60,17 +64,22 @@ class Comparison:
             title += ", one seed"
         yield Text(title.capitalize())
         widths = {name: _width(name, cells) + GAP for name, cells in columns.items()}
-        longest = max(map(cell_len, self._names))
-        # Long names are wrapped. Numbers must not be, since part of a number is misleading.
-        beside_all_columns = options.max_width - sum(widths.values()) - GAP
-        beside_widest_column = options.max_width - max(widths.values()) - GAP
-        name_width = min(longest, max(beside_all_columns, MIN_NAME), max(1, beside_widest_column))
+        name_width = self._name_width(widths, options.max_width)
         room = options.max_width - name_width - GAP if name_width else options.max_width  # A single run has no name.
         for part in _parts(widths, room):
             yield Text()
             yield self._table({name: columns[name] for name in part}, name_width)
         yield Text()
         yield Text(cost_words(self.runs))
+
+    def _name_width(self, widths: Mapping[str, int], terminal_width: int) -> int:
+        """Return the width for the names of the runs. Names may be wrapped, but not numbers, which would mislead."""
+        longest_name = max(map(cell_len, self._names))
+        # Names get what all other columns leave, or else `MIN_NAME`, which pushes columns into a further table.
+        wanted = max(terminal_width - sum(widths.values()) - GAP, MIN_NAME)
+        # But the widest column must still fit beside them.
+        allowed = max(terminal_width - max(widths.values()) - GAP, 1)
+        return min(longest_name, wanted, allowed)
 
     def _table(self, columns: Mapping[str, list[str]], name_width: int) -> Table:
         """Return a table of these columns, after the names of the runs unless `name_width` is 0."""
@@ -135,15 +144,19 @@ def compare(runs: Sequence[Results], metric: str | None = None) -> Comparison:
             known = [name for name in run.frame.columns if name not in ("seed", "round")]
             raise InvalidConfig(f"{run.path or run.scenario.name}: no {chosen!r} there; it has {', '.join(known)}")
     labels = labels_of(runs)
-    ends = [spread(run, chosen).median for run in runs]
-    best = max((float(end[-1]) for end in ends if len(end)), default=math.nan)
+    median_curves = [spread(run, chosen).median for run in runs]
+    best = max((float(curve[-1]) for curve in median_curves if len(curve)), default=math.nan)
     level = math.nan if runs[0].less_is_better(chosen) else NEAR * best
     rows = [_row(run, label, chosen, level) for run, label in zip(runs, labels, strict=True)]
     return Comparison(tuple(labels), chosen, pd.DataFrame(rows), level, tuple(runs))
 
 
 def cost_words(runs: Sequence[Results]) -> str:
-    """Return a sentence that says whether bytes and seconds of these runs are counted or modelled."""
+    """Return a sentence that says whether bytes and seconds of these runs are counted or modelled.
+
+    The engine "simnet" runs the real protocol on a simulated network, and counts its messages. For other engines, and
+    for the algorithm AD-PSGD, the figures come from formulas.
+    """
     counted = [run.scenario.engine == "simnet" and run.scenario.training.algorithm != "ad-psgd" for run in runs]
     modelled = "are modelled: p2pfl scenario explain, [cost]."
     network = "are counted, and seconds are the simulated network's, of its latency and bandwidth."
@@ -197,11 +210,11 @@ def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
     curve = spread(run, metric)
     final = run.summary["final"]
 
-    def end(key: str) -> float:
+    def final_median(key: str) -> float:
         value = final.get(key, {}).get("median")
         return math.nan if value is None else float(value)
 
-    reached = curve.x[curve.median >= level]  # empty if `level` is nan
+    rounds_at_level = curve.x[curve.median >= level]  # empty if `level` is nan
     low, median, high = (float(part[-1]) if len(part) else math.nan for part in (curve.low, curve.median, curve.high))
     return {
         "run": label,
@@ -211,10 +224,10 @@ def _row(run: Results, label: str, metric: str, level: float) -> dict[str, Any]:
         "low": low,
         "high": high,
         "worst_peer": _worst(run, metric),
-        "consensus": end("consensus"),
-        "rounds_to": float(reached[0]) if len(reached) else math.nan,
-        "modelled_bytes": end("modelled_bytes"),
-        "modelled_seconds": end("modelled_seconds"),
+        "consensus": final_median("consensus"),
+        "rounds_to": float(rounds_at_level[0]) if len(rounds_at_level) else math.nan,
+        "modelled_bytes": final_median("modelled_bytes"),
+        "modelled_seconds": final_median("modelled_seconds"),
         "path": str(run.path or ""),
     }
 

@@ -29,8 +29,9 @@ KINDS: Mapping[Stochastic, str] = {
 
 def render_topology(report: TopologyReport) -> Group:
     """Return the tables for a fixed graph, or for groups."""
+    assumed_colluders = report.declared
     modes = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
-    for title in ("averaging", "colluders needed", "for example", f"cosine, c = {report.declared}", "sent per round"):
+    for title in ("averaging", "colluders needed", "for example", f"cosine, c = {assumed_colluders}", "sent per round"):
         modes.add_column(title)
     for mode in report.modes:
         modes.add_row(*_row(mode, report))
@@ -89,7 +90,8 @@ def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
     """Return a mode's cells: its name, the colluders needed, an example of them, the cosine, and the traffic."""
     if mode.refused is not None:
         return mode.name, "not possible", "", "", ""
-    example = "all others in a group" if mode.victim is None else f"{_listed(mode.colluders)} -> {mode.victim}"
+    is_in_groups = mode.victim is None  # Groups are drawn at random, so the example cannot name anybody.
+    example = "all others in a group" if is_in_groups else f"{_listed(mode.colluders)} -> {mode.victim}"
     cosine = _cosine(mode)
     sent = ""
     if mode.sent_mean is not None and mode.sent_most is not None:
@@ -99,7 +101,10 @@ def _row(mode: Mode, report: TopologyReport) -> tuple[str, str, str, str, str]:
 
 
 def _cosine(mode: Mode) -> str:
-    """Write the cosine between an update and the colluders' best estimate of it; 1 means that they learn it."""
+    """Write the cosine between an update and the colluders' best estimate of it; 1 means that they learn it.
+
+    It rises when members drop out of a sum, so it may be a range: from all members to the fewest that a sum allows.
+    """
     if mode.cosine is None:
         return ""
     text = f"{mode.cosine:.3f}" if mode.cosine_exact else f">= {mode.cosine:.3f}"
@@ -149,11 +154,13 @@ def _schedule_facts(report: ScheduleReport) -> Iterator[tuple[str, str]]:
         yield "rounds", "all the same"
     else:
         yield "rounds", "drawn at random" if report.period is None else f"repeat after {report.period}"
-    low, mean, high = report.heard
-    yield "received from", counted(low, "peer") if low == high else f"{low} to {high} peers, {mean:.3g} on average"
-    mean_sent, largest_sent = (
-        _traffic_text(value, report.parameters) for value in (report.sent_mean, report.sent_most)
-    )
+    fewest_senders, mean_senders, most_senders = report.heard
+    if fewest_senders == most_senders:
+        yield "received from", counted(fewest_senders, "peer")
+    else:
+        yield "received from", f"{fewest_senders} to {most_senders} peers, {mean_senders:.3g} on average"
+    mean_sent = _traffic_text(report.sent_mean, report.parameters)
+    largest_sent = _traffic_text(report.sent_most, report.parameters)
     more = "" if mean_sent == largest_sent else f" on average; a peer sends or receives at most {largest_sent}"
     yield "sent per round", f"{mean_sent}{more}"
     yield "contraction", _contraction(report)
@@ -162,6 +169,7 @@ def _schedule_facts(report: ScheduleReport) -> Iterator[tuple[str, str]]:
 
 
 def _contraction(report: ScheduleReport) -> str:
+    """Say how fast the consensus distance shrinks. A schedule without a `period` is drawn at random."""
     if report.contraction.exact_after is not None:
         return f"the consensus distance is 0 after {counted(report.contraction.exact_after, 'round')}"
     factor = f"each round multiplies the consensus distance by {report.contraction.kept:.4f}"
