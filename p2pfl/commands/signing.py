@@ -88,37 +88,52 @@ def _is_passed_as_file(home: "Home", store: "DraftStore | None") -> bool:
 def _chosen_change(home: "Home", code: str | None, draft_option: str | None) -> "DraftStore | None":
     """Return the draft of the change that this member means; None if there is none.
 
-    The first of these counts: the one that `--draft` names; one that is signed and binds this member already; the one
-    with this `code`; the only open one. If several remain, they are shown, and the command ends.
+    The first of these counts: the one that `--draft` names; one that all have signed already; the one with this `code`;
+    the only open one.
     """
-    from p2pfl.commands.text.change import change_line
-    from p2pfl.crypto.charter.comparison_code import is_code
     from p2pfl.node.charter.drafts import Drafts
 
     drafts = Drafts(home)
     name = home.config.name
     changes = open_changes(home)
-    if draft_option is None:
-        binding_change = drafts.settle()  # one that all have signed, and that this member must follow
-        if binding_change is not None and name in binding_change.members:
-            return binding_change.store
-    for each in changes:
-        if name not in each.members:
-            say(f"without {name}, so not for it to sign: {change_line(each)}")
-    changes = [each for each in changes if name in each.members]
     if draft_option is not None:
-        return change_named(changes, draft_option, "--draft").store
-    matching = [each for each in changes if code is not None and is_code(code, each.charter)]
-    changes = matching or changes
-    if len(changes) == 1:
-        return changes[0].store
+        return change_named(_including(name, changes), draft_option, "--draft").store
+    signed_by_all = drafts.settle()  # also records it as this member's next charter
+    if signed_by_all is not None and name in signed_by_all.members:
+        return signed_by_all.store
+    return _open_change_with_code(drafts, _including(name, changes), code)
+
+
+def _including(name: str, changes: list["Change"]) -> list["Change"]:
+    """Return the changes in which this member stays, and print the others."""
+    from p2pfl.commands.text.change import change_line
+
+    for change in changes:
+        if name not in change.members:
+            say(f"without {name}, so not for it to sign: {change_line(change)}")
+    return [change for change in changes if name in change.members]
+
+
+def _open_change_with_code(drafts: "Drafts", changes: list["Change"], code: str | None) -> "DraftStore | None":
+    """Return the change that has this code, or else the only one; None if no change is open.
+
+    Raises:
+        InvalidConfig: several are possible. They are printed first.
+    """
+    from p2pfl.commands.text.change import change_line
+    from p2pfl.crypto.charter.comparison_code import is_code
+
     if not changes:
-        for each in drafts.all():
-            say(f"closed    {change_line(each)}")
+        for change in drafts.all():
+            say(f"closed    {change_line(change)}")
         return None
-    _show_with_codes(drafts, changes)
+    matching = [change for change in changes if code is not None and is_code(code, change.charter)]
+    candidates = matching or changes
+    if len(candidates) == 1:
+        return candidates[0].store
+    _show_with_codes(drafts, candidates)
     raise InvalidConfig(
-        f"{len(changes)} changes are open; choose with --code or --draft ID, or run p2pfl change --refuse ID"
+        f"{len(candidates)} changes are open; choose with --code or --draft ID, or run p2pfl change --refuse ID"
     )
 
 

@@ -1,4 +1,8 @@
-"""What `p2pfl status` prints."""
+"""Formats the `Status` of a member as the lines that `p2pfl status` prints. Each begins with a label, such as `model`.
+
+A member's *peer* is its process, and `status.peer` is the progress that it last wrote to its status file. The *charter*
+is the members' signed agreement, and a *change* is a proposed next version of it.
+"""
 
 from collections.abc import Iterator
 
@@ -14,7 +18,7 @@ PROTECTIONS = {
     2: "a member is excluded for a proven attack (averaging.protection = 2); with 4, also for false sums",
     3: "a member is excluded for a proven attack (averaging.protection = 3); with 4, all kinds of sums are checked",
 }
-"""What is missing below the highest `averaging.protection`."""
+"""For each level of `averaging.protection` below the highest, 4, a note on the cheating that it does not catch."""
 
 
 def describe_status(status: Status, now: float) -> Iterator[str]:
@@ -24,7 +28,7 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
         status: of a member.
         now: seconds since 1970.
     """
-    peer, charter = status.peer, status.charter
+    progress = status.peer
     activity = "not running"
     if status.running:
         activity = "running"
@@ -32,13 +36,11 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
         activity = "finished"
     yield f"member    {status.member} in {status.folder}: {activity}"
     yield from _describe_charters(status)
-    for presence in sorted(set(status.members.values())):
-        names = [name for name, seems in status.members.items() if seems == presence]
-        yield f"members   {presence}: {', '.join(names)}{'' if status.running else ' (this peer is not running)'}"
-    if peer is not None:
-        for name, lie in peer.excluded.items():
-            yield f"excluded  {name}: {printable(lie)}, which its own signatures prove"
-        yield from _describe_peer(status, peer, now)
+    yield from _describe_members(status)
+    if progress is not None:
+        for name, offense in progress.excluded.items():
+            yield f"excluded  {name}: {printable(offense)}, which its own signatures prove"
+        yield from _describe_progress(status, progress, now)
     if status.first_round:
         yield f"trace     starts at round {status.first_round}; logging.trace_bytes limits its size, and p2pfl report"
         yield "          has no earlier rounds either"
@@ -47,7 +49,7 @@ def describe_status(status: Status, now: float) -> Iterator[str]:
         yield f"model     {status.model.path}: {size_text(status.model.bytes)}{after}"
         if status.model.contributors:
             yield f"data of   {printable(', '.join(status.model.contributors))}, as far as this peer saw"
-    elif charter is None or charter.has_task:
+    elif status.charter is None or status.charter.has_task:
         yield "model     none yet; the peer writes it when it stops"
     if status.privacy is not None:
         yield from _describe_budgets(status.privacy)
@@ -71,14 +73,23 @@ def _describe_charters(status: Status) -> Iterator[str]:
         if charter.has_task and charter.protection in PROTECTIONS:
             yield f"checks    {PROTECTIONS[charter.protection]}"
     for change in status.changes:
-        signers_with_same_key = change.signed & {*change.record.kept}
-        # The others have removed this member, or have replaced its key.
-        own_key_is_void = change.state == "in force" and status.member not in signers_with_same_key
+        keys_kept = set(change.record.kept)  # the members who stay in the new version with their present keys
+        has_signed_with_present_key = status.member in change.signed & keys_kept
+        # If the change is in force all the same, the others have removed this member, or have replaced its key.
+        own_key_is_void = change.state == "in force" and not has_signed_with_present_key
         without_key = f", without the key of {status.member}" if own_key_is_void else ""
         yield f"change    {change_line(change)}{without_key}"
     if status.following is not None:
         coming = status.following
         yield f"next      {coming.federation}, version {coming.version}: {'; '.join(coming.faults) or 'in force'}"
+
+
+def _describe_members(status: Status) -> Iterator[str]:
+    """Yield a line for each presence, such as "reachable" or "away", with the other members that have it."""
+    remark = "" if status.running else " (this peer is not running)"
+    for presence in sorted(set(status.members.values())):
+        names = [name for name in status.members if status.members[name] == presence]
+        yield f"members   {presence}: {', '.join(names)}{remark}"
 
 
 def _describe_budgets(privacy: Spendings) -> Iterator[str]:
@@ -91,26 +102,27 @@ def _describe_budgets(privacy: Spendings) -> Iterator[str]:
             yield f"          epsilon {spent.total:.4g} together with the earlier versions of the charter"
 
 
-def _describe_peer(status: Status, peer: Progress, now: float) -> Iterator[str]:
+def _describe_progress(status: Status, progress: Progress, now: float) -> Iterator[str]:
     rounds = status.rounds or 0
-    further = f", and {peer.rounds - rounds} without training" if peer.rounds > rounds else ""
-    ago = elapsed_text(max(0.0, now - peer.written_at))
-    done = f"{min(peer.rounds, rounds)} of {rounds} completed{further}"
-    yield f"round     {done}; {_state(status, peer)}; updated {ago} ago"
-    if peer.reason:
-        heading = "failed" if peer.outcome == "failed" else "warning"
-        yield f"{heading:10}{printable(peer.reason)}"
-    if peer.last is not None:
-        yield f"last      {_last_round_text(peer.last)}"
-    metrics = ", ".join(f"{name} {value:.4g}" for name, value in peer.metrics.items() if value is not None)
+    # After the charter's rounds, peers may go on averaging until their models agree.
+    further = f", and {progress.rounds - rounds} without training" if progress.rounds > rounds else ""
+    ago = elapsed_text(max(0.0, now - progress.written_at))
+    done = f"{min(progress.rounds, rounds)} of {rounds} completed{further}"
+    yield f"round     {done}; {_state(status, progress)}; updated {ago} ago"
+    if progress.reason:
+        heading = "failed" if progress.outcome == "failed" else "warning"
+        yield f"{heading:10}{printable(progress.reason)}"
+    if progress.last is not None:
+        yield f"last      {_last_round_text(progress.last)}"
+    metrics = ", ".join(f"{name} {value:.4g}" for name, value in progress.metrics.items() if value is not None)
     if metrics:
         yield f"measured  {printable(metrics)} on this member's held-out data"
 
 
-def _state(status: Status, peer: Progress) -> str:
+def _state(status: Status, progress: Progress) -> str:
     if status.running:
-        return PHASES.get(peer.state, peer.state)
-    return peer.outcome or f"ended unexpectedly while {PHASES.get(peer.state, peer.state)}"
+        return PHASES.get(progress.state, progress.state)
+    return progress.outcome or f"ended unexpectedly while {PHASES.get(progress.state, progress.state)}"
 
 
 def _last_round_text(last: LastRound) -> str:

@@ -6,8 +6,8 @@ A member proposes the next version as a *draft*. Every few seconds, the watcher 
 2. It puts this member's *commitment* into each open draft. That is the hash of a secret random *salt*, from which
    groups are drawn later. The watcher never signs: a person does that, with `p2pfl sign`.
 3. If a draft *binds* this member, it lets the peer stop at the end of its round, to go on under the new version or to
-   leave. A draft binds once all its members have signed it, and it keeps this member or has rightly removed it; see
-   `p2pfl.node.disk.next_charter.is_binding`.
+   leave. A draft binds once all its members have signed it. If it removes this member, a majority of the present
+   members or this member itself must also have agreed; see `p2pfl.node.disk.next_charter.is_binding`.
 """
 
 from collections.abc import Callable, Collection
@@ -82,6 +82,7 @@ class NextCharterWatcher:
         self._stop = stop
         self._note = note
         self._missed_signatures: dict[str, MissedSignatures] = {}
+        """By a draft's id, the helper that fetches its signatures from members that are not connected."""
         self._exchange = ChangeExchange(self._drafts, self._note_once)
         self._noted: set[str] = set()
         self._is_over = False
@@ -121,7 +122,7 @@ class NextCharterWatcher:
 
     async def _look(self) -> None:
         """Exchange the drafts, do this member's part in each, and stop the peer if one binds it."""
-        await self._visit_all()
+        await self._exchange_with_all()
         away = self._away()
         for change in self._drafts().all():
             with suppress(InvalidConfig):  # one member's draft must not keep this peer from looking after the others
@@ -139,7 +140,7 @@ class NextCharterWatcher:
         return [peer for peer in self._sought if not self._transport.is_connected(peer)]
 
     def _warn_of_unbinding_versions(self) -> None:
-        """Warn of each version that has all its signatures (the state "in force"), but removes this member unduly."""
+        """Warn of each version that has all its signatures (the state "in force"), but does not bind this member."""
         name = self._home.config.name
         for change in self._drafts().all():
             if change.state == "in force":
@@ -150,7 +151,7 @@ class NextCharterWatcher:
 
     async def _stop_for(self, binding: Change) -> None:
         """Let the peer end its round, to go on under this version or to leave."""
-        await self._visit_all()  # so that the others have the last signature too
+        await self._exchange_with_all()  # so that the others have the last signature too
         self._is_over = True
         self.has_next_charter = self._signer.identity.peer_id in binding.charter.roster()
         away = self._away()
@@ -168,23 +169,26 @@ class NextCharterWatcher:
         if change.state in ("withdrawn", "refused"):
             self._note_once(f"{label} is {change.state}")
 
+        entry = draft.member(home.config.name)
+        is_listed_with_own_key = entry is not None and entry.peer_id == identity.peer_id
         has_signed = home.config.name in change.signed and identity.peer_id in draft.roster()
         if has_signed:
-            # Members that seem to be away may already run under the draft, and refuse connections of the old charter.
+            # A member that seems away may already run under the draft, and so refuse this peer's usual connection.
             missed = self._missed_signatures.setdefault(change.id, MissedSignatures(home, identity))
             await missed.fetch(change.store, away)
-            return
+        elif change.state == "open" and is_listed_with_own_key:
+            self._add_commitment(home, change)
+            self._note_once(f"{label} waits for signatures: p2pfl sign")
 
-        drafted_entry = draft.member(home.config.name)
-        if change.state != "open" or drafted_entry is None or drafted_entry.peer_id != identity.peer_id:
-            return
-        true_entry = home.entry(draft, identity, self._signer.sm2_key)
-        if drafted_entry.salt_commitment != true_entry.salt_commitment:  # It is missing, or somebody has made one up.
+    def _add_commitment(self, home: Home, change: Change) -> None:
+        """Write this member's entry into a draft, if the commitment there is missing or somebody else made it up."""
+        own_entry = home.entry(change.charter, self._signer.identity, self._signer.sm2_key)
+        drafted_entry = change.charter.member(home.config.name)
+        if drafted_entry is None or drafted_entry.salt_commitment != own_entry.salt_commitment:
             with change.store.changing():
-                save_charter(change.store.path, join_charter(change.store.read(), true_entry))
-        self._note_once(f"{label} waits for signatures: p2pfl sign")
+                save_charter(change.store.path, join_charter(change.store.read(), own_entry))
 
-    async def _visit_all(self) -> None:
+    async def _exchange_with_all(self) -> None:
         """Exchange drafts with all connected members at once."""
         async with trio.open_nursery() as nursery:
             for peer in self._charter.roster():

@@ -65,15 +65,7 @@ class DraftStore:
         """
         with self.changing():
             stored = self.read()
-            invitation = self.invitation
-            freed = self.freed
-            is_first_draft = stored.continues is None
-            is_from_inviter = invitation is not None and sender == invitation.peer
-            if is_first_draft and is_from_inviter:
-                ours = self._without_entries_missing_in(stored, theirs)
-            else:
-                ours = stored
-                theirs = _without_freed(theirs, freed, stored, sender)
+            ours, theirs = self._without_freed_entries(stored, theirs, sender)
             merged = merge_charters({str(self.path): ours, f"the copy of {sender}": theirs}, sender).charter
             # Once we have signed a change, its content must stay. Otherwise a member could alter its entry in our copy
             # alone, while all others complete the copy that we signed, and we would be left with another charter.
@@ -82,6 +74,28 @@ class DraftStore:
             if merged != stored:
                 save_charter(self.path, merged)
         return merged
+
+    def _without_freed_entries(
+        self, ours: BaseCharter, theirs: BaseCharter, sender: PeerId
+    ) -> tuple[BaseCharter, BaseCharter]:
+        """Return both copies without the entries that the inviter has freed, so that merging restores none.
+
+        Raises:
+            InvalidConfig: their copy has a freed entry, and the sender is not in our copy.
+        """
+        invitation = self.invitation
+        freed = self.freed
+        is_first_draft = ours.continues is None
+        is_from_inviter = invitation is not None and sender == invitation.peer
+        if is_first_draft and is_from_inviter:  # The inviter's copy is up to date, and ours may not be.
+            return self._without_entries_missing_in(ours, theirs), theirs
+
+        removed_keys = freed - set(ours.roster())  # A freed key may have joined again.
+        if not removed_keys & set(theirs.roster()):
+            return ours, theirs
+        if sender not in ours.roster():  # Most likely the freed key is the sender's own.
+            raise InvalidConfig("this key has lost its name in the draft; join with a new folder")
+        return ours, _without(theirs, removed_keys)
 
     def _without_entries_missing_in(self, stored: BaseCharter, of_inviter: BaseCharter) -> BaseCharter:
         """Return our copy without the entries that the inviter's copy lacks, and remember their keys as freed.
@@ -138,7 +152,7 @@ class DraftStore:
         }
 
     def store_for(self, peer: PeerId, known: bytes = b"") -> "DraftStore":
-        """Return this store. With this method, it is a `p2pfl.node.charter.draft_server.DraftStores` of one draft."""
+        """Return this store, whoever asks. `DraftServer` calls this to choose a draft, and here there is only one."""
         del peer, known
         return self
 
@@ -170,22 +184,8 @@ class DraftStore:
         write_atomic(self.path.parent / INVITATION_FILE, f"{invitation}\n".encode(), KEY_MODE)
 
 
-def _without_freed(theirs: BaseCharter, freed: set[str], stored: BaseCharter, sender: PeerId) -> BaseCharter:
-    """Return another member's copy without the entries of `freed` keys, unless these have joined `stored` again.
-
-    Raises:
-        InvalidConfig: the copy has such an entry, and its sender is not in our draft, as if its own name was freed.
-    """
-    removed = freed - set(stored.roster())
-    if not removed & set(theirs.roster()):
-        return theirs
-    if sender not in stored.roster():
-        raise InvalidConfig("this key has lost its name in the draft; join with a new folder")
-    return _without(theirs, removed)
-
-
 def _without(draft: BaseCharter, peers: set[str]) -> BaseCharter:
-    """Return a draft without these peers' entries. Its content changes, so signatures and revealed salts go, too."""
+    """Return a draft without these peers' entries. The signatures, and the salts revealed with them, become void."""
     members = tuple(member for member in draft.members if member.peer_id not in peers)
     return draft.model_copy(update={"members": members, "signatures": {}, "salts": {}})
 

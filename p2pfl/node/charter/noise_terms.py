@@ -1,8 +1,8 @@
-"""The terms of a training that adds noise for each row: what `--epsilon` stands for in every command.
+"""Turns the option `--epsilon` into the settings of a training with differential privacy for each row (DP-SGD).
 
-The noise follows from the terms alone, so what a training costs of a budget depends on nobody's rows. Functions here
-take the *tables* of a charter: its TOML sections, such as `[training]`, as nested dicts that are not yet validated.
-`[privacy.examples]` has the settings of DP-SGD, where an *example* is one row. This module loads no torch.
+The settings are in the *charter*, the TOML file that all members sign. Its `[privacy.examples]` has the budget epsilon
+and the noise; an *example* is one row. The noise is computed from epsilon and the steps in `[training]`, and never from
+anybody's data. `sections` are a charter's sections as nested dicts, not yet validated. This module loads no torch.
 """
 
 import math
@@ -21,10 +21,10 @@ Epsilon = float | Literal["none"]
 
 EPSILON = 3.0
 """The budget of a proposed training on a table, unless its proposer names another."""
-EXAMPLES = {"delta": 1e-5, "clip": 1.0, "rate": 0.25}
-"""The drafted `[privacy.examples]`, beside epsilon and noise."""
-TRAINING = {"local_steps": 2, "batch_size": 1024}
-"""The drafted `[training]`, for 60 rounds. Few steps on many rows lose least to the noise;
+_PRIVACY_DEFAULTS = {"delta": 1e-5, "clip": 1.0, "rate": 0.25}
+"""The defaults of `[privacy.examples]`."""
+_DEFAULTS_WITH_NOISE = {"local_steps": 2, "batch_size": 1024}
+"""The defaults of `[training]` with noise, tuned for 60 rounds. Few steps on many rows lose least to the noise;
 `benchmarks/real_tables.py` measures how much."""
 COST_OF_NOISE = (
     "noise protects each row, and costs accuracy, most of all with small tables; a larger --epsilon costs less, and "
@@ -36,7 +36,7 @@ FEW_ROWS = 1000
 
 
 class _WithTraining(Settings):
-    """Gives a wrong key of `[training]` the name that it has in an error of the whole charter."""
+    """Validates `[training]` alone, such that errors say `training.rounds` and not only `rounds`."""
 
     training: TrainingTerms
 
@@ -62,9 +62,9 @@ def epsilon_from(given: object) -> Epsilon | None:
     return epsilon
 
 
-def setting_against_noise(terms: Mapping[str, Any]) -> str:
-    """Return a setting in these tables that does not work with noise for each row; empty if there is none."""
-    training = terms.get("training") or {}
+def setting_against_noise(sections: Mapping[str, Any]) -> str:
+    """Return a setting in these sections that does not work with noise for each row; empty if there is none."""
+    training = sections.get("training") or {}
     if training.get("patience") is not None:
         return "training.patience"
     if training.get("algorithm", "d-psgd") != "d-psgd":
@@ -73,13 +73,13 @@ def setting_against_noise(terms: Mapping[str, Any]) -> str:
 
 
 def task_against_noise(source: str, version: str | None) -> str:
-    """Return why noise cannot protect the rows of a task, by its `task.sha256`; empty if it can. None is the newest."""
+    """Return why noise cannot protect a task's rows; empty if it can. `version` is its hash, or None for the newest."""
     is_old = source == "tabular" and version not in (None, TABULAR_3)
     return "a version of tabular before 3" if is_old else ""
 
 
 def refuse_noise_beside(obstacle: str) -> None:
-    """Refuse an explicit epsilon beside what `setting_against_noise` or `task_against_noise` has returned.
+    """Refuse the user's epsilon if `setting_against_noise` or `task_against_noise` has returned an obstacle.
 
     Raises:
         InvalidConfig: `obstacle` is not empty.
@@ -88,39 +88,40 @@ def refuse_noise_beside(obstacle: str) -> None:
         raise InvalidConfig(f"epsilon does not work with {obstacle}; remove one of them")
 
 
-def with_noise(terms: Mapping[str, Any], epsilon: float) -> dict[str, Any]:
-    """Return the tables of a charter with noise for each row. Settings that they have already stay.
+def with_noise(sections: Mapping[str, Any], epsilon: float) -> dict[str, Any]:
+    """Return a charter's sections with noise for each row. Settings that they have already stay.
 
     Raises:
         InvalidConfig: a setting is wrong or does not work with noise, or no noise is enough for so many steps.
     """
-    refuse_noise_beside(setting_against_noise(terms))
-    drafted = {"training": TRAINING, "privacy": {"examples": {**EXAMPLES, "epsilon": epsilon}}}
-    values = merged(drafted, {key: table for key, table in terms.items() if table is not None})
-    examples = values["privacy"]["examples"]
-    return values if isinstance(examples, dict) and "noise" in examples else with_least_noise(values)
+    refuse_noise_beside(setting_against_noise(sections))
+    defaults = {"training": _DEFAULTS_WITH_NOISE, "privacy": {"examples": {**_PRIVACY_DEFAULTS, "epsilon": epsilon}}}
+    completed = merged(defaults, {name: section for name, section in sections.items() if section is not None})
+    examples = completed["privacy"]["examples"]
+    is_noise_given = isinstance(examples, dict) and "noise" in examples
+    return completed if is_noise_given else with_least_noise(completed)
 
 
-def with_least_noise(terms: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a charter with the least noise that its epsilon allows for all its steps.
+def with_least_noise(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a charter's sections with the least noise that its epsilon allows for all its steps.
 
-    Terms without `privacy.examples.rate` stay as they are.
+    Without `privacy.examples.rate`, the rate at which rows are sampled, the sections stay as they are.
 
     Raises:
         InvalidConfig: a setting is wrong, or no noise is enough for so many steps.
     """
-    privacy = terms.get("privacy")
+    privacy = sections.get("privacy")
     given = privacy.get("examples") if isinstance(privacy, dict) else None
     if not isinstance(given, dict) or given.get("rate") is None:
-        return dict(terms)
-    # Any noise will do to check the other keys.
+        return dict(sections)
+    # Validation needs some noise, so 1.0 stands in for it.
     examples = validate(ExampleTerms, {**given, "noise": 1.0}, "draft: privacy.examples")
-    training = validate(_WithTraining, {"training": terms.get("training", {})}, "draft").training
-    return merged(terms, {"privacy": {"examples": {"noise": _least_noise(examples, training)}}})
+    training = validate(_WithTraining, {"training": sections.get("training", {})}, "draft").training
+    return merged(sections, {"privacy": {"examples": {"noise": _least_noise(examples, training)}}})
 
 
 def has_least_noise(charter: Charter) -> bool:
-    """Return whether a charter's noise follows from its other terms, and so should follow when they change."""
+    """Return whether a charter's noise is that of `with_least_noise`. If so, callers recompute it after a change."""
     examples = None if charter.privacy is None else charter.privacy.examples
     if examples is None or examples.rate is None:
         return False
@@ -136,37 +137,47 @@ def _least_noise(examples: ExampleTerms, training: TrainingTerms) -> float:
 
 
 def with_epsilon(charter: Charter, epsilon: Epsilon) -> dict[str, Any]:
-    """Return a charter's tables with another epsilon, or without noise for each row.
+    """Return a charter's sections with another epsilon, or without noise for each row.
 
-    Steps, batch and patience change with it, unless somebody has chosen them.
+    Settings of `[training]` that have their default switch between the defaults with noise and those without.
 
     Raises:
         InvalidConfig: see `with_noise`.
     """
-    values = charter.model_dump(exclude_none=True)
     if epsilon == "none":
-        _remove_noise_for_rows(values, charter)
-        values["training"] = plain_training(charter).model_dump(exclude_none=True)
-        if not can_stop(values):
-            values["training"].pop("patience", None)
-        return values
+        return _without_noise(charter)
     refuse_noise_beside(task_against_noise(charter.task.source, charter.task.sha256))
-    if charter.hides_examples:  # it has such noise already
-        return with_least_noise(merged(values, {"privacy": {"examples": {"epsilon": epsilon}}}))
-    _remove_noise_for_rows(values, charter)
-    # Settings with their usual value are left out, so that `with_noise` puts in those that suit noise.
-    usual = _usual_training(charter)
-    values["training"] = {key: value for key, value in values["training"].items() if usual.get(key) != value}
-    return with_noise(values, epsilon)
+    if not charter.hides_examples:  # It has no noise for each row yet.
+        return _with_noise_added(charter, epsilon)
+    sections = charter.model_dump(exclude_none=True)
+    return with_least_noise(merged(sections, {"privacy": {"examples": {"epsilon": epsilon}}}))
 
 
-def _remove_noise_for_rows(values: dict[str, Any], charter: Charter) -> None:
-    """Remove `privacy.examples` from a charter's tables. Noise in sums stays."""
+def _without_noise(charter: Charter) -> dict[str, Any]:
+    sections = _sections_without_row_privacy(charter)
+    sections["training"] = plain_training(charter).model_dump(exclude_none=True)
+    if not can_stop(sections):  # `patience` stops a training early, which not every charter allows.
+        sections["training"].pop("patience", None)
+    return sections
+
+
+def _with_noise_added(charter: Charter, epsilon: float) -> dict[str, Any]:
+    sections = _sections_without_row_privacy(charter)
+    # Settings that have their default are left out, so that `with_noise` fills in its own.
+    defaults = _defaults_without_noise(charter)
+    sections["training"] = {key: value for key, value in sections["training"].items() if defaults.get(key) != value}
+    return with_noise(sections, epsilon)
+
+
+def _sections_without_row_privacy(charter: Charter) -> dict[str, Any]:
+    """Return a charter's sections without `privacy.examples`. The rest of `[privacy]` is for noise in sums."""
+    sections = charter.model_dump(exclude_none=True)
     has_noise_in_sums = charter.budget is not None
     if has_noise_in_sums:
-        values["privacy"].pop("examples", None)
+        sections["privacy"].pop("examples", None)
     else:
-        values.pop("privacy", None)
+        sections.pop("privacy", None)
+    return sections
 
 
 def plain_training(charter: Charter) -> TrainingTerms:
@@ -177,24 +188,24 @@ def plain_training(charter: Charter) -> TrainingTerms:
     if not charter.hides_examples:
         return charter.training
     # A setting that differs from the default for noise was chosen by a person, and stays. The others are reset.
-    chosen = {key for key, value in TRAINING.items() if getattr(charter.training, key) != value}
-    usual = {key: value for key, value in _usual_training(charter).items() if key not in chosen}
+    chosen = {key for key, value in _DEFAULTS_WITH_NOISE.items() if getattr(charter.training, key) != value}
+    defaults = {key: value for key, value in _defaults_without_noise(charter).items() if key not in chosen}
     if charter.training.rounds > MAX_WITH_PATIENCE:
-        usual.pop("patience", None)
-    return charter.training.model_copy(update=usual)
+        defaults.pop("patience", None)
+    return charter.training.model_copy(update=defaults)
 
 
-def _usual_training(charter: Charter) -> dict[str, Any]:
-    """Return the settings that a draft without noise gets in the place of `TRAINING`."""
+def _defaults_without_noise(charter: Charter) -> dict[str, Any]:
+    """Return the settings of `[training]` that a new charter without noise gets for this task."""
     from p2pfl.tables.draft import training_for  # noqa: PLC0415 - a standing peer needs no reader of tables
 
     if charter.task.table is None:
-        return TrainingTerms().model_dump(include=set(TRAINING))
+        return TrainingTerms().model_dump(include=set(_DEFAULTS_WITH_NOISE))
     return training_for(charter.task.table)
 
 
 def few_rows_notes(charter: Charter, rows: int) -> tuple[str, ...]:
-    """Return a line for the operator of a member whose rows are few for the noise. It must not leave the member."""
+    """Return a warning if a member has few rows for the noise. It shows their number, so never send it to others."""
     if not charter.hides_examples or rows >= FEW_ROWS:
         return ()
     return (

@@ -52,7 +52,7 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         # No training runs. So if a newer charter is fully signed, show that one: the next start will use it.
         home = upcoming(home)
     status = _without_advice(home, DiskStatus(free(home.run_path), bytes_in(home.run_path)))
-    if not status.running and has_peer(home):
+    if not status.running and has_peer(home):  # The process exists, but does not train or serve yet.
         return replace(status, next=STARTING)
     if not home.identity_path.exists():
         return replace(status, next=f"the private key is missing: {lost_key(home)}")
@@ -71,7 +71,7 @@ def _without_advice(home: Home, disk: DiskStatus) -> Status:
     changes = tuple(Drafts(home, charter).all())
     status = replace(
         status,
-        # Only a training holds the run folder. A standing peer holds the port.
+        # A peer that stands by for jobs does not lock the run folder, so `is_held` has missed it.
         running=status.running or (takes_jobs and has_peer(home)),
         takes_jobs=takes_jobs,
         finished=is_finished(home, charter),
@@ -97,7 +97,7 @@ def _with_training(status: Status, home: Home, charter: Charter) -> Status:
     if progress is None or progress.charter != charter.hash().hex():  # it has not run under this charter
         return status
     if is_held(home.run_path):
-        progress = _with_missing(progress, charter)
+        progress = _with_awaited_members(progress, charter)
         status = replace(status, members={name: progress.members.get(name, "unknown") for name in status.members})
     return replace(status, peer=progress, first_round=trace_begins(home.run_path / TRACE_FILE))
 
@@ -109,7 +109,7 @@ def _readable_charter(home: Home) -> BaseCharter | None:
     return None
 
 
-def _with_missing(peer: Progress, charter: Charter) -> Progress:
+def _with_awaited_members(peer: Progress, charter: Charter) -> Progress:
     """Return the progress with the absent members as `waiting`, if too few are left for a masked sum.
 
     The peer reports that itself only after the round's deadline has passed. The status should say it at once.
@@ -120,27 +120,32 @@ def _with_missing(peer: Progress, charter: Charter) -> Progress:
     has_masked_groups = averaging.masks != "off" and averaging.topology == "groups"
     if peer.waiting or not is_in_round or not has_masked_groups:
         return peer
-    is_short = len(charter.members) - len(away) < min_survivors(charter)
-    return peer.model_copy(update={"waiting": away, "waits_until": None}) if is_short else peer
+    are_too_few = len(charter.members) - len(away) < min_survivors(charter)
+    return peer.model_copy(update={"waiting": away, "waits_until": None}) if are_too_few else peer
 
 
 def _following(home: Home, changes: tuple[Change, ...]) -> CharterStatus | None:
     """Return the status of the charter that is to follow the present one; None if there is none.
 
-    `changes` are the drafts of new charters that this member has. The draft that the setting `next` in `peer.toml`
-    names comes first, unless it was closed without becoming binding. Otherwise it is the first open draft that has this
-    member.
+    `changes` are the drafts of new charters that this member has. The draft that the member has chosen comes first;
+    `next` in its `peer.toml` has the path. Otherwise it is the first open draft that includes this member.
     """
-    path = home.path / home.config.next
-    of_next = next((change for change in changes if change.store.path == path), None)
-    is_closed = of_next is not None and of_next.state != "open"
-    if home.config.next and (not is_closed or is_binding(home, path)):
-        with suppress(InvalidConfig):  # whoever deleted the draft wants no other charter
-            return charter_status(shortest(path), load_any_charter(path))
+    chosen = home.path / home.config.next
+    if home.config.next and not _is_abandoned(home, chosen, changes):
+        with suppress(InvalidConfig):  # The member has deleted the file.
+            return charter_status(shortest(chosen), load_any_charter(chosen))
     for change in changes:
         if change.state == "open" and home.config.name in change.members:
             return charter_status(shortest(change.store.path), change.charter)
     return None
+
+
+def _is_abandoned(home: Home, draft: Path, changes: tuple[Change, ...]) -> bool:
+    """Return whether a draft no longer waits for signatures, and yet does not replace this member's charter."""
+    for change in changes:
+        if change.store.path == draft:
+            return change.state != "open" and not is_binding(home, draft)
+    return False
 
 
 def rounds_left(home: Home) -> int | None:
@@ -195,7 +200,7 @@ def charter_status(path: Path, charter: BaseCharter) -> CharterStatus:
 
 
 def lost_key(home: Home) -> str:
-    """Return what to do without a private key."""
+    """Return the advice for a member whose private key is lost."""
     return f"restore it from your backup; without one, {invitation_again(home.config.name)}"
 
 

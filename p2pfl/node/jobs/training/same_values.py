@@ -1,12 +1,12 @@
-"""Compares what scripts give as `p2pfl.join(same=...)`, such as the order of their classes, between the members.
+"""Checks that the members' training scripts agree on values that must be equal, such as the order of their classes.
 
-Before its first local steps, a peer exchanges hashes with every member that it reaches: one of each key, and one of its
-value. A member that comes later asks in turn, so both learn the result. A peer whose script gives nothing neither asks
-nor answers, and so learns nothing. Members can test guesses against a hash, so it hides only what cannot be guessed.
+A script declares these with `p2pfl.join(same={"classes": ["cat", "dog"]})`. Before it first trains, its peer exchanges
+salted hashes of each key and value with every member that it reaches. A member that starts later does the same, so each
+pair compares. A peer whose script declares nothing takes no part. A hash hides only a value that cannot be guessed.
 
-A peer is *outvoted* if its value is not that of most members who give the key. It then ends at once, so that no update
-of it is averaged; the others warn, and go on. One member alone outvotes nobody unless the charter has only these two.
-Else it could end, with a false hash, each peer that it meets before the others have come.
+A peer is *outvoted* if its value has no majority among the members who declare the key. It then ends at once, so that
+none of its updates is averaged; the others warn, and go on. There is one exception: while some members are silent, a
+single differing member outvotes nobody. Otherwise a liar could end the peers one by one, as they start.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -45,7 +45,7 @@ class SameHashes:
 
 
 class _Votes(NamedTuple):
-    """The names of the other members, by what they have said of one key. The `silent` are away, or do not give it."""
+    """The names of the other members, by their value for one key. The `silent` are away, or do not declare it."""
 
     agreeing: list[str]
     differing: list[str]
@@ -59,12 +59,12 @@ class _Votes(NamedTuple):
     @property
     def is_outvoted(self) -> bool:
         """Whether this peer has to end."""
-        is_word_against_word = len(self.differing) == 1 and len(self.silent) > 0
-        return not self.has_majority and not is_word_against_word
+        is_inconclusive = len(self.differing) == 1 and len(self.silent) > 0
+        return not self.has_majority and not is_inconclusive
 
 
 class SameValues:
-    """One peer's hashes, and those that it has got.
+    """Exchanges hashes with the other members, and counts their votes.
 
     Args:
         digests: the script's digest of each value, by key; see `p2pfl.node.script.digests`.
@@ -83,10 +83,10 @@ class SameValues:
         self._received: dict[PeerId, dict[bytes, bytes]] = {}
         """For each member that has answered or asked, the hashes of its values by those of their keys."""
         self.has_asked = False
-        """Whether `ask_all` has returned. Until then the votes are too few to count."""
+        """Whether `ask_all` has returned. Until then, votes are missing, so `_answer` does not end the peer."""
 
     def serve(self, end: Callable[[InvalidConfig], None]) -> None:
-        """Answer other members from now on, and call `end` if one's word outvotes this peer. The transport must run."""
+        """Answer others from now on, and call `end` if their hashes outvote this peer. The transport must run."""
         self._transport.set_stream_handler(PROTOCOL, partial(self._answer, end))
 
     async def ask_all(self) -> None:
@@ -109,7 +109,7 @@ class SameValues:
         return None
 
     def warnings(self) -> list[str]:
-        """Return a line for each key that some members give otherwise, and for each that some do not give."""
+        """Return a line for each key whose value differs at some members, and for each that was not compared."""
         lines = []
         for key in self._own:
             votes = self._votes(key)
@@ -151,7 +151,7 @@ class SameValues:
             await self._receive(stream)
             await self._send(stream)
             await stream.read_into(memoryview(bytearray(1)))  # until the other has the answer, and ends the stream
-        # Not only before the next round: an update that is trained already may be waiting for this very member.
+        # End now, and not only before the next round: a finished update could otherwise be averaged with this member.
         if self.has_asked and (error := self.error()) is not None:
             end(error)
 
@@ -164,7 +164,7 @@ class SameValues:
 
 
 class ComparingWorker:
-    """A `Worker` that lets another one train only while this peer is not outvoted.
+    """Wraps the `Worker` that trains, and raises before a round's training if this peer is outvoted.
 
     `warn` is given each warning once.
     """
