@@ -92,20 +92,27 @@ class _RowCounts(NamedTuple):
 def _differing_rows(sample: Array, min_rows: int) -> _RowCounts:
     not_zero = int(np.count_nonzero(sample != 0))
     not_one = int(np.count_nonzero(sample != 1))
-    is_binary = not_zero + not_one == len(sample)  # Every value is 0 or 1.
-    if is_binary:
-        # `not_zero` and `not_one` already protect a few rows with the rarer value, so those add nothing to `unusual`.
-        # Many such rows do count: at another member the column may have other values, and its few unusual rows would
-        # make a small count without ours.
-        rows_with_rarer_value = min(not_zero, not_one)
-        unusual = rows_with_rarer_value if rows_with_rarer_value >= min_rows else 0
+    zeros, ones = len(sample) - not_zero, len(sample) - not_one
+    is_binary = zeros + ones == len(sample)
+    if not is_binary:
+        unusual = int(np.count_nonzero(sample != _usual_value(sample, min_rows)))
+    elif min(zeros, ones) >= min_rows:
+        # Both 0 and 1 are common here. Count the rarer one, or else another member's few unusual rows would make the
+        # pooled count small, although the pooled column varies enough.
+        unusual = min(zeros, ones)
     else:
-        # Only the case matters in which fewer than `min_rows` rows differ from one value. That value then fills more
-        # than half of the first 2 * `min_rows` rows, so it is their median.
-        first_rows = np.sort(sample[: 2 * min_rows])
-        usual_value = first_rows[len(first_rows) // 2]
-        unusual = int(np.count_nonzero(sample != usual_value))
+        unusual = 0  # A rare 0 or 1 is protected by the pooled `not_zero` and `not_one`.
     return _RowCounts(len(sample), not_zero, not_one, unusual)
+
+
+def _usual_value(sample: Array, min_rows: int) -> float:
+    """Return the value that all but fewer than `min_rows` rows have; if there is none, any value of the sample.
+
+    Such a value fills more than half of the first 2 * `min_rows` rows, so it is their median.
+    """
+    first_rows = np.sort(sample[: 2 * min_rows])
+    value: float = first_rows[len(first_rows) // 2]
+    return value
 
 
 def parts_hidden(member: StudyMember, tables: Sequence[Array], always_hidden: Sequence[Array]) -> Sums[list[Array]]:
@@ -177,12 +184,12 @@ def _merge(member: StudyMember, tables: dict[int, Array], groups: list[Array]) -
     waiting = [at for at in tables if _has_several(groups[at])]
     while waiting:
         counts = [sums_by(groups[at], tables[at]) for at in waiting]
-        verdicts = yield from small_cells_of(member, counts)
+        small_by_table = yield from small_cells_of(member, counts)
         changed = []
-        for at, is_small in zip(waiting, verdicts, strict=True):
+        for at, is_small in zip(waiting, small_by_table, strict=True):
             if is_small.any():
-                new_number = _joined_with_neighbors(np.asarray(is_small.any(1)))
-                groups[at] = new_number[groups[at]]
+                new_group_of_old = _joined_with_neighbors(np.asarray(is_small.any(1)))
+                groups[at] = new_group_of_old[groups[at]]
                 changed.append(at)
         waiting = [at for at in changed if _has_several(groups[at])]
 

@@ -1,9 +1,9 @@
 """Supports `--by COLUMN`, which repeats a study for each *level*, or value, of a categorical column.
 
-`answer_by_group` runs the study in each group, and `side_by_side` merges the answers into one. The functions between
-them leave out what would disclose single rows. A level is *small* if so few rows have it that a member, after
-subtracting its own, would learn about a few persons (`crypto/small_cells.py`). Functions that return `Sums` are
-generators: each `yield from` computes masked sums with the other members.
+`Study.run` first removes what would disclose single rows, with `without_rare_levels` and `without_rare_numbers`. Then
+`answer_by_group` runs the study in each group, and merges the answers. A level is *small* if so few rows have it that a
+member, after subtracting its own, would learn about a few persons (`crypto/small_cells.py`). Functions that return
+`Sums` are generators: each `yield from` computes masked sums with the other members.
 """
 
 import itertools
@@ -26,7 +26,9 @@ class HiddenColumn(Column):
 def answer_by_group(
     member: StudyMember, rows: Rows, by: str, compute: Callable[[StudyMember, Rows], Sums[Answer]], rare: Sequence[str]
 ) -> Sums[Answer]:
-    """Run `compute` for each large group, and return the answers as one. `rare` names what `rows` lack already.
+    """Run `compute` for each large group, and return the answers as one.
+
+    `rare` has the names of the levels and columns that the caller has removed from `rows`. A note lists them.
 
     Raises:
         NoAnswer: no group has an answer.
@@ -70,7 +72,7 @@ def large_groups(member: StudyMember, rows: Rows, by: str) -> Sums[tuple[dict[st
 def without_rare_levels(member: StudyMember, rows: Rows, categories: Sequence[str]) -> Sums[tuple[Rows, list[str]]]:
     """Return the rows that have no small level in these columns, and the names of the small levels.
 
-    Each group's answer would show whether it has rows with such a level, and so the group of these few rows.
+    For example, if only two patients have a diagnosis, the one group whose answer mentions it would be theirs.
     """
     columns = [rows[name] for name in categories]
     small = yield from small_cells_of(member, [column.counts() for column in columns])
@@ -86,9 +88,9 @@ def without_rare_levels(member: StudyMember, rows: Rows, categories: Sequence[st
 def without_rare_numbers(
     member: StudyMember, rows: Rows, numbers: Sequence[str], required: Sequence[str]
 ) -> Sums[tuple[Rows, list[str]]]:
-    """Hide the columns among `numbers` that are constant but for a few rows. Return the rows, and what was hidden.
+    """Hide the columns among `numbers` that are constant but for a few rows. Return the rows, and the names of these.
 
-    Each group's answer would show whether the column varies in it, and so the group of these few rows.
+    Otherwise the column would vary only in the groups of these few rows, and so reveal which groups they are in.
 
     Raises:
         NoAnswer: such a column is `required`.

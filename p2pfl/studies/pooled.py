@@ -58,23 +58,28 @@ def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> 
 
 
 def _ranks(member: StudyMember, cuts: Array, sizes: Array, bin_of_row: Array) -> Ranks:
-    """Return the ranks of one sample, given the cuts between its bins and their pooled sizes."""
-    # A bin below min_rows is merged with the bin before it, or at the start with the next large one. Otherwise a sum of
-    # ranks by group would show the group of, say, the only row with the lowest value.
-    # The pooled size decides that. The stricter `small_cells` would also merge large bins, if one member has nearly all
-    # of their rows.
-    begins_tie = sizes >= member.min_rows
-    tie_of_bin = (begins_tie.cumsum() - 1).clip(0)
-    ties = sums_by(tie_of_bin, sizes)
+    """Return the ranks of one sample, given the cuts between its bins and their pooled sizes.
 
-    # A bin between two neighboring floats has room for one value only. The first and the last bin have an open end.
-    holds_one_value = np.zeros(len(sizes), bool)
-    holds_one_value[1:-1] = np.nextafter(cuts[:-1], np.inf) == cuts[1:]
-    rows_in_such_bins = sums_by(tie_of_bin, sizes * holds_one_value)
-    filled_bins = sums_by(tie_of_bin, sizes.clip(0, 1))
-    is_one_value = (rows_in_such_bins == ties) & (filled_bins == 1)
-    tie_of_row = tie_of_bin[bin_of_row]
-    return Ranks(doubled_midranks(ties)[tie_of_row], ties, is_one_value)
+    A *group* is a run of neighboring bins whose rows all get the same rank.
+    """
+    # Each bin with at least min_rows rows begins a group. A smaller bin joins the group before it, or else the first.
+    # Otherwise a sum of ranks by class would show the class of, say, the only row with the lowest value.
+    # `small_cells` is too strict for this: it would also merge a large bin if one member has nearly all its rows.
+    begins_group = sizes >= member.min_rows
+    group_of_bin = (begins_group.cumsum() - 1).clip(0)
+    group_sizes = sums_by(group_of_bin, sizes)
+    group_of_row = group_of_bin[bin_of_row]
+    is_one_value = _has_one_value(cuts, sizes, group_of_bin)
+    return Ranks(doubled_midranks(group_sizes)[group_of_row], group_sizes, is_one_value)
+
+
+def _has_one_value(cuts: Array, sizes: Array, group_of_bin: Array) -> Array:
+    """Return for each group whether all its rows are in one bin that is too narrow for two different floats."""
+    is_narrow = np.zeros(len(sizes), bool)  # The first and the last bin have an open end.
+    is_narrow[1:-1] = np.nextafter(cuts[:-1], np.inf) == cuts[1:]
+    has_one_filled_bin = sums_by(group_of_bin, sizes.clip(0, 1)) == 1
+    rows_in_narrow_bins = sums_by(group_of_bin, np.where(is_narrow, sizes, 0))
+    return np.asarray(has_one_filled_bin & (rows_in_narrow_bins == sums_by(group_of_bin, sizes)))
 
 
 class Moments(NamedTuple):
@@ -97,7 +102,7 @@ def moments(
     member: StudyMember,
     samples: Sequence[Array],
     shares: Sequence[float] = (),
-    closed: Any = False,
+    hides_mean: Any = False,
     weights: Sequence[Array] | None = None,
 ) -> Sums[Moments]:
     """Return the pooled count, mean, variance and quantiles of each sample. Each is exact, or hidden.
@@ -106,29 +111,31 @@ def moments(
         member: this member.
         samples: its samples.
         shares: which quantiles to return, such as 0.25 and 0.75. They are interpolated as in pandas and R (type 7).
-        closed: true to hide a sample's mean and variance whatever its values are; one flag, or one for each sample.
+        hides_mean: true to hide a sample's mean and variance whatever its values are; one flag, or one for each sample.
         weights: of each sample's rows, above 0. Only mean and variance are weighted, as by `svyvar` in R.
     """
-    may_show_mean = ~np.broadcast_to(np.asarray(closed, bool), len(samples))
+    may_show_mean = ~np.broadcast_to(np.asarray(hides_mean, bool), len(samples))
     counts = yield from counts_shown(member, np.array([len(sample) for sample in samples], np.int64))
     # The values of a sample whose count is hidden enter no sum: they are those of a few rows.
-    samples = emptied_unless(counts > 0, samples)
+    has_shown_rows = counts > 0  # `HIDDEN_COUNT` is negative.
+    samples = emptied_unless(has_shown_rows, samples)
     medians, quantiles = yield from _medians_and_quantiles(member, samples, counts, shares)
 
     # If nearly all rows have one value, the mean would show the few others: the one patient with a rare diagnosis.
     differing = np.array([(sample != median).sum() for sample, median in zip(samples, medians, strict=True)], np.int64)
     few_differ = yield from small_cells(member, np.where(may_show_mean, differing, 0))
-    has_mean = may_show_mean & (counts > 0) & ~few_differ
-    totals = counts  # of the weights, which are 1 by default
+    has_mean = may_show_mean & has_shown_rows & ~few_differ
     if weights is None:
+        weight_totals = counts
         weights = [np.broadcast_to(1.0, len(sample)) for sample in samples]
     else:
-        totals = yield from total_weights(member, emptied_unless(has_mean, weights))
-        has_mean &= ~np.isnan(totals)
+        weight_totals = yield from total_weights(member, emptied_unless(has_mean, weights))
+        has_mean &= ~np.isnan(weight_totals)  # NaN marks a sample that one heavy row dominates.
+    # A sample without a mean takes part in the sums as an empty one, with harmless placeholders.
     means, variances = yield from _means_and_variances(
         emptied_unless(has_mean, samples),
         emptied_unless(has_mean, weights),
-        np.where(has_mean, totals, 1),
+        np.where(has_mean, weight_totals, 1),
         np.where(has_mean, medians, 0.0),
     )
     with np.errstate(all="ignore"):  # One row has no variance.

@@ -1,7 +1,7 @@
 """Reads the result of a query over a member's own database: the query is in a `.sql` file.
 
 SQLAlchemy knows all usual databases. The address, with the user's name and password, is in the environment, so that it
-is in no file of the federation.
+is in no file that p2pfl writes or shares.
 """
 
 import os
@@ -65,19 +65,27 @@ def read_query(
             if not result.returns_rows:
                 raise InvalidConfig(f"{path}: the query returns no table; write a SELECT")
             names = tuple(name_of(str(name)) for name in result.keys())  # noqa: SIM118 - no dictionary
-            parts: list[list[Any]] = [[] for _ in names]
-            size = 0
-            for rows in result.partitions(CHUNK_ROWS):
-                for column, cells in zip(parts, zip(*rows, strict=True), strict=True):
-                    column.append(column_part(cells))
-                    size += column[-1].nbytes
-                if size > max_bytes:
-                    raise InvalidConfig(f"{path}: the result is larger than {size_text(max_bytes)}; select fewer rows")
+            chunks_by_column = _fetch(result, len(names), path, max_bytes)
     except sqlalchemy.exc.SQLAlchemyError as error:
         raise InvalidConfig(f"{path}: the database refuses the query: {_reason(error, engine)}") from error
     finally:
         engine.dispose()
-    return names, pa.table({str(place): joined(column) for place, column in enumerate(parts)})
+    return names, pa.table({str(place): joined(chunks) for place, chunks in enumerate(chunks_by_column)})
+
+
+def _fetch(result: Any, columns: int, path: Path, max_bytes: int) -> list[list[Any]]:
+    """Fetch the rows of a result in chunks, and return each column as a list of Arrow arrays."""
+    chunks_by_column: list[list[Any]] = [[] for _ in range(columns)]
+    size = 0
+    for rows in result.partitions(CHUNK_ROWS):
+        cells_by_column = zip(*rows, strict=True)
+        for chunks, cells in zip(chunks_by_column, cells_by_column, strict=True):
+            chunk = column_part(cells)
+            chunks.append(chunk)
+            size += chunk.nbytes
+        if size > max_bytes:
+            raise InvalidConfig(f"{path}: the result is larger than {size_text(max_bytes)}; select fewer rows")
+    return chunks_by_column
 
 
 def _engine(path: Path) -> Any:
@@ -101,11 +109,15 @@ def _engine(path: Path) -> Any:
 
 
 def _only_reads(action: int, table: str | None, *_: object) -> int:
-    """Refuse all but reading. Python's SQLite begins no transaction for DROP, PRAGMA or a WITH before a DELETE."""
+    """Tell SQLite to deny every action that is no read.
+
+    The rollback is not enough: Python's sqlite3 runs DROP, PRAGMA and `WITH ... DELETE` outside of any transaction.
+    """
     import sqlite3  # noqa: PLC0415
 
     reads = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
-    is_declaration = (action, table) == (sqlite3.SQLITE_UPDATE, "sqlite_master")  # as json_each makes when first used
+    # A function such as json_each declares its virtual table on first use, which SQLite reports as this update.
+    is_declaration = (action, table) == (sqlite3.SQLITE_UPDATE, "sqlite_master")
     return sqlite3.SQLITE_OK if action in reads or is_declaration else sqlite3.SQLITE_DENY
 
 

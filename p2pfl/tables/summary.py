@@ -92,10 +92,10 @@ def describe_table(
     notes = [note.after(path.name) for note in columns.notes]
     summaries: dict[str, ColumnSummary] = {}
     for name in dict.fromkeys(names or columns.names):
-        shown = name if name.isprintable() else ascii(name)
         if not 0 < len(name) <= LONGEST_TEXT or not name.isprintable():
-            shown = shown or f"column {columns.names.index(name) + 1}"
-            notes.append(Note("column_left_out", "left out: its name is empty, too long or cannot be printed", shown))
+            label = name if name.isprintable() else ascii(name)
+            label = label or f"column {columns.names.index(name) + 1}"
+            notes.append(Note("column_left_out", "left out: its name is empty, too long or cannot be printed", label))
             continue
         try:
             column, column_notes = _summarize(columns, name, is_target=name == target, stays_here=stays_here)
@@ -107,7 +107,7 @@ def describe_table(
         if column.kind != "unused":
             column = column.model_copy(update={"codes": options.of(name).missing})  # codes for missing values, as -99
         summaries[name] = column
-        notes += [note.about(shown) for note in column_notes]
+        notes += [note.about(name) for note in column_notes]
     if not 0 < len(summaries) <= MAX_COLUMNS:
         raise InvalidConfig(f"{path}: has {len(summaries):,} columns with a name; a table needs 1 to {MAX_COLUMNS:,}")
     return Described(TableSummary(summary=1, columns=summaries), tuple(notes))
@@ -168,8 +168,8 @@ def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool
         return summarize_category(columns, name, is_target=is_target, stays_here=stays_here)
 
     number = columns.numbers(name)
-    if (doubt := number.doubt) is not None:
-        if doubt.setting is None:
+    if (doubt := number.doubt) is not None:  # Some cells have two readings, as the date 01/02/2020 has.
+        if doubt.setting is None:  # No setting could choose between them.
             return unused(f"cannot be read: {columns.problem_of(doubt)}; {doubt.advice}")
         raise UnclearReading(columns.problem_of(doubt), advice=doubt.advice, setting=doubt.setting)
     if number.empty.all():
@@ -186,13 +186,26 @@ def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool
         note = _note_on_foreign_cells(name, columns.where(foreign), only_limits=only_limits)
         number = replace(number, empty=number.empty | foreign, notes=(note, *number.notes))
 
+    if declared_kind is not None or number.notation == "date":
+        return summarize_numbers(columns, name, number, is_target=is_target)
+    return _summarize_undeclared_numbers(columns, name, number, is_target=is_target, stays_here=stays_here)
+
+
+def _summarize_undeclared_numbers(
+    columns: Columns, name: str, number: NumberColumn, *, is_target: bool, stays_here: bool
+) -> Summarized:
+    """Guess whether numbers are the rows' ids, codes of a category, or amounts, and summarize them as that.
+
+    For the first two, a `hint` tells the member which setting overrides the guess.
+    """
     present = number.values[~number.empty]
-    if declared_kind is None and number.notation != "date":
-        if not is_target and is_key(name, present):
-            return unused("looks like a key", [hint("if it is none", name, "kind", '"number"', "maybe_no_key")])
-        if _are_codes(name, present, columns.padded(name)):
-            summary, notes = summarize_category(columns, name, is_target=is_target, stays_here=stays_here)
-            return Summarized(summary, [*notes, hint("its numbers count as codes; if not", name, "kind", '"number"')])
+    if not is_target and is_key(name, present):
+        override = hint("if it is none", name, key="kind", value='"number"', kind="maybe_no_key")
+        return unused("looks like a key", [override])
+    if _are_codes(name, present, columns.padded(name)):
+        summary, notes = summarize_category(columns, name, is_target=is_target, stays_here=stays_here)
+        override = hint("its numbers count as codes; if not", name, key="kind", value='"number"')
+        return Summarized(summary, [*notes, override])
     return summarize_numbers(columns, name, number, is_target=is_target)
 
 

@@ -102,7 +102,7 @@ def lead(
     if not plan.opens_leaves:
         return joint
     model = yield from computed(open_model, start, len(names), open_turns, targets.unit)
-    partners_answers = {partner: turn.given for partner, turn in open_turns.items()}  # to the trees' questions
+    partners_answers = {partner: turn.answers for partner, turn in open_turns.items()}  # to the trees' questions
     return replace(joint, model=model, given=partners_answers)
 
 

@@ -33,15 +33,15 @@ class OpenTurn(NamedTuple):
 
     Attributes:
         questions: [trees][levels], with None where the question is the partner's.
-        answer_numbers: for each None in that order, the number of the partner's yes/no column.
+        answer_numbers: for each None in `questions`, tree by tree, the column of `answers` that stands for it.
         leaves: int32 [trees, 2 ** levels], with `LEAF_FRACTION` bits behind the point.
-        given: the held-out rows' answers, bool [yes/no columns, rows].
+        answers: the partner's yes/no columns for the rows that are held out for testing, bool [columns, rows].
     """
 
     questions: tuple[tuple[Question | None, ...], ...]
     answer_numbers: list[int]
     leaves: Array
-    given: Array
+    answers: Array
 
 
 def distinct_questions(turn: Turn) -> tuple[Question, ...]:
@@ -56,8 +56,8 @@ def _asked_in(turn: Turn) -> list[Question]:
 def show_turn(session: Session, holder: str, turn: Turn, sample: Sample) -> Script[tuple[Question, ...]]:
     """Open a turn as its partner, and return the distinct questions that scoring will ask.
 
-    After the leaves, the partner sends the number of the yes/no column for each of its levels, and then the held-out
-    ids' answers in these columns.
+    After the leaves, the partner sends the number of the yes/no column for each of its levels, and then the values
+    of these columns for each held-out id. An *id* is the key by which the members match their rows.
     """
     yield from _open_leaves(session, turn)
     numbers = {question: number for number, question in enumerate(distinct_questions(turn))}
@@ -68,12 +68,12 @@ def show_turn(session: Session, holder: str, turn: Turn, sample: Sample) -> Scri
 
 
 def _packed_answers(questions: tuple[Question, ...], x: Array) -> Array:
-    """Return uint8 [questions, rows / 8]."""
+    """Return the answers for the rows of `x` [columns, rows] as packed bits, uint8 [questions, rows / 8]."""
     return np.array([np.packbits(question.of(x)) for question in questions], np.uint8)
 
 
 def see_turn(session: Session, partner: str, turn: Turn, sample: Sample) -> Script[OpenTurn]:
-    """Take what `show_turn` opens, as the label holder.
+    """Receive what `show_turn` sends, as the label holder.
 
     Raises:
         Malformed: the partner's columns are not numbered from 0 without gaps.
@@ -81,17 +81,17 @@ def see_turn(session: Session, partner: str, turn: Turn, sample: Sample) -> Scri
     leaves = yield from _open_leaves(session, turn)
     partner_levels = sum(question is None for of_tree in turn.questions for question in of_tree)
     numbers = (yield from receive_array(partner, "<u2", partner_levels)).tolist()
-    width = len(set(numbers))
-    if max(numbers, default=-1) != width - 1:
+    columns = len(set(numbers))
+    if set(numbers) != set(range(columns)):
         raise Malformed("the numbers of its questions have gaps")
 
     # The partner answers once for each id, but an id may have several rows here. The held-out ids are numbered last.
     held_out_ids = sample.ids - sample.training_ids
-    packed = yield from receive_array(partner, np.uint8, width, math.ceil(held_out_ids / 8))
+    packed = yield from receive_array(partner, np.uint8, columns, math.ceil(held_out_ids / 8))
     by_id = np.unpackbits(packed, axis=1, count=held_out_ids).astype(bool)
     held_out_id_of_row = sample.id_of_row[sample.held_out] - sample.training_ids
-    given = by_id[:, held_out_id_of_row]
-    return OpenTurn(turn.questions, numbers, np.asarray(leaves), given)
+    answers = by_id[:, held_out_id_of_row]
+    return OpenTurn(turn.questions, numbers, np.asarray(leaves), answers)
 
 
 def _open_leaves(session: Session, turn: Turn) -> Script[Array | None]:
@@ -110,7 +110,7 @@ def open_model(start: Trees, columns: int, turns: dict[str, OpenTurn], unit: flo
         unit: what a leaf with the value 1 adds to a prediction, before the link function.
     """
     forest = Forest.from_xgboost(start.xgboost)
-    # Without columns, `start` has a constant one that no tree asks about.
+    # If the label holder has no columns, `start` has an unused placeholder column. The slices drop it.
     names, categories = list(forest.names[:columns]), list(forest.categories[:columns])
     trees = list(forest.trees)
     for partner, turn in turns.items():
@@ -120,8 +120,8 @@ def open_model(start: Trees, columns: int, turns: dict[str, OpenTurn], unit: flo
         for questions, leaves in zip(turn.questions, turn.leaves, strict=True):
             splits = [question or next(partner_questions) for question in questions]
             trees.append(_nodes(splits, leaves * (unit / 2**LEAF_FRACTION)))
-        names += [f"{partner} #{number + 1}" for number in range(len(turn.given))]
-        categories += [False] * len(turn.given)
+        names += [f"{partner} #{number + 1}" for number in range(len(turn.answers))]
+        categories += [False] * len(turn.answers)
     if not names:
         return start
     return Trees(xgboost=replace(forest, names=tuple(names), categories=tuple(categories), trees=trees).to_xgboost())
@@ -145,7 +145,8 @@ def _nodes(questions: list[Question], leaves: Array) -> list[Node]:
     for question in questions:
         first_child = len(nodes) + len(reachable)
         for place, below in enumerate(reachable):
-            node = Node(value=float(below.mean()), hessian=float(len(below)), left=first_child + 2 * place)
+            size = float(len(below))  # XGBoost takes a node's `hessian` for its size.
+            node = Node(value=float(below.mean()), hessian=size, left=first_child + 2 * place)
             nodes.append(replace(node, column=question.column, cut=question.at, missing_left=not question.if_missing))
         # Each node passes its even leaves to its child for "no", and its odd leaves to that for "yes".
         reachable = [half for below in reachable for half in (below[0::2], below[1::2])]
