@@ -1,8 +1,11 @@
-"""Writes the network of a table as ONNX, with everything between a row's cells and its scores. Needs the extra `onnx`.
+"""Exports a neural network for tabular data as an ONNX file that takes raw column values. Needs the extra `onnx`.
 
-The graph repeats three steps: `p2pfl.tables.input_layout` turns cells into inputs, the module `Scaling` of the task
-`tabular` standardizes them, and that task's layers give the scores. Every `str` that stands for a tensor here is the
-name of a value in the graph. `onnx_graph.py` describes the inputs and outputs.
+The graph repeats three steps of the training: it encodes a row's cells as numbers (`p2pfl.tables.input_layout`),
+standardizes them (the network's module `scaling`), and applies the layers. `TableTerms` describe the columns and the
+target, with the ranges and categories that the members have agreed on in their charter.
+
+Every `str` that stands for a tensor here is the name of a value in the graph: `graph.add(operator, *inputs)` adds a
+node, and returns the name of its output. `onnx_graph.py` describes the inputs and outputs of the file.
 """
 
 from collections.abc import Mapping
@@ -25,6 +28,7 @@ def network_onnx(network: nn.Module, terms: TableTerms, options: ReadOptions, me
     """Return the content of the file. `options` say which further codes for missing values the member's files have."""
     graph = Graph(list(terms.columns))
     layout = InputLayout.of(terms)
+    # Each column's values, and a flag for each row that the terms refuse, as for a missing value that is required.
     cells, is_refused = add_cells(graph, terms.columns, options)
     inputs = _number_inputs(graph, terms, cells, network) if layout.numbers else []
     inputs += [_one_hot(graph, cells[name], terms.columns[name]) for name in layout.categories]
@@ -77,7 +81,7 @@ def _number_inputs(graph: Graph, terms: TableTerms, cells: Mapping[str, str], ne
     scaled = graph.add("Where", is_missing, graph.double(0), scaled)
     scaled = graph.add("Cast", scaled, to=TensorProto.FLOAT)
 
-    # As `Scaling`: standardize, cut off far values, and give missing ones the mean.
+    # As the network's module does: standardize, cut off far values, and give missing ones the mean.
     scaling: Any = network.get_submodule("scaling")
     mean, deviation = scaling.standards()
     scaled = graph.add("Sub", scaled, graph.float32(mean.numpy()))
@@ -95,6 +99,6 @@ def _one_hot(graph: Graph, codes: str, terms: ColumnTerms) -> str:
     levels = list(range(len(terms.values or ())))
     if terms.other:
         levels.append(len(levels))
-    if terms.missing == "zero":
+    if terms.missing == "zero":  # Missing values are allowed; the other choice is "refuse".
         levels.append(MISSING_CODE)
     return graph.add("Cast", graph.add("Equal", codes, graph.int64(levels)), to=TensorProto.FLOAT)

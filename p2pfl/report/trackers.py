@@ -1,7 +1,8 @@
-"""Sends the curves of peers to a program that draws them: TensorBoard, MLflow, or Weights & Biases without its server.
+"""Sends training curves, such as the loss by round, to a *tracker*: TensorBoard, MLflow, or Weights & Biases.
 
-The curves come from the traces that peers write. So they can be sent while peers run, and for any earlier run; and no
-fault of a logger reaches a peer. Whatever has a `CurveLogger` can be added to `LOGGERS`.
+Each peer writes a *trace*, a file of events. `Curves` reads these files and hands the numbers to a `CurveLogger` for
+each member. So it works while peers run and for any earlier run, and no fault of a tracker reaches a peer. To support
+another tracker, add a subclass of `CurveLogger` to `LOGGERS`.
 """
 
 import math
@@ -21,9 +22,9 @@ from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 
 _REPLACEMENTS = {"@": "_at_", "_": ""}
-"""For characters that a tracker forbids in a name. Any other becomes an underscore."""
+"""What a character becomes where a tracker forbids it, as wandb does a leading "_". Any other becomes "_"."""
 _MAX_NAME = 240
-"""MLflow allows 250 characters, and a number may be added."""
+"""MLflow allows 250 characters, and `_Names` may append a number."""
 
 
 class CurveLogger(ABC):
@@ -145,9 +146,9 @@ class WandbLogger(CurveLogger):
         self._run: Any = wandb.init(
             project="p2pfl", name=member, dir=str(folder), settings=settings, reinit="create_new"
         )
-        # Its own step must never go back, and a peer that is started again may repeat a round.
+        # The x axis is a metric: wandb's built-in step may not decrease, and a restarted peer may repeat a round.
         self._run.define_metric("*", step_metric="rounds")
-        self._names = _Names(r"^_|[^\w\- /]")  # a dot would nest, and its own names begin with an underscore
+        self._names = _Names(r"^_|[^\w\- /]")  # wandb nests names at a dot, and reserves a leading underscore
 
     def log(self, values: Mapping[str, float], rounds: int, at: float) -> None:
         """See `CurveLogger.log`."""
@@ -183,7 +184,7 @@ def _missing(extra: str) -> InvalidConfig:
 
 
 class Curves:
-    """Follows the traces of a run, and passes on what they tell. `close` ends it.
+    """Reads the traces of a run as they grow, and logs the points in them. Call `close` at the end.
 
     Args:
         path: the folder of a run of `p2pfl demo`, or of a member.
@@ -198,8 +199,8 @@ class Curves:
         if logger not in LOGGERS:
             raise InvalidConfig(f"there is no logger {logger!r}; take one of {', '.join(LOGGERS)}")
         self._readers = {name: TraceReader(trace) for name, trace in _traces_in(path).items()}
-        self._ends = ExitStack()
-        self._loggers = {name: self._ends.enter_context(LOGGERS[logger](folder, name)) for name in self._readers}
+        self._exit_stack = ExitStack()
+        self._loggers = {name: self._exit_stack.enter_context(LOGGERS[logger](folder, name)) for name in self._readers}
 
     def send_new(self) -> int:
         """Pass on what peers have written since the last call; return the number of points."""
@@ -215,24 +216,27 @@ class Curves:
 
     def close(self) -> None:
         """Close all loggers."""
-        self._ends.close()
+        self._exit_stack.close()
 
 
-_OURS = ("train_loss", "group_loss", "seconds", "members", "rounds")
-"""The names of a peer's own curves, which a task's metrics must not take."""
+_BUILT_IN_CURVES = ("train_loss", "group_loss", "seconds", "members", "rounds")
+"""The curves that every run has. A task's metric with such a name gets the prefix `test_`."""
 
 
 def points_of(entry: Entry) -> Iterator[tuple[dict[str, float], int]]:
     """Yield the points of curves in an entry of a trace: the values, and the number of completed rounds."""
     match entry.event:
         case Evaluated(rounds, metrics):
-            yield {f"test_{name}" if name in _OURS else name: value for name, value in metrics.items()}, rounds
+            yield (
+                {f"test_{name}" if name in _BUILT_IN_CURVES else name: value for name, value in metrics.items()},
+                rounds,
+            )
         case RoundEnded() as ended:
             values = {
                 "train_loss": ended.loss,
                 "group_loss": ended.group_loss,
                 "seconds": ended.seconds,
-                "members": 1.0 + len(ended.heard),
+                "members": 1.0 + len(ended.heard),  # this peer, and those that it has averaged with
             }
             yield {name: value for name, value in values.items() if value is not None}, ended.round + 1
 

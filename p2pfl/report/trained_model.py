@@ -1,4 +1,8 @@
-"""The trained model of a run: chosen among the members' models, and loaded."""
+"""Loads the trained model of a run, and a member's data to measure it on, for the commands that use a model.
+
+A *run* is one training, and each member's *peer* has left its own copy of the model in it. The *task* in the members'
+signed agreement, the *charter*, builds the network and reads the data. *Held-out* examples are those kept for testing.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -56,7 +60,7 @@ class TrainedModel:
 
 
 def measurable_data(run: Run, peer: PeerRun, task: Task) -> Data:
-    """Read a member's examples, with those held out that its training has held out, also if its table has changed.
+    """Read a member's examples. The test set is that of the training, even if rows have since been added or moved.
 
     Raises:
         InvalidConfig: they are not on this machine or cannot be read, or no held-out row remains.
@@ -66,13 +70,14 @@ def measurable_data(run: Run, peer: PeerRun, task: Task) -> Data:
 
 
 def true_data(task: Task, settings: Mapping[str, object]) -> Data:
-    """Read a member's examples for a report: held-out targets are not clipped, as they are in training.
+    """Read a member's examples with the true held-out targets. Training clips these to the charter's range.
 
     Raises:
-        InvalidConfig: they cannot be read, or one part is empty, which a training with noise allows.
+        InvalidConfig: they cannot be read, or the training set or the test set is empty.
     """
     data = read_data(task.for_reports() if isinstance(task, Tabular) else task, settings)
-    if not isinstance(task, LoopTask) and not (len(data.train) and len(data.test)):
+    has_own_loop = isinstance(task, LoopTask)  # Such a task need not hand out its examples.
+    if not has_own_loop and not (len(data.train) and len(data.test)):
         raise InvalidConfig(
             f"this member has {len(data.train)} usable examples for training and {len(data.test)} held out, and this "
             "needs some of both; check its data set"
@@ -103,7 +108,7 @@ def choose_peer(run: Run, member: str | None) -> PeerRun:
     if not with_model:
         ends = ", ".join(f"{peer.name} ({peer.outcome.kind})" for peer in candidates)
         raise InvalidConfig(f"{run.path}: has no trained model: {ends}; let the run finish, or choose another run")
-    # A model that the others agreed on goes before one that was left behind; of equals, `max` takes the first.
+    # Prefer a model that is known to match the others' models, then one whose peer has finished, then the first.
     return max(with_model, key=lambda peer: (peer.outcome.agreed, peer.outcome.kind == "done"))
 
 
@@ -117,11 +122,13 @@ def load_trained(path: Path, member: str | None, *, finetuned: bool = False) -> 
     peer = choose_peer(run, member)
     task = task_of(run.federation, peer.home)
     model = make_model(task)
-    file = peer.home.run_path / (FINETUNED_FILE if finetuned else MODEL_FILE)
-    origin = {} if finetuned and not file.exists() else load_model(file, model)
-    if finetuned and origin.get("charter") != run.charter.hash().hex():
+    if not finetuned:
+        return TrainedModel(run, peer, task, model, origin=load_model(peer.home.run_path / MODEL_FILE, model))
+    file = peer.home.run_path / FINETUNED_FILE
+    origin = load_model(file, model) if file.exists() else {}
+    if origin.get("charter") != run.charter.hash().hex():
         raise InvalidConfig(f"{run.path}: {peer.name} has no fine-tuned model under this charter; run p2pfl finetune")
-    return TrainedModel(run, peer, task, model, origin, finetuned)
+    return TrainedModel(run, peer, task, model, origin, is_finetuned=True)
 
 
 def metadata_of(trained: TrainedModel) -> dict[str, str]:

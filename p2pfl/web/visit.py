@@ -24,7 +24,7 @@ from p2pfl.web.roles import Person
 REFRESH_SECONDS = 4
 PER_PAGE = 100
 KEPT_KEYS = ("dataset", "page", "paused", "q")
-"""The keys of an address that stay when the reader changes the language, or pauses the updates."""
+"""The parameters of a URL's query that stay when the reader changes the language, or pauses automatic reloading."""
 NO_SUCH_PAGE = "There is no such page"
 
 
@@ -38,10 +38,10 @@ class Visit:
 
     Attributes:
         request: the HTTP request.
-        admission: what the guard has established: who asks, and the beginning of that person's addresses.
+        admission: what the guard has established: the person, and `root`, the URL prefix of their session.
         consortium: the member's access to its jobs.
-        language: that of the page.
-        filled: by name, the values of the submitted form, or else those of the address's query.
+        language: the language in which the page is shown.
+        filled: by name, the values of the submitted form, or else those of the URL's query.
     """
 
     request: Request
@@ -52,14 +52,14 @@ class Visit:
 
     @property
     def base(self) -> str:
-        """The beginning of all addresses."""
+        """The prefix of all URLs on this person's pages."""
         return f"{self.admission.root}/{self.language}"
 
     def person(self) -> Person:
-        """Return who asks, with the roles of this moment.
+        """Look the person up again and return them, because their roles may have changed during the request.
 
         Raises:
-            NotAllowed: the link or the person has been revoked since the request began.
+            NotAllowed: the person, or the link with which they logged in, has been revoked since the request began.
         """
         person = self.admission.person_now()
         if person is None:
@@ -81,7 +81,7 @@ class Visit:
         return next(iter(self.filled.get(key, ())), "")
 
     def job(self) -> JobHandle:
-        """Return the job that the address names by its whole id, so that a button acts on just what was shown."""
+        """Return the job whose id is in the URL. The id must be complete, so that no button acts on another job."""
         name = self.request.path_params["job"]
         job = self.consortium.file.ledger.job(name)
         if job is None or job.proposal is None:
@@ -93,7 +93,7 @@ class Visit:
         return RedirectResponse(f"{self.base}/{where}", 303)
 
     def show(self, screen: str, status: int = 200, *, is_live: bool = False, **values: Any) -> Response:
-        """Render a screen. One that `is_live` loads itself again, unless the reader has paused that."""
+        """Render the template `screen`. If it `is_live`, the browser reloads it until the reader pauses that."""
         consortium = self.consortium
         is_paused = bool(self.get("paused"))
         common = {
@@ -119,7 +119,7 @@ class Visit:
         return response
 
     def paged(self, items: Sequence[Any]) -> dict[str, Any]:
-        """Return the part of a long list that the address asks for, its number, and whether there is more."""
+        """Return the page of a long list that the URL asks for, its number from 0, and whether more pages follow."""
         asked = self.get("page")
         page = int(asked) if asked.isdecimal() and len(asked) < 9 else 0
         end = (page + 1) * PER_PAGE

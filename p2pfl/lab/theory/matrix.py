@@ -1,4 +1,8 @@
-"""Mixing matrices as sparse rows, and how to build them from links, groups or dense arrays."""
+"""Stores mixing matrices as sparse rows, and builds them from links, groups or dense arrays.
+
+A *mixing matrix* W says how n peers average their models in one round: peer i (the *receiver*) takes the model of peer
+j (the *sender*) with the weight W[i, j]. A *link* is one such entry.
+"""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -20,7 +24,7 @@ MAX_ENTRIES = 1 << 26
 
 @dataclass(frozen=True, eq=False)
 class MixingMatrix:
-    """The mixing matrix of one round, by rows. Short rows are padded with weights of 0 and the row's own index.
+    """A mixing matrix with k slots in each row. Unused slots are padding: the weight 0, and the row's own index.
 
     Attributes:
         indices: for each row the peers whose vectors enter it, int64 [n, k], in ascending order except for padding.
@@ -54,35 +58,37 @@ def from_links(n: int, parts: list[Links]) -> MixingMatrix:
     receivers = np.concatenate([part.receivers for part in parts])
     senders = np.concatenate([part.senders for part in parts])
     values = np.concatenate([part.weights for part in parts])
-    counts = np.bincount(receivers, minlength=n)
-    width = int(counts.max())
+    row_lengths = np.bincount(receivers, minlength=n)
+    width = int(row_lengths.max())
     verify_size(n, width)
     # Two stable sorts order the entries by receiver, and within a row by sender.
-    order = np.argsort(_short(senders, n), kind="stable")
-    order = order[np.argsort(_short(receivers, n)[order], kind="stable")]
-    used = np.arange(width) < counts[:, None]
+    order = np.argsort(_sort_keys(senders, n), kind="stable")
+    order = order[np.argsort(_sort_keys(receivers, n)[order], kind="stable")]
+    # Begin with padding everywhere. A mask is assigned row by row, which is the order of the sorted entries.
+    is_used = np.arange(width) < row_lengths[:, None]  # [n, width]
     indices = np.repeat(np.arange(n, dtype=np.int64)[:, None], width, axis=1)
     weights = np.zeros((n, width))
-    indices[used] = senders[order]
-    weights[used] = values[order]
+    indices[is_used] = senders[order]
+    weights[is_used] = values[order]
     return MixingMatrix(indices, weights)
 
 
 def from_groups(labels: NDArray[np.int64]) -> MixingMatrix:
     """Return the matrix that averages within groups. Peers with equal labels, int64 [n], form a group."""
-    _, labels, sizes = np.unique(labels, return_inverse=True, return_counts=True)
-    width = int(sizes.max())
-    verify_size(len(labels), width)
-    members = np.argsort(labels, kind="stable")  # all peers, group after group
-    starts = np.cumsum(sizes) - sizes
-    # For each peer, [n, 1]: where its group starts in `members`, and how large it is.
-    start = starts[labels][:, None]
-    size = sizes[labels][:, None]
-    places = np.arange(width)
-    used = places < size  # [n, width]; the rest of a row is padding
-    mates = members[np.minimum(start + places, len(labels) - 1)]
-    own = np.arange(len(labels), dtype=np.int64)[:, None]
-    return MixingMatrix(np.where(used, mates, own), np.where(used, 1.0 / size, 0.0))
+    n = len(labels)
+    _, group_of_peer, group_sizes = np.unique(labels, return_inverse=True, return_counts=True)
+    width = int(group_sizes.max())
+    verify_size(n, width)
+    peers_by_group = np.argsort(group_of_peer, kind="stable")  # all peers, group after group
+    group_starts = np.cumsum(group_sizes) - group_sizes
+    # For each peer, [n, 1]: where its group starts in `peers_by_group`, and how large it is.
+    start = group_starts[group_of_peer][:, None]
+    size = group_sizes[group_of_peer][:, None]
+    slots = np.arange(width)
+    is_used = slots < size  # [n, width]; the rest of a row is padding
+    senders = peers_by_group[np.minimum(start + slots, n - 1)]  # Only unused slots can lie beyond the end.
+    padding = np.arange(n, dtype=np.int64)[:, None]
+    return MixingMatrix(np.where(is_used, senders, padding), np.where(is_used, 1.0 / size, 0.0))
 
 
 def all_average(n: int) -> MixingMatrix:
@@ -91,12 +97,12 @@ def all_average(n: int) -> MixingMatrix:
 
 
 def from_offsets(n: int, offsets: list[int]) -> MixingMatrix:
-    """Return the matrix that averages each peer with those at the given offsets after it."""
+    """Return the matrix that averages peer i with the peers (i + offset) mod n."""
     indices = (np.arange(n, dtype=np.int64)[:, None] + np.array([0, *offsets])) % n
     return MixingMatrix(np.sort(indices, axis=1), np.full(indices.shape, 1.0 / indices.shape[1]))
 
 
-def _short(nodes: NDArray[np.int64], n: int) -> NDArray[np.int64] | NDArray[np.uint16]:
+def _sort_keys(nodes: NDArray[np.int64], n: int) -> NDArray[np.int64] | NDArray[np.uint16]:
     """Return node numbers in 16 bits if they fit. Numpy sorts these by radix, five times as fast."""
     return nodes.astype(np.uint16) if n <= 1 << 16 else nodes
 

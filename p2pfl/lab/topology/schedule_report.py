@@ -1,4 +1,8 @@
-"""What a topology that changes from round to round, or has one-way links, costs: `p2pfl topology`."""
+"""Computes the traffic and the speed of consensus of a schedule, for `p2pfl topology`.
+
+A topology says which peers average their models with which. As a *schedule*, it has a mixing matrix for each round, so
+it may change from round to round and have one-way links. `report.py` analyzes groups and fixed graphs instead.
+"""
 
 import json
 from collections.abc import Mapping
@@ -24,14 +28,14 @@ from p2pfl.lab.theory.schedule import Schedule
 from p2pfl.learning.loading.class_files import is_own, short
 
 CHANGING = tuple(name for name in SCHEDULES if name not in {"groups", "graph", *GRAPHS})
-"""Topologies that only the convergence lab has. `topology_report` is for groups, fixed graphs and files."""
+"""The names of the built-in schedules that are neither groups nor a fixed graph. Only simulations can use them."""
 BYTES_PER_PARAMETER = 4
 ROUNDS_DRAWN = 8
-"""Rounds whose exchanges are kept: small pictures that fit into one figure and can still be read."""
+"""How many rounds the report lists with all their links. So many diagrams fit into one figure."""
 
 
 def is_schedule(name: str) -> bool:
-    """Return whether `analyze_schedule` is for this topology."""
+    """Return whether a topology is a built-in schedule, a matrix in a file, or a user's class (`FILE.py:CLASS`)."""
     return name in CHANGING or name == MATRIX or is_own(name)
 
 
@@ -88,8 +92,8 @@ def analyze_schedule(
     Args:
         name: the topology's name; see `is_schedule`.
         peers: how many; 20 unless given.
-        seed: of what is drawn at random.
-        colluders: how many colluders a star must be private against.
+        seed: the seed of a random schedule.
+        colluders: for the topology `stars`, against how many colluding peers each masked sum must be private.
         parameters: how many values the model has.
         options: the topology's options.
 
@@ -103,22 +107,19 @@ def analyze_schedule(
         raise InvalidConfig(f"--colluders: must be 0 to {n - 2} (all peers but two), not {colluders}")
     if parameters is not None and parameters < 1:
         raise InvalidConfig(f"--parameters: must be at least 1, not {parameters}")
-    if name in CHANGING:
-        defaults = {"colluders": colluders} if name == "stars" else {}
-        plan = schedule(name, n, seed, **{**defaults, **options})
-    else:  # A file or a user's class is loaded as in a scenario.
-        averaging = {"topology": name, "options": dict(options)}
-        plan = topology_of(validate(Scenario, {"peers": n, "averaging": averaging}, "--set"), seed)
-    rounds = [plan.at(number) for number in range(DRAWS if plan.period is None else plan.period)]
-    heard = np.concatenate([_others(each).sum(1) for each in rounds])
-    loads = [load_of(each, summed=name in GROUPED) for each in rounds]
+    plan = _schedule_of(name, n, seed, colluders, options)
+    rounds = DRAWS if plan.period is None else plan.period  # A random schedule is judged by a sample of rounds.
+    matrices = [plan.at(number) for number in range(rounds)]
+    in_degrees = np.concatenate([_is_from_other_peer(matrix).sum(1) for matrix in matrices])  # [rounds * peers]
+    # Peers in a group compute its sum together (all-reduce), and need not send their whole model to each other.
+    loads = [load_of(matrix, summed=name in GROUPED) for matrix in matrices]
     return ScheduleReport(
         name=short(name),
         options=dict(options),
         peers=n,
         kind=plan.kind,
         period=plan.period,
-        heard=(int(heard.min()), float(heard.mean()), int(heard.max())),
+        heard=(int(in_degrees.min()), float(in_degrees.mean()), int(in_degrees.max())),
         sent_mean=sum(load.mean for load in loads) / len(loads),
         sent_most=max(load.largest for load in loads),
         contraction=contraction(plan),
@@ -127,18 +128,28 @@ def analyze_schedule(
     )
 
 
+def _schedule_of(name: str, peers: int, seed: int, colluders: int, options: Mapping[str, Any]) -> Schedule:
+    if name in CHANGING:
+        defaults = {"colluders": colluders} if name == "stars" else {}
+        return schedule(name, peers, seed, **{**defaults, **options})
+    # The simulator can load a matrix file or a user's class, so describe a simulation with this topology.
+    averaging = {"topology": name, "options": dict(options)}
+    return topology_of(validate(Scenario, {"peers": peers, "averaging": averaging}, "--set"), seed)
+
+
 def _first_rounds(plan: Schedule) -> tuple[tuple[tuple[int, int], ...], ...]:
-    drawn = []
+    """Return the links (sender, receiver) of each of the first rounds."""
+    links = []
     for number in range(min(ROUNDS_DRAWN, plan.period or ROUNDS_DRAWN)):
         matrix = plan.at(number)
-        receivers, places = np.nonzero(_others(matrix))
+        receivers, places = np.nonzero(_is_from_other_peer(matrix))
         senders = matrix.indices[receivers, places]
-        drawn.append(tuple(zip(senders.tolist(), receivers.tolist(), strict=True)))
-    return tuple(drawn)
+        links.append(tuple(zip(senders.tolist(), receivers.tolist(), strict=True)))
+    return tuple(links)
 
 
-def _others(matrix: MixingMatrix) -> NDArray[np.bool_]:
-    """Return which entries of the rows are vectors of other peers, bool [n, k]."""
+def _is_from_other_peer(matrix: MixingMatrix) -> NDArray[np.bool_]:
+    """Return which entries of a sparse matrix are neither padding nor on the diagonal, bool [peers, slots]."""
     own = np.arange(len(matrix.indices))[:, None]
     others: NDArray[np.bool_] = (matrix.weights != 0) & (matrix.indices != own)
     return others

@@ -1,4 +1,8 @@
-"""Reads a request to score: its applicants from the body, and its options from the query. Faults are `Refusal`s."""
+"""Parses an HTTP request to the scoring service (`service.py`), and raises a `Refusal` if it is faulty.
+
+The JSON body has one or more *applicants*: the rows that a model is to score, such as `{"age": 41, "town": "Bonn"}`.
+The URL's query has the options, such as `?reasons=3&deadline=2`.
+"""
 
 import json
 import math
@@ -16,14 +20,19 @@ from p2pfl.web.scoring.limits import BODY_SECONDS, MAX_BODY, MAX_DEADLINE, MAX_R
 
 @dataclass(frozen=True)
 class Query:
-    """How many reasons each applicant gets, and how many seconds partners may take."""
+    """The options of a request.
+
+    Attributes:
+        reasons: how many of the columns that explain a score are returned with it.
+        deadline: how many seconds to wait for other members, if they hold parts of the model.
+    """
 
     reasons: int
     deadline: float
 
 
 def query_of(request: Request, limits: Limits) -> Query:
-    """Return the options in a request's address."""
+    """Return the options in a request's URL."""
     values = request.query_params
     if values.keys() - {"reasons", "deadline"}:
         _refuse("the query takes only reasons and deadline; the applicant goes into the body")
@@ -40,7 +49,13 @@ async def content_of(request: Request) -> Any:
     """Return the JSON in a request's body. Its numbers stay text, so that an id of 19 digits loses none."""
     body = await _body_of(request)
     try:
-        return json.loads(body, parse_int=str, parse_float=str, parse_constant=_no_number, object_pairs_hook=_object)
+        return json.loads(
+            body,
+            parse_int=str,
+            parse_float=str,
+            parse_constant=_refuse_constant,
+            object_pairs_hook=_dict_of_unique_keys,
+        )
     except json.JSONDecodeError as error:
         _refuse(f"the body is not JSON: {error}")
     except (UnicodeError, RecursionError):
@@ -87,14 +102,15 @@ async def _body_of(request: Request) -> bytes:
     return bytes(body)
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_of_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     values = dict(pairs)
     if len(values) < len(pairs):
         _refuse("an applicant names a column twice; leave one out")
     return values
 
 
-def _no_number(word: str) -> NoReturn:
+def _refuse_constant(word: str) -> NoReturn:
+    """Refuse NaN and Infinity, which Python's parser would accept."""
     _refuse(f"the body is not JSON: it has {word}; write null for a missing value")
 
 
@@ -110,7 +126,7 @@ def _cell(name: str, value: Any) -> str | None:
 
 
 def _is_unicode(text: str) -> bool:
-    """Return False for a text with half a character, which an escape of JSON can make."""
+    """Return False for a text with a lone surrogate, which an escape of JSON can produce."""
     try:
         text.encode()
     except UnicodeError:
