@@ -1,13 +1,13 @@
 """Spreads the drafts of the next charter among the members, so that all see the same proposals and signatures.
 
 The *charter* is the members' signed agreement, and several drafts of its next version can be open at once. A `Change`
-is one draft with its signatures and its *stances*: the signed statements that propose, withdraw or refuse it.
+is one draft with its signatures and its *stances*: the signed statements that propose, withdraw or refuse it. It is
+"open" until it has all signatures and is "in force", or until it is closed, for example "replaced" by its proposer.
 
 Each member *visits* the others from time to time. The visitor asks for the list of the other's drafts, each with a
 digest. It fetches those whose digest differs from its own, merges them, and sends back those that still differ.
 
-Two kinds of peers speak an older protocol (`p2pfl.node.charter.protocol`), which knows only one draft: peers of release
-0.1, and *guests*, who are invited but not members yet. For them, `store_for` and `take` work out which draft is meant.
+Peers of release 0.1 speak an older protocol, which knows only one draft. `single_draft.py` chooses it for them.
 """
 
 import hashlib
@@ -17,18 +17,15 @@ from contextlib import suppress
 import trio
 
 from p2pfl.core.canonical import canonical
-from p2pfl.core.charter import BaseCharter
 from p2pfl.core.errors import InvalidConfig, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.crypto.charter.guest_keys import guest_ids
 from p2pfl.crypto.charter.merging import state_of
-from p2pfl.crypto.charter.succession import has_majority
 from p2pfl.node.charter.change_record import Change
 from p2pfl.node.charter.draft_server import BURST, OFFER_COST, RATE, next_question
-from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.charter.messages import MAX_CHANGES, ChangeCopy, ChangeList, ChangeRequest, ChangesRequest, Verdict
-from p2pfl.node.charter.protocol import NOTHING, PROTOCOL, QUESTION_SECONDS, ask, fetch_draft, offer_draft, send
+from p2pfl.node.charter.protocol import PROTOCOL, QUESTION_SECONDS, ask, fetch_draft, offer_draft, send
+from p2pfl.node.charter.single_draft import SingleDraft
 from p2pfl.node.disk.charter_file import parse_any_charter, render_charter
 from p2pfl.node.network.budget import Allowance
 from p2pfl.node.network.transport import DuplexStream, PeerTransport
@@ -48,6 +45,7 @@ class ChangeExchange:
     Attributes:
         states: for each member, which drafts it had after the last visit. Each is given by `state_of`, a hash of the
             draft's terms and signatures.
+        single_draft: the same drafts, as peers with the older protocol see them.
     """
 
     def __init__(self, drafts: Callable[[], Drafts], tell: Callable[[str], None]) -> None:
@@ -55,8 +53,7 @@ class ChangeExchange:
         self._tell = tell
         self._allowances: dict[PeerId, Allowance] = {}
         """For each member, a limit on the rate of its questions."""
-        self._last_sent: dict[PeerId, str] = {}
-        """For each peer of release 0.1, the id of the draft that it has last sent."""
+        self.single_draft = SingleDraft(drafts)
         self.states: dict[PeerId, set[bytes]] = {}
 
     async def serve(self, stream: DuplexStream) -> None:
@@ -111,6 +108,15 @@ class ChangeExchange:
                 await ask(stream, _copy(change), Verdict)
         self.states[stream.peer] = {state_of(change.charter) for change in passed_on.values()}
 
+    async def _exchange_one(self, stream: DuplexStream) -> None:
+        """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
+        if text := await fetch_draft(stream):
+            theirs = parse_any_charter(text, "its copy")
+            ours = await trio.to_thread.run_sync(self.single_draft.take, theirs, stream.peer)
+            if state_of(ours) != state_of(theirs):
+                await offer_draft(stream, render_charter(ours))
+            self.states[stream.peer] = {state_of(ours)}
+
     async def _take_copy(self, copy: ChangeCopy, sender: PeerId) -> None:
         """Merge a member's copy of a draft into ours, or report why it does not fit."""
         try:
@@ -127,86 +133,13 @@ class ChangeExchange:
         """Return the drafts that others may fetch, by id. Withdrawn and refused ones too, so that all learn of that."""
         drafts = self._drafts()
         present_hash = drafts.present.hash().hex()
-        changes = [
-            change for change in drafts.all() if change.state != "replaced" and change.charter.continues == present_hash
-        ]
+        successors = [change for change in drafts.all() if change.charter.continues == present_hash]
+        changes = [change for change in successors if change.state != "replaced"]
         # The list is limited, and a member could fill it with closed drafts. So these are the first to be left out.
         closed = [change for change in changes if change.state not in ("open", "in force")]
         active = [change for change in changes if change.state in ("open", "in force")]
         listed = [*closed, *active][-MAX_CHANGES:]
         return {bytes.fromhex(change.id): change for change in listed}
-
-    # The older protocol, for guests and peers of release 0.1
-
-    def guests(self) -> set[PeerId]:
-        """Return who may connect without being a member: to join an open draft, and for nothing else."""
-        drafts = self._drafts()
-        invited = {peer for change in drafts.open() for peer in _admitted_peers(change)}
-        return invited - set(drafts.present.roster())
-
-    def store_for(self, peer: PeerId, known: bytes = NOTHING) -> DraftStore | None:
-        """Return the files of the draft that a guest or a peer of release 0.1 most likely means; None if there is none.
-
-        Args:
-            peer: who asks.
-            known: the `state_of` of the copy that this peer has; `NOTHING` if it has none.
-        """
-        drafts = self._drafts()
-        binding = [change for change in drafts.all() if _is_binding(change, drafts)]
-        changes = [*drafts.open(), *binding]
-        if peer not in drafts.present.roster():
-            changes = [change for change in changes if peer in _admitted_peers(change)]
-        last_sent = self._last_sent.get(peer) if known != NOTHING else None
-
-        def preference(change: Change) -> tuple[bool, bool, bool, int]:
-            """Prefer the draft that equals the peer's copy, then the last it sent, one signed here, the newest."""
-            is_same = state_of(change.charter) == known
-            return is_same, change.id == last_sent, drafts.name in change.signed, change.record.arrived
-
-        best = max(changes, key=preference, default=None)
-        return None if best is None else best.store
-
-    def take(self, theirs: BaseCharter, sender: PeerId) -> BaseCharter:
-        """Add the copy of a guest or of a peer of release 0.1 to its draft, and return the result.
-
-        Raises:
-            InvalidConfig: the copy does not fit the draft.
-        """
-        drafts = self._drafts()
-        if sender in drafts.present.roster():
-            change = drafts.take(theirs, sender)
-            self._last_sent[sender] = change.id
-            return change.charter
-        store = self.store_for(sender)
-        if store is None:
-            raise InvalidConfig("the change to which you were invited is withdrawn or refused")
-        return store.take(theirs, sender)
-
-    async def _exchange_one(self, stream: DuplexStream) -> None:
-        """Visit a peer of release 0.1. If it has no draft, it fetches one itself."""
-        if text := await fetch_draft(stream):
-            theirs = parse_any_charter(text, "its copy")
-            ours = await trio.to_thread.run_sync(self.take, theirs, stream.peer)
-            if state_of(ours) != state_of(theirs):
-                await offer_draft(stream, render_charter(ours))
-            self.states[stream.peer] = {state_of(ours)}
-
-
-def _is_binding(change: Change, drafts: Drafts) -> bool:
-    """Return whether a draft is fully signed, and either by this member, or with most present members in it.
-
-    A peer of release 0.1 stops for any fully signed draft. So it must not get one that a minority has made by itself.
-    """
-    if change.state != "in force":
-        return False
-    return drafts.name in change.signed or has_majority(change.charter, drafts.present)
-
-
-def _admitted_peers(change: Change) -> set[PeerId]:
-    """Return who may connect for a draft: its members, and whoever has its invitation."""
-    invitation = change.store.invitation
-    guests = () if invitation is None else guest_ids(invitation.secret)
-    return {*change.charter.roster(), *guests}
 
 
 def _digest(change: Change) -> bytes:

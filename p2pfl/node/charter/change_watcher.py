@@ -94,7 +94,7 @@ class NextCharterWatcher:
         """Answer other members, and look at the drafts periodically, until a draft binds this member."""
         # If the charter has a training, members also ask for this peer's last average, to begin the next version.
         averages = Averages(self._home, self._charter) if isinstance(self._charter, Charter) else None
-        server = DraftServer(self._exchange, averages, self._charter)
+        server = DraftServer(self._exchange.single_draft, averages, self._charter)
         self._transport.set_stream_handler(PROTOCOL, server.serve, to_guests=True)
         self._transport.set_stream_handler(CHANGES, self._exchange.serve)
         while not self._is_over:
@@ -127,7 +127,8 @@ class NextCharterWatcher:
         for change in self._drafts().all():
             with suppress(InvalidConfig):  # one member's draft must not keep this peer from looking after the others
                 await self._do_own_part(change, away)
-        guests = self._exchange.guests()  # those whom an open draft invites: they may connect in order to join it
+        # Those whom an open draft invites may connect in order to join it.
+        guests = self._exchange.single_draft.guests()
         self._transport.guests.clear()
         self._transport.guests.update(guests)
         binding = self._drafts().settle()  # the highest version that binds this member

@@ -145,7 +145,7 @@ class Meeting:
         if drafts is not None:
             self._changes = ChangeExchange(lambda: drafts, lambda line: self._tell_if_new(line, line))
             self._present_members = {PeerId(member.peer_id): member for member in drafts.present.members}
-        self._server = DraftServer(self._changes or self._store)
+        self._server = DraftServer(self._store if self._changes is None else self._changes.single_draft)
         """Answers visits of the first kind, and records the state of each visitor's copy."""
         self._missed_signatures = MissedSignatures(home, identity)
         self._last_lines: dict[str, str] = {}
