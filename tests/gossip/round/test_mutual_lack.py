@@ -235,7 +235,9 @@ def test_asking_for_the_victims_upload_while_it_trains_casts_no_doubt_on_it(monk
         if sender == LIAR and receiver != victim and session is not None:
             want = Want(message.charter, session.terms.round, session.id, Part.FORWARDED, LIAR, victim)
             pump.queue.append((receiver, Received(pump.roster[LIAR], want)))
-        noted.update(getattr(getattr(pump.nodes[3].machine.session, "_holdings", None), "withholders", ()))
+        watched = pump.nodes[3].machine.session
+        if watched is not None and watched._stages is not None:
+            noted.update(watched._stages.holdings.forwarding.withholders)
         return False
 
     chain(pump, asks)
