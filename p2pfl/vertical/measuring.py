@@ -1,7 +1,8 @@
-"""Measures the models of a vertical training, and notes what the figures do not say.
+"""Measures a model that members have trained on their different columns, and writes the notes of its report.
 
 The *label holder*, the member with the target, does this by itself, on the held-out people whom all members have. It
 compares the model on its own columns (*alone*) with the joint one (*together*), and finds what each *partner* adds.
+A *margin* is a prediction before the logistic function, if the model has one.
 """
 
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ class Measured(NamedTuple):
     """What the label holder learns of its models.
 
     Attributes:
-        entries: attributes of its `Report`.
+        entries: the figures for its `Report`, by the names of that class's fields.
         notes: lines for that report.
         held_out: the rows on which they were measured, as they are kept for `p2pfl evaluate`.
     """
@@ -35,32 +36,35 @@ class Measured(NamedTuple):
 
 
 def measure(side: Side, model: Model, joint: Joint, sample: Sample) -> Measured:
-    """Measure the label holder's models on the held-out common people."""
+    """Measure the label holder's models on the held-out common people.
+
+    Args:
+        side: the label holder's name, its partners, and the job's terms.
+        model: its trained model. `predict` uses only its own columns.
+        joint: its part of the joint model, and what the training has computed for the held-out rows.
+        sample: its rows of the common people.
+    """
     rows = sample.held_out
+    partner_scores = joint.given  # by partner, the output of its part of the model for these rows
 
     def metrics(predicted: Array) -> Metrics:
         return metrics_of(sample.y[rows], predicted, sample.is_logistic, sample.weights[rows])
 
-    together = model.from_margins(joint_margins(joint.model, sample.x[:, rows], list(joint.given.values())))
+    together = model.from_margins(joint_margins(joint.model, sample.x[:, rows], list(partner_scores.values())))
     alone = model.predict(sample.x[:, rows])
     notes = [*joint.notes, *_notes_on_metrics(side.terms), *_notes_on_card(side, model)]
     added = {}
     intervals = {}
     for partner in side.partners:
-        # `Joint` leaves out the margins of a model that is simply the one alone, or the joint one.
+        # A partner adds the gain from a model without it to one with it. These are `alone` and `together`, unless the
+        # training has supplied other margins: a refit without the partner, or the trees before and after its turn.
         without = model.from_margins(joint.without[partner]) if partner in joint.without else alone
         with_it = model.from_margins(joint.with_partner[partner]) if partner in joint.with_partner else together
         added[partner] = gain(metrics(with_it), metrics(without))
         intervals[partner] = gain_interval(sample, with_it, without, side.terms.seed)
         notes += _notes_on_interval(partner, intervals[partner])
     total_gain = gain(metrics(together), metrics(alone)) or 0
-    if len(side.partners) == 1 and (added[side.partners[0]] or 0) < total_gain - VISIBLE_GAIN:
-        notes.append(
-            f"other trees with only the columns of {side.name} beat alone too, so what "
-            f"{side.partners[0]} adds is measured against these"
-        )
-    if total_gain < 0:
-        notes.append("together is worse than alone on these people; the partners' columns may not be worth it")
+    notes += _notes_on_total_gain(side, total_gain, added)
 
     entries = {
         "model": side.terms.model,
@@ -69,10 +73,10 @@ def measure(side: Side, model: Model, joint: Joint, sample: Sample) -> Measured:
         "together": metrics(together),
         "added": added,
         "added_interval": intervals,
-        "sums": joint.sums,
+        "sums": joint.sums,  # how many sums over the residuals each partner has learned in a step
     }
-    held_out = KnownRows(sample.x[:, rows], joint.given, sample.y[rows], sample.weights[rows])
-    return Measured(entries, notes, held_out.to_keep())
+    held_out = KnownRows(sample.x[:, rows], partner_scores, sample.y[rows], sample.weights[rows])
+    return Measured(entries, notes, held_out.to_keep())  # `to_keep` drops rows beyond a limit of size.
 
 
 def _notes_on_metrics(terms: VerticalTerms) -> list[str]:
@@ -85,10 +89,11 @@ def _notes_on_metrics(terms: VerticalTerms) -> list[str]:
 
 
 def _notes_on_card(side: Side, model: Model) -> list[str]:
-    """Return notes on what the label holder has asked of a scorecard, and does not get."""
+    """Return notes on options of a scorecard that have no effect: its scale of points, and reasons by column."""
     terms = side.terms
     notes = []
-    if not model.classes and (terms.points, terms.odds, terms.pdo) != (None, None, None):
+    asks_for_points = (terms.points, terms.odds, terms.pdo) != (None, None, None)
+    if not model.classes and asks_for_points:
         notes.append(f"{terms.target} is a number, which has no odds, so the model gives no points")
     if terms.partner_reasons:
         silent = [partner for partner in side.partners if partner not in model.named_columns]
@@ -103,3 +108,20 @@ def _notes_on_interval(partner: str, interval: tuple[float, float] | None) -> li
     if low <= 0 <= high:
         return [f"the interval includes 0, so these people do not show that {partner} adds anything"]
     return []
+
+
+def _notes_on_total_gain(side: Side, total_gain: float, added: dict[str, float | None]) -> list[str]:
+    """Return notes on the gain of the joint model over the one alone. `added` has the gain from each partner."""
+    notes = []
+    if len(side.partners) == 1:
+        # A single partner usually accounts for the whole gain. With trees it may not: the joint training can begin
+        # with new trees on the label holder's columns, which are better than those that it grew alone.
+        (partner,) = side.partners
+        if (added[partner] or 0) < total_gain - VISIBLE_GAIN:
+            notes.append(
+                f"other trees with only the columns of {side.name} beat alone too, so what "
+                f"{partner} adds is measured against these"
+            )
+    if total_gain < 0:
+        notes.append("together is worse than alone on these people; the partners' columns may not be worth it")
+    return notes

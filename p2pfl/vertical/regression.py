@@ -1,11 +1,16 @@
-"""The label holder's side of a joint regression or scorecard, which takes a few steps and needs no arbiter.
+"""The label holder's side of training a linear model (a regression or a scorecard) on several members' columns.
 
-The *label holder* has the target, and each *partner* has further columns about the same people
-(`partner_regression.py`). In each step a partner learns its gradient through an encrypted product, and sends one
-*score* for each id: its inputs times a new direction. The label holder refits on its own inputs and all scores so far.
-In the end, a partner gets the coefficients of its scores. `start.py` says how the label holder's part follows from the
-model that it has trained alone. For monotone bins, each member then moves its weights to the nearest monotone ones.
+The *label holder* has the target, and each *partner* has further columns about the same people; its side is in
+`partner_regression.py`. Each member turns its columns into *inputs* (features), and ends with its own *part* of the
+model. The sum of all parts for a row is its *margin*: the log odds, or the predicted number. `lead` does this:
 
+1. It fits the label holder's own inputs on the common people. The result is the `Start`; see `start.py`.
+2. In each of a few *steps*, it sends the residuals encrypted. A partner learns only its gradient, and answers with a
+   *score* for each id: its inputs times a new direction. The label holder refits on its inputs and all scores so far.
+3. Each partner gets the coefficients of its scores, which give its part. The value of that part is its *total score*.
+4. If the job asks for monotone bins, each member moves its weights to the nearest monotone ones.
+
+A gradient shows something of the labels, so `label_limits.py` limits its length, and the size of single residuals.
 A `Script` is a generator that yields what to send, to receive, or to compute in another thread (`computed`).
 """
 
@@ -35,11 +40,12 @@ from p2pfl.vertical.side import Side, receive_array, send_array
 from p2pfl.vertical.start import Start, start_from, targets_of, with_fitted_constant
 
 MAX_SCORE = 1e6
-"""In a step. A direction has length 1, and 2,000 standardized inputs of a million people stay below 45,000."""
+"""The largest score that a partner may send in a step. An honest one stays below 45,000, even with 2,000 standardized
+inputs of a million people, because a direction has length 1."""
 OWN_BIN_DIVISOR = 20
-"""A bin of the label holder has one in so many of its rows, but from `OWN_BIN_ROWS` to `BIN_PEOPLE`."""
+"""The label holder's smallest bin has its rows divided by this, clipped to between `OWN_BIN_ROWS` and `BIN_PEOPLE`."""
 FITTED_SCORE_FACTOR = 100
-"""A fitted score is multiplied by this before it is fitted again, so that the penalty does not shrink it twice."""
+"""A total score is multiplied by this for a refit. Its coefficient is then small, and the penalty hardly shrinks it."""
 
 
 class _Fit(NamedTuple):
@@ -59,7 +65,7 @@ class _Fit(NamedTuple):
 
 
 def own_inputs(x: Array, levels: list[int], is_scorecard: bool) -> tuple[Input, ...]:
-    """Return the label holder's inputs for its training rows. No sum over them leaves, so no label limit applies.
+    """Return the label holder's inputs for its training rows `x` [columns, rows]. `levels` is as in `inputs_of`.
 
     Raises:
         RoundFailed: they are too many.
@@ -84,52 +90,63 @@ def train_alone(side: Side, sample: Sample) -> Script[Linear]:
 def lead(
     side: Side, sample: Sample, alone: Linear, alone_people: int, free_columns: Collection[int] = ()
 ) -> Script[Joint]:
-    """Train as the label holder.
+    """Train as the label holder, and return its part with what it needs to measure the joint model.
 
-    `alone` is its own model, which was trained on `alone_people`. `free_columns` need not be monotone.
+    Args:
+        side: this member's role, and the job's terms.
+        sample: its rows of the common people. It may have several rows for an id, and partners have one.
+        alone: the result of `train_alone`.
+        alone_people: how many people that was trained on.
+        free_columns: those of its columns that need not be monotone.
     """
-    sums, notes = yield from label_limits.share_out_sums(side, sample)
+    gradient_lengths, notes = yield from label_limits.share_out_sums(side, sample)  # by partner
     start = yield from computed(start_from, alone, alone_people, sample, text="training on the own columns")
-    fit = yield from _steps(side, sample, start, sums)
-    training_totals, given = yield from _total_scores(side, sample, fit)
+    fit = yield from _steps(side, sample, start, gradient_lengths)
+    training_totals, held_out_totals = yield from _total_scores(side, sample, fit)
 
-    def finished(part: Linear, from_partners: Array) -> Linear:
-        """Return the label holder's part as it is kept: monotone, if the job says so."""
+    def monotone_if_asked(part: Linear, from_partners: Array) -> Linear:
+        """Return the label holder's final part. `from_partners` is what they add to the margins in training, [rows]."""
         if not side.terms.monotone:
             return part
         return with_fitted_constant(monotone(part, start.x, free_columns), start.x, start.targets, from_partners)
 
-    without = {}
+    # To show what each partner adds, refit without it. With a single partner, that model is `alone`.
+    margins_without = {}
     if len(side.partners) > 1:
+        text = "measuring what each partner adds"
         for partner in side.partners:
             of_others = {name: totals for name, totals in training_totals.items() if name != partner}
-            text = "measuring what each partner adds"
-            without[partner] = yield from computed(_margins_with, start, sample, of_others, given, finished, text=text)
-    model = yield from computed(start.own_part, fit.weights, fit.coefficients @ fit.scores)
-    model = yield from computed(finished, model, sum(training_totals.values()))
-    return Joint(model, given, without, sums, tuple(notes))
+            margins_without[partner] = yield from computed(
+                _margins_with, start, sample, of_others, held_out_totals, monotone_if_asked, text=text
+            )
+    own_part = yield from computed(start.own_part, fit.weights, fit.coefficients @ fit.scores)
+    own_part = yield from computed(monotone_if_asked, own_part, sum(training_totals.values()))
+    return Joint(own_part, held_out_totals, margins_without, gradient_lengths, tuple(notes))
 
 
-def _steps(side: Side, sample: Sample, start: Start, sums: dict[str, int]) -> Script[_Fit]:
-    """Give partners their gradients, and refit on their scores. `sums` is the length of each partner's gradient."""
-    asker = ASKERS[side.terms.scheme](side, sample.training_ids, sums)
-    yield from asker.begin()
+def _steps(side: Side, sample: Sample, start: Start, gradient_lengths: dict[str, int]) -> Script[_Fit]:
+    """In each step, let partners compute their gradients from the residuals, and refit on the scores that they send."""
+    id_count = sample.training_ids
+    encrypted_products = ASKERS[side.terms.scheme](side, id_count, gradient_lengths)  # ring-LWE or Paillier
+    yield from encrypted_products.begin()
     id_of_row = sample.id_of_row[sample.training]
     weights, residuals = start.weights, start.residuals
     scores = np.empty((0, len(id_of_row)))
     senders = []
-    for step in range(min(side.terms.gradient_steps, max(sums.values()))):
-        partners = [partner for partner in sums if step < sums[partner]]  # k inputs have only k directions.
-        # Summed for each id, or the vector's length would tell partners how many rows we have.
-        vector = np.bincount(id_of_row, residuals)
-        if not side.terms.waive_label_limits:  # This only turns the directions. The fit below uses all rows in full.
-            person_of_id = sample.person_of_id[: sample.training_ids]
-            vector = label_limits.capped_residuals(vector, person_of_id, sum(sums.values()))
-        scale = scale_for(sample.training_ids, float(np.linalg.norm(vector)))
-        yield from asker.give(vector * scale, partners, f"step {step + 1} of {side.terms.gradient_steps}")
+    for step in range(min(side.terms.gradient_steps, max(gradient_lengths.values()))):
+        # A partner whose gradient has the length k has no new direction after k steps.
+        partners = [partner for partner, length in gradient_lengths.items() if step < length]
+        # Residuals are summed for each id, or their number would tell partners how many rows we have.
+        residual_of_id = np.bincount(id_of_row, residuals)
+        if not side.terms.waive_label_limits:  # Capping changes only the gradients, and not the refit below.
+            person_of_id = sample.person_of_id[:id_count]
+            residual_of_id = label_limits.capped_residuals(residual_of_id, person_of_id, sum(gradient_lengths.values()))
+        scale = scale_for(id_count, float(np.linalg.norm(residual_of_id)))  # so that no encrypted product overflows
+        progress = f"step {step + 1} of {side.terms.gradient_steps}"
+        yield from encrypted_products.give(residual_of_id * scale, partners, progress)
         for partner in partners:
-            by_id = yield from receive_array(partner, "<f8", sample.training_ids, most=MAX_SCORE)
-            scores = np.vstack([scores, by_id[id_of_row]])
+            score_of_id = yield from receive_array(partner, "<f8", id_count, most=MAX_SCORE)
+            scores = np.vstack([scores, score_of_id[id_of_row]])
             senders.append(partner)
         weights, residuals = yield from computed(start.fit_with, scores, weights)
     return _Fit(scores, senders, weights, coefficients=weights[len(start.weights) :])
@@ -143,17 +160,17 @@ def _total_scores(side: Side, sample: Sample, fit: _Fit) -> Script[tuple[dict[st
     """
     in_training = {}
     for partner in side.partners:
-        is_its = np.array(fit.senders) == partner
-        in_training[partner] = fit.coefficients[is_its] @ fit.scores[is_its]
-        yield send_array(partner, fit.coefficients[is_its], "<f8")
+        is_from_partner = np.array(fit.senders) == partner
+        in_training[partner] = fit.coefficients[is_from_partner] @ fit.scores[is_from_partner]
+        yield send_array(partner, fit.coefficients[is_from_partner], "<f8")
     held_out = {}
     for partner in side.partners:
         if side.terms.monotone:  # The partner has moved its weights, so its total no longer follows from its scores.
             by_id = yield from receive_array(partner, "<f8", sample.training_ids)
             in_training[partner] = by_id[sample.id_of_row[sample.training]]
-        # Ids are numbered so that those in training come first.
-        by_id = yield from receive_array(partner, "<f8", 1, sample.ids - sample.training_ids)
-        held_out[partner] = by_id[:, sample.id_of_row[sample.held_out] - sample.training_ids]
+        first_held_out_id = sample.training_ids  # Ids are numbered so that those in training come first.
+        by_id = yield from receive_array(partner, "<f8", 1, sample.ids - first_held_out_id)
+        held_out[partner] = by_id[:, sample.id_of_row[sample.held_out] - first_held_out_id]
     return in_training, held_out
 
 
@@ -161,18 +178,18 @@ def _margins_with(
     start: Start,
     sample: Sample,
     training_totals: dict[str, Array],
-    given: dict[str, Array],
-    finished: Callable[[Linear, Array], Linear],
+    held_out_totals: dict[str, Array],
+    monotone_if_asked: Callable[[Linear, Array], Linear],
 ) -> Array:
     """Refit on the total scores of the partners in `training_totals`, and return the margins of the held-out rows.
 
-    The label holder's part is `finished` as that of the joint model is, so that only the missing partner differs.
+    The result is made monotone like the joint model, so that the two differ only in the missing partner.
     """
     factor = FITTED_SCORE_FACTOR if sample.is_logistic else FITTED_SCORE_FACTOR / start.targets.y.std()
     training_scores = factor * np.array(list(training_totals.values()))
-    held_out_scores = factor * np.concatenate([given[partner] for partner in training_totals])
+    held_out_scores = factor * np.concatenate([held_out_totals[partner] for partner in training_totals])
     weights, _ = start.fit_with(training_scores, start.weights)
     coefficients = weights[len(start.weights) :]
     from_partners = coefficients @ training_scores
-    own_part = finished(start.own_part(weights, from_partners), from_partners)
+    own_part = monotone_if_asked(start.own_part(weights, from_partners), from_partners)
     return np.asarray(own_part.of(sample.x[:, sample.held_out]) + coefficients @ held_out_scores)

@@ -9,6 +9,8 @@ that of Naor and Pinkas (STOC 1999), with pads that are long enough to need no f
    entry with its slot of each bit, and sends the table.
 3. The partner has all slots of its entry. Any other entry differs from the index in some bit, and so is hidden by a
    slot that the partner lacks and that serves no second entry: a one-time pad.
+
+Both members call the same function. It is a `Circuit`, a generator that pauses for each exchange between them.
 """
 
 import math
@@ -26,33 +28,30 @@ def choose(party: Party, table: Array, index: Array, width: int | None = None) -
 
     Args:
         party: this member.
-        table: the label holder's own words [rows, entries, k]. The number of entries is a power of 2.
-        index: the partner's own integers [rows]. They count modulo the number of entries.
-        width: 2 or 4, if the table has bytes of which only so many low bits count. The other bits are not sent, and
-            mean nothing in the result.
+        table: unsigned integers [rows, entries, k]. The number of entries is a power of 2. The partner passes a
+            placeholder of the same shape and type.
+        index: integers [rows], modulo the number of entries. The label holder passes a placeholder.
+        width: 2 or 4 saves traffic for a table of bytes: only the lowest `width` bits of each byte are sent. The
+            other bits of the result are garbage.
     """
     rows, entries, k = table.shape
-    depth = entries.bit_length() - 1
-    if entries < 2 or entries != 1 << depth:
+    bits = entries.bit_length() - 1  # of an index
+    if entries < 2 or entries != 1 << bits:
         raise ValueError(f"a table has 2, 4, 8 or more entries, not {entries}")
-    pad_bytes = entries // 2 * k * table.itemsize
-    flags = low_bits(index.astype(np.int64), depth).T.ravel()  # [bit * rows]
-    pads = yield from result_of(Transfer(PARTNER, HOLDER, flags, pad_bytes))
+    slots_per_pad = entries // 2
+    pad_bytes = slots_per_pad * k * table.itemsize
+    index_bits = low_bits(index.astype(np.int64), bits).T.ravel()  # bit 0 of all rows, then bit 1 of all rows, ...
+    pads = yield from result_of(Transfer(chooser=PARTNER, offerer=HOLDER, flags=index_bits, size=pad_bytes))
     if party.is_holder:
-        hidden = _hidden(table, pads.reshape(2, depth, rows, pad_bytes))
-        yield from result_of(Send("tables", HOLDER, PARTNER, hidden if width is None else _packed(hidden, width)))
+        yield from _send_table(_hidden(table, pads.reshape(2, bits, rows, pad_bytes)), width)
         return None
-    if width is None:
-        hidden = yield from result_of(Send("tables", HOLDER, PARTNER, table))
-    else:
-        packed = yield from result_of(Send("tables", HOLDER, PARTNER, np.empty(table.size * width // 8, np.uint8)))
-        hidden = _unpacked(packed, width).reshape(table.shape)
-    slots = np.ascontiguousarray(pads).view(table.dtype).reshape(depth, rows, entries // 2, k)
+    hidden = yield from _receive_table(table, width)
+    slots = np.ascontiguousarray(pads).view(table.dtype).reshape(bits, rows, slots_per_pad, k)
     return _uncovered(hidden, slots, index.astype(np.int64) % entries)
 
 
 def choose_shares(party: Party, table: Array, index: Array, width: int | None = None) -> Circuit[Array]:
-    """Return `table[row, index[row]]` as shared words [rows, k]. The arguments are those of `choose`.
+    """Return `table[row, index[row]]` [rows, k] as two additive shares, one at each member. Arguments as in `choose`.
 
     The label holder's share is a random mask for each row, which it subtracts from all the row's entries. The partner
     gets only one of them, so that entry is uniform to it.
@@ -67,33 +66,35 @@ def choose_shares(party: Party, table: Array, index: Array, width: int | None = 
     return masks
 
 
+def _send_table(hidden: Array, width: int | None) -> Circuit[None]:
+    yield from result_of(Send("tables", HOLDER, PARTNER, hidden if width is None else _packed(hidden, width)))
+
+
+def _receive_table(placeholder: Array, width: int | None) -> Circuit[Array]:
+    """Return what `_send_table` sends. The receiver yields the same `Send`, with any array of the expected shape."""
+    if width is None:
+        hidden: Array = yield from result_of(Send("tables", HOLDER, PARTNER, placeholder))
+        return hidden
+    packed_placeholder = np.empty(placeholder.size * width // 8, np.uint8)
+    packed = yield from result_of(Send("tables", HOLDER, PARTNER, packed_placeholder))
+    return _unpacked(packed, width).reshape(placeholder.shape)
+
+
 def _hidden(table: Array, pads: Array) -> Array:
     """Return the table with each entry xor its slots. `pads` is uint8 [value of the bit, bit, rows, bytes]."""
     rows, entries, k = table.shape
     hidden = np.array(table, order="C")
     for bit in range(pads.shape[1]):
-        # The entries form runs of 2^bit, in which this bit is 0 and 1 by turns. A pad's slots serve its runs in order.
+        # The entries form runs of 2^bit, in which this bit is 0 and 1 by turns. For bit 1 of 8 entries, the pad for the
+        # value 0 hides the runs 0-1 and 4-5, and the pad for the value 1 hides 2-3 and 6-7.
+        runs_per_value = entries >> (bit + 1)
         run_bytes = (k * table.itemsize) << bit
         word = np.dtype(f"u{math.gcd(run_bytes, 8)}")  # The widest that divides a run, for speed.
-        shape = (rows, entries >> (bit + 1), run_bytes // word.itemsize)
-        runs = hidden.reshape(-1).view(word).reshape(*shape[:2], 2, shape[2])
+        run_words = run_bytes // word.itemsize
+        runs = hidden.reshape(-1).view(word).reshape(rows, runs_per_value, 2, run_words)  # a view of `hidden`
         for value in (0, 1):
-            runs[:, :, value] ^= pads[value, bit].view(word).reshape(shape)
+            runs[:, :, value] ^= pads[value, bit].view(word).reshape(rows, runs_per_value, run_words)
     return hidden
-
-
-def _packed(values: Array, width: int) -> Array:
-    """Return the low `width` bits of bytes, as fewer bytes. The values are cut into parts, which share each byte."""
-    parts = values.reshape(8 // width, -1)
-    packed = np.zeros(parts.shape[1], np.uint8)
-    for number, part in enumerate(parts):
-        packed |= (part & ((1 << width) - 1)) << (number * width)
-    return packed
-
-
-def _unpacked(packed: Array, width: int) -> Array:
-    """Return bytes [values] whose low `width` bits are those that `_packed` was given."""
-    return np.concatenate([packed >> (number * width) for number in range(8 // width)])
 
 
 def _uncovered(hidden: Array, slots: Array, index: Array) -> Array:
@@ -106,3 +107,17 @@ def _uncovered(hidden: Array, slots: Array, index: Array) -> Array:
         slot_numbers = (higher_bits << bit) | lower_bits  # The index without this bit.
         entry ^= slots_of_bit[rows, slot_numbers]
     return entry
+
+
+def _packed(values: Array, width: int) -> Array:
+    """Pack the low `width` bits of each byte. For 4, the first half of `values` fills the low bits of the result."""
+    parts = values.reshape(8 // width, -1)
+    packed = np.zeros(parts.shape[1], np.uint8)
+    for number, part in enumerate(parts):
+        packed |= (part & ((1 << width) - 1)) << (number * width)
+    return packed
+
+
+def _unpacked(packed: Array, width: int) -> Array:
+    """Return bytes [values] whose low `width` bits are those that `_packed` was given."""
+    return np.concatenate([packed >> (number * width) for number in range(8 // width)])
