@@ -1,6 +1,9 @@
-"""The filter of `--where` as data. It comes from another member, so a small parser reads it, and nothing is evaluated.
+"""Parses the filter with which `--where` selects the rows of a study, and applies it to a table.
 
-year >= 2020 and (region in ('north', 'east') or age > 65)
+An example is `year >= 2020 and (region in ('north', 'east') or age > 65)`.
+
+The text comes from another member, so a small parser turns it into a tree of `Condition`s, and no code is evaluated.
+A column is a number or a category. A category's *levels* are the values that the study lists for it.
 """
 
 import math
@@ -124,40 +127,48 @@ def columns_in(condition: Condition) -> Iterator[str]:
 def matches(condition: Condition, rows: Rows, *, is_strict: bool = True) -> Array:
     """Return which rows meet a condition, bool [rows]. A row without a value meets no comparison of that column.
 
-    A category whose levels are numbers can be compared by < and >, except for values that the study does not list as
-    levels. If `is_strict`, such a value is an error. If not, it counts as missing, and so no row can cause an error.
+    A category whose levels are numbers, such as grades, can be compared by < and >. A row may have a value that is not
+    among the levels, and so has no number. With `is_strict` that is an error; without, the value counts as missing.
 
     Raises:
         InvalidConfig: a constant does not fit its column.
     """
     if isinstance(condition, Comparison):
         return _compared(condition, rows, is_strict=is_strict)
-    join = np.logical_and if isinstance(condition, AllOf) else np.logical_or
-    is_met = np.full(count(rows), isinstance(condition, AllOf))
+    if isinstance(condition, AllOf):
+        meets_all = np.ones(count(rows), bool)
+        for part in condition.parts:
+            meets_all &= matches(part, rows, is_strict=is_strict)
+        return meets_all
+    meets_any = np.zeros(count(rows), bool)
     for part in condition.parts:
-        is_met = join(is_met, matches(part, rows, is_strict=is_strict))
-    return is_met
+        meets_any |= matches(part, rows, is_strict=is_strict)
+    return meets_any
 
 
-def rows_by_alternative(condition: Condition, rows: Rows, is_open: Array | bool = True) -> list[int]:
-    """Return for each alternative in a filter how many rows it adds to the alternatives before it.
+def rows_by_alternative(condition: Condition, rows: Rows, is_candidate: Array | bool = True) -> list[int]:
+    """Return for each alternative in a filter, at any depth, how many rows it adds to the alternatives before it.
 
-    A study refuses `A or B` if B adds few rows, since subtracting the answer for A alone would reveal them.
+    For `A or B` that is [rows with A, rows with B and not A]. A study refuses the filter if B adds few rows, since
+    subtracting the answer for A alone would reveal them.
 
     Args:
-        condition: the filter, or a part of it.
-        rows: rows that meet the filter.
-        is_open: which of them meet this part, and no earlier alternative to it.
+        condition: the filter, or in a recursive call a part of it.
+        rows: rows that meet the whole filter.
+        is_candidate: which rows to count, bool [rows]. In a recursive call, those that the enclosing alternative adds.
     """
     if isinstance(condition, Comparison):
         return []
-    if isinstance(condition, AllOf):
-        return [added for part in condition.parts for added in rows_by_alternative(part, rows, is_open)]
     counts = []
-    for part in condition.parts:
-        is_added = is_open & matches(part, rows)
-        counts += [int(is_added.sum()), *rows_by_alternative(part, rows, is_added)]
-        is_open = is_open & ~is_added
+    if isinstance(condition, AllOf):
+        for part in condition.parts:
+            counts += rows_by_alternative(part, rows, is_candidate)
+        return counts
+    for alternative in condition.parts:
+        is_added = is_candidate & matches(alternative, rows)
+        counts.append(int(is_added.sum()))
+        counts += rows_by_alternative(alternative, rows, is_added)  # It may have alternatives of its own.
+        is_candidate = is_candidate & ~is_added
     return counts
 
 
@@ -167,12 +178,12 @@ def _compared(comparison: Comparison, rows: Rows, *, is_strict: bool) -> Array:
     compare = _OPERATORS[sign]
     has_value = ~np.isnan(column.values)
     if column.levels and sign in ("==", "=", "!="):
-        is_named = [level == constant or numeral(level) == numeral(constant) for level in column.levels]
-        if not any(is_named):
+        is_constant = [level == constant or numeral(level) == numeral(constant) for level in column.levels]
+        if not any(is_constant):
             listed = ", ".join(column.listed_levels[:10])
             raise InvalidConfig(f"the filter: {column.name!r} has no value {constant!r}, but {listed}; see --levels")
         # `recoded` gives 1 for the rows whose level is the constant, and 0 for the others.
-        return np.asarray(compare(column.recoded(is_named), 1) & has_value)
+        return np.asarray(compare(column.recoded(is_constant), 1) & has_value)
     if math.isnan(numeral(constant)):
         raise InvalidConfig(f"the filter: compare {column.name!r} by {sign} with a number, not {constant!r}")
     if not is_strict:

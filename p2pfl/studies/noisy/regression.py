@@ -1,7 +1,8 @@
 """The study "regression" under differential privacy. The model is always logistic.
 
 Each sum over the members' rows goes through the `Gate`, which adds noise and charges a *share* of the privacy budget.
-`NoisyRegression.compute` spends the budget in three steps:
+`gate.left` is the share that remains, and `gate.multiplier(share)` is the standard deviation of the noise in a count
+that gets this share. `NoisyRegression.compute` spends the budget in three steps:
 
 1. The *survey* (`survey.py`) counts the two classes and the levels of each category, and makes a histogram of each
    numeric column. From these, `regression_design.py` chooses the model's columns and standardizes them.
@@ -46,15 +47,20 @@ FAR = 3
 MAX_WIDTH = 100
 """The largest number of coefficients. That many need 8,000 rows of the rarer class at epsilon 1."""
 LEAST_CLASS = 16
-"""For each coefficient, the rarer class needs this multiple of the noise in a count that has the whole budget."""
+"""The rows of the rarer class that each coefficient needs, in units of the least possible noise in a count."""
+LEAST_CLASS_ROWS = 10
+"""The rows of the rarer class that each coefficient needs, however small the noise is."""
 COMMON = 0.03
 """A level with this fraction of the rows gets a coefficient, unless its count may be mere noise."""
-STRONGEST = 1.7
+MAX_LOG_ODDS_DEVIATION = 1.7
 """If the fitted log odds have a higher standard deviation, the confidence intervals are too narrow."""
 
 
 class NoisyRegression(NoisyStudy[Regression]):
-    """A logistic regression. Its errors are always robust, and rare levels always join the reference."""
+    """A logistic regression. Its standard errors are always robust, and rare levels count as the reference level.
+
+    `terms` has the user's options. `offered` names those that work with noise, and `reveals` what members learn.
+    """
 
     reveals = "a histogram of each column, and the model's weighted sums in seven steps, all with noise"
     offered = ("formula", "family", "positive", "robust", "merge_rare", "contrasts")
@@ -76,7 +82,7 @@ class NoisyRegression(NoisyStudy[Regression]):
             raise InvalidConfig(f"{problem}; write + in their place, or fit each group with --where")
 
     def why_not(self, term: str) -> str:
-        """Return why there are no clusters, and no members' intercepts."""
+        """Return why an option is refused with noise, as a clause for the error."""
         reasons = {
             "cluster": ", because a cluster's part rests on several rows (the data set's `person` takes one of each)",
             "member_intercepts": ", because a member's intercept rests on all its rows",
@@ -84,7 +90,7 @@ class NoisyRegression(NoisyStudy[Regression]):
         return reasons.get(term) or super().why_not(term)
 
     def verify(self, columns: Schema) -> None:
-        """Check the formula, the coding of the outcome, the knots and the width."""
+        """Check the formula against the columns' types, and that the model has at most `MAX_WIDTH` coefficients."""
         rows = no_rows(columns)
         self.terms.check(rows)
         if self._inputs(rows).listed_width > MAX_WIDTH:
@@ -114,7 +120,8 @@ class NoisyRegression(NoisyStudy[Regression]):
         limits = limits_of_columns(gate, surveyed)
         is_left_out = is_beyond_limits(numeric, limits, len(labels))
         x = np.where(is_left_out, np.nan, [np.ones(len(labels)), *design.standardized(rows)])  # The gate drops NaN.
-        sample = Sample(x, labels, surveyed.rows, rate=class_counts[1] / class_counts.sum())
+        _, events = class_counts
+        sample = Sample(x, labels, surveyed.rows, rate=events / class_counts.sum())
         kurtosis = max((histogram.kurtosis for histogram in surveyed.histograms.values()), default=0)
         fit = yield from fit_logistic(gate, gate.left - FAR_SHARE, sample, design.rarest_share, kurtosis)
         if fit is None:
@@ -122,7 +129,8 @@ class NoisyRegression(NoisyStudy[Regression]):
 
         is_far = _is_far(numeric, surveyed.histograms, len(labels))
         weights = np.where(is_left_out, 0, fit.weights)
-        lost = yield from gate.vectors("far", gate.left, np.where(is_far, 1 - weights, 0)[:, None], bound=1)
+        lost_by_row = np.where(is_far, 1 - weights, 0)  # A row's full weight is 1.
+        lost = yield from gate.vectors("far", gate.left, lost_by_row[:, None], bound=1)
         why_no_errors = _why_no_errors(fit, lost, surveyed, inputs)
         answer = self._answer_of(rows, design, limits, fit, round(surveyed.rows), why_no_errors)
         return with_limits_named(answer, limits)
@@ -136,17 +144,18 @@ class NoisyRegression(NoisyStudy[Regression]):
         """Raise `TooNoisy` if the rarer class is too small for the number of coefficients, or the survey has failed."""
         indicators = sum(max(int(each.is_common.sum()) - 1, 0) for each in levels)  # A reference level has none.
         coefficients = 1 + len(surveyed.histograms) + indicators
-        rows_per_coefficient = max(LEAST_CLASS * gate.multiplier(1), 10)
+        least_noise = gate.multiplier(share=1)
+        rows_per_coefficient = max(LEAST_CLASS * least_noise, LEAST_CLASS_ROWS)
         least = rows_per_coefficient * coefficients
         need = at_least(least, "rows of the rarer class", rarer_class_rows, surveyed.deviation)
-        # The refusal advises a number of rows. With more rows, more levels get a coefficient, so it reckons with all.
+        # A refusal advises to bring `enough` rows. More rows make more levels common, so that number counts all levels.
         surveyed.verify(self.epsilon, need._replace(enough=rows_per_coefficient * inputs.listed_width))
 
     def _refusal_of_fit(self, surveyed: Survey, inputs: Inputs) -> TooNoisy:
         """Return the error for a fit that has failed. It advises six times the rows, or other columns."""
         problem = f"the noise of epsilon {self.epsilon:g} hides how the columns differ, or they separate the outcome"
         advice = advice_on_failed_fit(surveyed.histograms, inputs.untransformed)
-        return too_noisy(problem, 6, surveyed.rows, self.epsilon, advice)
+        return too_noisy(problem, factor=6, all_rows=surveyed.rows, epsilon=self.epsilon, other_advice=advice)
 
     def _answer_of(
         self, rows: Rows, design: Design, limits: Mapping[str, Limits], fit: Fit, all_rows: int, why_no_errors: str
@@ -183,7 +192,9 @@ class NoisyRegression(NoisyStudy[Regression]):
 
 def _least_rows_of_level(gate: Gate, surveyed: Survey) -> float:
     """Return how many rows a level needs to get a coefficient. In a large table, that is less than `COMMON` of all."""
-    enough_for_fit = 50 * gate.multiplier(gate.left * FINE.information)
+    # The fit sees a level through its information matrix, which gets the share `FINE.information` in a precise step.
+    noise_in_fit = gate.multiplier(gate.left * FINE.information)
+    enough_for_fit = 50 * noise_in_fit
     more_than_noise = 4 * surveyed.deviation
     return max(min(COMMON * surveyed.rows, enough_for_fit), more_than_noise)
 
@@ -202,6 +213,6 @@ def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs) -> s
     if lost_rows >= STANDS_OUT * lost.deviation:
         advice = advice_on_far_rows(surveyed.histograms, inputs.untransformed)
         return f"the fit loses about {lost_rows:,.0f} rows that lie far out, and these may change it. {advice}"
-    if fit.log_odds_deviation > STRONGEST:
+    if fit.log_odds_deviation > MAX_LOG_ODDS_DEVIATION:
         return "the columns predict so well that with noise the intervals would be too narrow"
     return ""

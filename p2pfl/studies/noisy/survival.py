@@ -6,6 +6,8 @@ Each sum over the members' rows goes through the `Gate`, which adds noise. `Nois
 2. The rest of the privacy budget counts the rows by group, ending and interval. A row's *ending* says how its
    follow-up ended: `CENSORED`, `EVENT`, or `COMPETING` for a competing event.
 3. All curves, errors and tests follow from these counts, without another sum; see `life_table.py`.
+
+`gate.multiplier(gate.left)` is the standard deviation of the noise in a count that gets all the remaining budget.
 """
 
 import math
@@ -21,7 +23,8 @@ from p2pfl.studies.noisy.errors import STANDS_OUT, Estimate, count_note, quantil
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.life_table import (
     ANY_EVENT,
-    CAUSES,
+    COMPETING_EVENT,
+    THE_EVENT,
     LifeTable,
     life_table_cells,
     life_table_of,
@@ -41,16 +44,20 @@ LEAST_EVENTS = 4
 """The study needs this many times as many events as the standard deviation of the survey's noise."""
 LEAST_GROUP = 8
 """The same for the rows of the largest group."""
+MIN_INTERVALS, MAX_INTERVALS = 4, 50
 
 
 class NoisySurvival(NoisyStudy[Survival]):
-    """A curve for each group, and the log-rank test."""
+    """A survival curve for each group, and the log-rank test.
+
+    `terms` has the user's options. `offered` names those that work with noise, and `reveals` what members learn.
+    """
 
     reveals = "a histogram of the times, and the events and censored rows of each group in each interval, with noise"
     offered = ("time", "event", "positive", "by", "times", "competing")
 
     def why_not(self, term: str) -> str:
-        """Return why there is no exact curve, and no late entry."""
+        """Return why an option is refused with noise, as a clause for the error."""
         reasons = {
             "every_event": ", because it shows the time of each event",
             "start": ", because rows that enter within an interval would bias the curve unseen",
@@ -76,20 +83,21 @@ class NoisySurvival(NoisyStudy[Survival]):
         cells = life_table_cells(groups, endings, time, ends)
         (counts,), deviation = yield from noisy_counts(gate, "life", gate.left, [cells])
         levels = rows[terms.by].levels if terms.by else ("all",)
-        with_curve = {}
-        for level, group_counts in zip(levels, counts.reshape(groups.size, endings.size, -1), strict=True):
+        counts = counts.reshape(groups.size, endings.size, -1)  # [groups, endings, intervals + 1]
+        life_tables = {}  # of the groups that have enough rows for a curve
+        for level, group_counts in zip(levels, counts, strict=True):
             life_table = life_table_of(group_counts, deviation, ends)
             if len(life_table.times):
-                with_curve[level] = life_table
-        if not with_curve:
+                life_tables[level] = life_table
+        if not life_tables:
             all_rows = max(surveyed.rows, surveyed.deviation)
             raise too_noisy(
                 "too few rows are at risk in any interval", factor=4, all_rows=all_rows, epsilon=self.epsilon
             )
 
-        answer = self._answer_of(with_curve, rows[terms.event])
+        answer = self._answer_of(life_tables, rows[terms.event])
         notes = [f"{count_note(deviation, 'the events of an interval')} So these can be negative.", *answer.notes]
-        if small := [level for level in levels[:-1] if level not in with_curve]:  # The last level is all other values.
+        if small := [level for level in levels[:-1] if level not in life_tables]:  # The last level is all other values.
             notes.append(f"Too few rows for a curve: {terms.by} = {', '.join(small)}.")
         return Answer(answer.tables, notes, answer.plots)
 
@@ -113,10 +121,11 @@ class NoisySurvival(NoisyStudy[Survival]):
         # More intervals give a finer curve, but each adds its noise. So their number grows with the rows per noise.
         filled_groups = (group_sizes > LEAST_EVENTS * noise).sum()
         rows_per_group = max(surveyed.rows, 0) / filled_groups
-        intervals = int(np.clip(math.sqrt(rows_per_group / gate.multiplier(gate.left)) / 1.5, 4, 50))
+        noise_in_table = gate.multiplier(gate.left)
+        intervals = int(np.clip(math.sqrt(rows_per_group / noise_in_table) / 1.5, MIN_INTERVALS, MAX_INTERVALS))
         ends = _interval_ends(surveyed.histograms[self.terms.time], intervals)
         are_times_whole = fractional_times < STANDS_OUT * noise
-        if are_times_whole:  # Such times tie. If a tie lies at an interval's end, it counts as in Kaplan-Meier.
+        if are_times_whole:  # Many rows then share a time. At an interval's end, they count as in Kaplan-Meier.
             ends = np.ceil(ends)
         requested_times = self.terms.times or ()
         return np.unique([*ends, *requested_times]), surveyed
@@ -128,15 +137,16 @@ class NoisySurvival(NoisyStudy[Survival]):
             endings[column.values == column.levels.index(level)] = COMPETING
         return Cells(endings, 3 if self.terms.competing else 2)
 
-    def _answer_of(self, groups: dict[str, LifeTable], event: Column) -> Answer:
+    def _answer_of(self, life_tables: dict[str, LifeTable], event: Column) -> Answer:
         """Return the tables, notes and plots, given the life table of each group by its level."""
         terms = self.terms
-        with_any_event = {level: group.share_with(ANY_EVENT) for level, group in groups.items()}
+        # For each group, the share of its rows that have had the event or a competing one by each time.
+        with_any_event = {level: table.share_with(ANY_EVENT) for level, table in life_tables.items()}
         survival = {
-            level: groups[level].curve(ANY_EVENT, Estimate(1 - shares.value, shares.error))
+            level: life_tables[level].curve(ANY_EVENT, Estimate(1 - shares.value, shares.error))
             for level, shares in with_any_event.items()
         }
-        tables = [curves_table(terms.by, survival), self._groups_table(groups, with_any_event)]
+        tables = [curves_table(terms.by, survival), self._groups_table(life_tables, with_any_event)]
         plots = [terms.plot("survival", "Survival", survival, beginning=1)]
         notes = ["The curves are life tables. Each ends where few rows are at risk, and may so lack its median."]
         if terms.times:
@@ -144,27 +154,32 @@ class NoisySurvival(NoisyStudy[Survival]):
             lines = [[level, *line] for level, curve in survival.items() for line in self._at_times(curve)]
             tables.append(Table("times", "Survival at", head, lines))
         if terms.competing:
-            incidences = {
-                (level, cause): group.curve(endings, group.share_with(endings))
-                for level, group in groups.items()
-                for cause, endings in zip(terms.causes(event), CAUSES, strict=True)
-            }
+            incidences = self._incidences(life_tables, event)
             tables += self._incidence_tables(incidences)
-            of_event = {level: incidences[level, event.event(terms.positive)] for level in groups}
+            of_event = {level: incidences[level, event.event(terms.positive)] for level in life_tables}
             plots.append(terms.plot("incidence", "Cumulative incidence", of_event, beginning=0))
             notes.append("Survival and medians are until the event or a competing one. The test is about the event.")
-        if len(groups) > 1:
-            tables.append(log_rank_test(list(groups.values())))
+        if len(life_tables) > 1:
+            tables.append(log_rank_test(list(life_tables.values())))
             notes.append("The test pools the members, and ends with the shortest curve.")
         return Answer(tables, [*notes, f"The event is {terms.event} = {event.event(terms.positive)}."], plots)
 
-    def _groups_table(self, groups: dict[str, LifeTable], with_any_event: dict[str, Estimate]) -> Table:
+    def _incidences(self, life_tables: dict[str, LifeTable], event: Column) -> dict[tuple[str, str], Curve]:
+        """Return the cumulative incidence by group and *cause*: the name of the event, or of the competing ones."""
+        event_name, competing_name = self.terms.causes(event)
+        curves = {}
+        for level, table in life_tables.items():
+            curves[level, event_name] = table.curve(THE_EVENT, table.share_with(THE_EVENT))
+            curves[level, competing_name] = table.curve(COMPETING_EVENT, table.share_with(COMPETING_EVENT))
+        return curves
+
+    def _groups_table(self, life_tables: dict[str, LifeTable], with_any_event: dict[str, Estimate]) -> Table:
         """Return each group's rows, events and median time. `with_any_event` is 1 minus its survival curve."""
         head = [self.terms.by or "group", "rows", "events", "median time", "median 2.5 %", "median 97.5 %"]
         if self.terms.competing:
             head.append("competing events")
         lines = []
-        for level, group in groups.items():
+        for level, group in life_tables.items():
             _censored, events, *competing = whole_counts(group.counts.sum(1))
             shares, errors = with_any_event[level]
             from_time_0 = Estimate(np.r_[0, shares], np.r_[0, errors])
@@ -174,13 +189,15 @@ class NoisySurvival(NoisyStudy[Survival]):
 
     def _at_times(self, curve: Curve) -> list[list[Cell]]:
         """Return for each requested time: the time, the rows at risk, the estimate, its error and its interval."""
-        cells_by_time = {time: cells for time, _events, *cells in zip(*curve, strict=True)}
-        after_the_end = [None] * 5
+        columns = (curve.at_risk, curve.share, curve.error, curve.low, curve.high)
+        cells_by_time = {time: cells for time, *cells in zip(curve.times, *columns, strict=True)}
+        after_the_end = [None] * len(columns)  # A curve may end before a requested time.
         return [[time, *cells_by_time.get(time, after_the_end)] for time in sorted(set(self.terms.times or ()))]
 
     def _incidence_tables(self, curves: dict[tuple[str, str], Curve]) -> list[Table]:
         """Return the incidence over time and at the given times, from its curves by group and cause."""
         keys = [self.terms.by or "group", "cause", "time"]
+        # A `Curve` is a tuple of columns, so `zip` gives a line for each of its times.
         points = [[*key, *point] for key, curve in curves.items() for point in zip(*curve, strict=True)]
         head = [*keys, "events", "at risk", "incidence", *ESTIMATE_HEAD]
         tables = [Table("incidence", "Cumulative incidence", head, points, is_shown=len(points) <= MAX_POINTS_SHOWN)]
