@@ -1,15 +1,17 @@
-"""The vectors of many peers as one flat tensor, and operations on them.
+"""Stores the models of many simulated peers in one tensor, so that a simulation can train them all at once.
 
-A flat tensor is one-dimensional and holds one block per tensor of the model, each contiguous with the shape [peers,
-*stored shape]. So one batched product computes a layer for all peers, and one operation updates all parameters.
-Elementwise operations that map 0 to 0 can use flat tensors directly. Whatever weighs or measures single peers uses
-`Space`.
+A peer's *vector* is all parameters of its model. A *flat* tensor is one-dimensional, and has the vectors of all peers.
+It is ordered by the model's tensors, called *blocks*, and by peer within each. For a linear layer and three peers:
+
+    weight of peer 0, weight of peer 1, weight of peer 2, bias of peer 0, bias of peer 1, bias of peer 2
+
+So one batched product computes a layer for all peers, and one operation updates all parameters. Blocks may be padded
+with zeros, so elementwise operations on flat tensors must map 0 to 0. Operations on single peers go through `Space`.
 """
 
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -27,8 +29,7 @@ CACHED_ROWS = 64
 class Block:
     """A tensor of the model, and how the copies of all peers are stored.
 
-    The storage may be larger than the tensor. The additional numbers are 0 and stay 0: no model reads them, and they
-    are not part of a peer's vector.
+    The storage may be padded. The padding is 0 and stays 0: no model reads it, and it is no part of a peer's vector.
 
     Attributes:
         name: the name in the model's `state_dict`.
@@ -54,11 +55,12 @@ class Block:
         """The number of values in each peer's vector."""
         return math.prod(self.shape)
 
-    def own(self, stored: Tensor) -> Tensor:
-        """Return a view [..., *shape] of the model's numbers in storage [..., *stored]."""
-        tensor = stored.transpose(-1, -2) if self.swapped else stored
-        for axis, side in enumerate(self.shape, tensor.ndim - len(self.shape)):
-            tensor = tensor.narrow(axis, 0, side)
+    def unpadded(self, storage: Tensor) -> Tensor:
+        """Return a view of `storage` [..., *stored] as the model sees it, [..., *shape]."""
+        tensor = storage.transpose(-1, -2) if self.swapped else storage
+        leading_axes = tensor.ndim - len(self.shape)
+        for axis, length in enumerate(self.shape, start=leading_axes):
+            tensor = tensor.narrow(axis, 0, length)
         return tensor
 
 
@@ -92,26 +94,26 @@ class Space:
 
     def views(self, flat: Tensor) -> list[Tensor]:
         """Return views of a flat tensor, one per block, [n, *stored] each. Writing to a view changes `flat`."""
-        ends = [0]
+        views = []
+        start = 0
         for block in self.blocks:
-            ends.append(ends[-1] + self.n * math.prod(block.stored))
-        return [
-            flat[start:end].view(self.n, *block.stored)
-            for block, (start, end) in zip(self.blocks, pairwise(ends), strict=True)
-        ]
+            end = start + self.n * math.prod(block.stored)
+            views.append(flat[start:end].view(self.n, *block.stored))
+            start = end
+        return views
 
     def scale(self, flat: Tensor, per_peer: Tensor) -> Tensor:
         """Return a new flat tensor with each peer's values multiplied by that peer's factor, [n]."""
         result = torch.empty_like(flat)
         for source, target in zip(self.views(flat), self.views(result), strict=True):
-            torch.mul(source, _column(per_peer, source), out=target)
+            torch.mul(source, _broadcastable(per_peer, source), out=target)
         return result
 
     def where(self, chosen: Tensor, yes: Tensor, no: Tensor) -> Tensor:
         """Return a new flat tensor: `yes` for the chosen peers, bool [n], and `no` for the others."""
         result = torch.empty_like(yes)
         for a, b, target in zip(self.views(yes), self.views(no), self.views(result), strict=True):
-            torch.where(_column(chosen, a), a, b, out=target)
+            torch.where(_broadcastable(chosen, a), a, b, out=target)
         return result
 
     def dots(self, a: Tensor, b: Tensor) -> Tensor:
@@ -127,7 +129,7 @@ class Space:
         """Return copies of the vectors of all peers, or of the given ones, int64 [m] or a slice, as [m, P]."""
         chosen = slice(None) if peers is None else peers
         columns = [
-            block.own(view[chosen]).reshape(-1, block.size)
+            block.unpadded(view[chosen]).reshape(-1, block.size)
             for block, view in zip(self.blocks, self.views(flat), strict=True)
         ]
         return torch.cat(columns, dim=1)
@@ -142,13 +144,14 @@ class Space:
         """Overwrite the vectors of the given peers, int64 [m] or a slice, with `rows`, [m, P]."""
         start = 0
         for block, view in zip(self.blocks, self.views(flat), strict=True):
-            block.own(view)[peers] = rows[:, start : start + block.size].reshape(-1, *block.shape)
+            block.unpadded(view)[peers] = rows[:, start : start + block.size].reshape(-1, *block.shape)
             start += block.size
 
     def mean(self, flat: Tensor, peers: Tensor | slice = slice(None)) -> Tensor:
         """Return the mean vector [P] of all peers, or of the given ones, int64 [m] or a slice, summed in float64."""
         means = [
-            block.own(_mean(view[peers])).reshape(-1) for block, view in zip(self.blocks, self.views(flat), strict=True)
+            block.unpadded(_mean(view[peers])).reshape(-1)
+            for block, view in zip(self.blocks, self.views(flat), strict=True)
         ]
         return torch.cat(means).to(flat.dtype)
 
@@ -159,30 +162,31 @@ class Space:
         is read once, which takes half the time, and equal vectors have a distance of exactly 0.
         """
         total = 0.0
-        count = len(range(self.n)[peers])
+        count = len(range(self.n)[peers])  # how many peers the slice selects
         for view in self.views(flat):
             rows = view[peers].reshape(count, -1)
-            moved = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
+            sum_of_differences = torch.zeros(rows.shape[1], dtype=torch.float64, device=flat.device)
             for part in torch.split(rows, CACHED_ROWS):
-                apart = part - rows[0]
-                moved += apart.sum(0)
+                differences = part - rows[0]
+                sum_of_differences += differences.sum(0)
                 # Sum row by row first: the order of a single sum would depend on the number of threads.
-                total += float(torch.linalg.vecdot(apart, apart).sum(dtype=torch.float64))
-            total -= float(moved.square().sum()) / count
-        return 0.0 if total < 0 else total / count  # nan stays nan
+                total += float(torch.linalg.vecdot(differences, differences).sum(dtype=torch.float64))
+            total -= float(sum_of_differences.square().sum()) / count
+        return 0.0 if total < 0 else total / count  # Rounding can make it negative; nan stays nan.
 
     def parts(self, size: int = ROWS) -> Iterator[tuple[int, int]]:
         """Yield ranges that divide the peers into as few parts of at most `size` as possible, of about equal size."""
         count = math.ceil(self.n / size)
-        even = math.ceil(self.n / count)
-        return ((start, min(start + even, self.n)) for start in range(0, self.n, even))
+        part_size = math.ceil(self.n / count)
+        return ((start, min(start + part_size, self.n)) for start in range(0, self.n, part_size))
 
     def of(self, n: int) -> "Space":
         """Return the same layout for another number of peers."""
         return replace(self, n=n)
 
 
-def _column(per_peer: Tensor, like: Tensor) -> Tensor:
+def _broadcastable(per_peer: Tensor, like: Tensor) -> Tensor:
+    """Return a view of `per_peer` [n] as [n, 1, ..., 1], with as many axes as `like` has."""
     return per_peer.view(-1, *[1] * (like.ndim - 1))
 
 
