@@ -1,6 +1,9 @@
-"""Jobs in words: the list of all, and the account of one. Print the lines through `printable`: others wrote parts.
+"""The text that `p2pfl jobs` prints: the list of all jobs, and the details of one.
 
-The *six lines* sum up any job under `HEADINGS`. Its *verdict* says what the job can show of one person.
+A member proposes a job, the invited members approve or refuse it, and then it runs. Before approving, a person reads
+the job's *summary*, which is six lines under `HEADINGS`, and its *verdict*: what the job can show of one person.
+
+Titles, notes and reasons come from other members, so callers must pass each line through `printable`.
 """
 
 from datetime import UTC, datetime
@@ -20,7 +23,7 @@ from p2pfl.node.disk.data_digests import has_changed_since, read_used_data
 from p2pfl.node.jobs.kind_outputs import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
-"""Of the six lines that sum up every job, in the order of `Summary`."""
+"""The headings of a job's summary, in the order of the fields of `Summary`."""
 ENDED_SHOWN = 20
 """How many of the jobs that have ended are listed without `--all`."""
 TITLE_SHOWN = 40
@@ -33,28 +36,31 @@ def time_text(seconds: float) -> str:
 
 
 def summary_lines(summary: Summary) -> list[str]:
-    """Return the six lines with their headings."""
+    """Return the lines of a summary, each with its heading."""
     return [f"  {f'{name}:':16}{' '.join(text.split())}" for name, text in zip(HEADINGS, summary, strict=True)]
 
 
 def terms_lines(job: JobHandle) -> list[str]:
-    """Return the six lines and the verdict."""
+    """Return a job's summary and its verdict."""
     return [*summary_lines(job.summary()), *verdict_lines(job.judgment())]
 
 
 def heading(view: JobView) -> list[str]:
-    """Return what names a job. The proposer's words are in quotes, so they cannot pass for one of the six lines."""
-    lines = [f"job {view.id[:SHORT]}: {view.kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"]
-    words = f"{view.proposer} calls it {in_quotes(view.title)}"
-    if view.note:
-        words += f", and notes: {in_quotes(view.note)}"
+    """Return two lines: who has proposed the job and when, and the title and note that the proposer gave it."""
+    origin = f"job {view.id[:SHORT]}: {view.kind}, proposed by {view.proposer} on {time_text(view.proposed_at)}"
     if view.proposer in view.datasets:
-        lines[0] += f", on its data set {view.datasets[view.proposer]}"
-    return [*lines, words]
+        origin += f", on its data set {view.datasets[view.proposer]}"
+    title = f"{view.proposer} calls it {in_quotes(view.title)}"
+    if view.note:
+        title += f", and notes: {in_quotes(view.note)}"
+    return [origin, title]
 
 
 def in_quotes(text: str) -> str:
-    """Return another member's words on one line. Runs of spaces could push a part of them to a line's beginning."""
+    """Return another member's text in quotes and on one line, so that it cannot imitate a line of the summary.
+
+    Runs of spaces are collapsed too, since they could make the terminal wrap the line at a chosen word.
+    """
     return '"' + " ".join(text.split()).replace('"', "'") + '"'
 
 
@@ -73,7 +79,7 @@ def list_jobs(consortium: Consortium, *, every: bool) -> list[str]:
     if not_shown := len(file.ledger.proposals()) - len(views):
         lines.append(f"and {not_shown} earlier jobs; --all lists them")
     lines += [f"a change of the charter: {change_line(each)}" for each in consortium.changes()]
-    lines += _about_the_peer(consortium)
+    lines += _peer_warnings(consortium)
     if views and views[0].waits_for_you:  # such jobs are listed first
         return [*lines, f"next: p2pfl jobs {folder} {views[0].id[:SHORT]}, which shows what that job does"]
     return lines if views else [*lines, f"next: p2pfl propose {folder} --target COLUMN"]
@@ -85,17 +91,20 @@ def _status(view: JobView) -> str:
     return "WAITS FOR YOU: the check failed" if view.check_failed else "WAITS FOR YOU"
 
 
-def _about_the_peer(consortium: Consortium) -> list[str]:
-    peer, file = consortium.peer, consortium.file
+def _peer_warnings(consortium: Consortium) -> list[str]:
+    """Return what may hold up jobs: faults of this member's *peer* (its `p2pfl serve`), and members out of reach."""
+    peer = consortium.peer
+    file = consortium.file  # this member's copy of the shared record of jobs
     folder = quoted(file.home.path)
     lines = []
     if file.charter.member(file.me) is None:
         return [f"{file.me} is no longer a member: version {file.charter.version} is in force without it"]
-    if file.is_restored:
+    if file.is_restored:  # from a backup
         lines.append(f"this folder seems restored, so it signs and runs no job; see p2pfl ledger {folder} --confirm")
     if not peer.is_serving:
         return [*lines, f"this member's peer is not up, so this may be out of date; run: p2pfl serve {folder}"]
-    if away := sorted({*consortium.members} - {file.me, *peer.linked, *peer.without_jobs}):
+    connected = {file.me, *peer.linked, *peer.without_jobs}  # The last are connected, but cannot take part in jobs.
+    if away := sorted(set(consortium.members) - connected):
         lines.append(f"not reached now: {', '.join(away)}")
         contacts = consortium.contacts
         lines += [f"  the contact of {name}: {in_quotes(contacts[name])}" for name in away if name in contacts]
@@ -120,7 +129,7 @@ def describe_job(job: JobHandle) -> list[str]:
     contacts = job.consortium.contacts
     for name in view.invited:
         contact = f"; contact: {in_quotes(contacts[name])}" if name in contacts else ""
-        lines.append(f"  {name:{width}}  {_answer(view, name)}{contact}")
+        lines.append(f"  {name:{width}}  {_member_stage(view, name)}{contact}")
     if silent := view.silent(job.consortium.name):
         lines.append(
             f"if no answer comes, ask {', '.join(silent)}: a member whose data fails the job's check cannot approve, "
@@ -135,7 +144,7 @@ def describe_job(job: JobHandle) -> list[str]:
     elif view.datasets:
         lines.append(datasets_text(view.datasets))
     if view.state.is_open:
-        lines += _about_the_peer(job.consortium)
+        lines += _peer_warnings(job.consortium)
     if step := _next_step(job, view):
         lines.append(f"next: {step}")
     return lines
@@ -167,15 +176,16 @@ def result_lines(job: JobHandle) -> list[str]:
     Raises:
         P2pflError: the job has no result here, or its files are gone.
     """
-    own = job.finished()
-    lines = job.implementation.describe(own)
-    if (datasets := datasets_text(own.datasets)) not in lines:  # a study's answer names them itself
+    finished = job.finished()
+    dataset = finished.dataset
+    lines = job.implementation.describe(finished)
+    if (datasets := datasets_text(finished.datasets)) not in lines:  # a study's answer names them itself
         lines = [datasets, *lines]
-    used = read_used_data(own.folder)
+    used = read_used_data(finished.folder)  # Its `states` are the hashes of each version of the data that the job read.
     if used is not None and len(used.states) > 1:
-        lines.append(f"WARNING: this member's data set {own.dataset.name} changed between two starts of this job")
-    if has_changed_since(own.folder, own.dataset.data):
-        lines.append(f"this member's data set {own.dataset.name} has changed since this job read it")
+        lines.append(f"WARNING: this member's data set {dataset.name} changed between two starts of this job")
+    if has_changed_since(finished.folder, dataset.data):
+        lines.append(f"this member's data set {dataset.name} has changed since this job read it")
     return lines
 
 
@@ -186,7 +196,7 @@ def _result_or_why_not(job: JobHandle) -> list[str]:
         return [datasets_text(job.view().datasets), f"the result cannot be shown: {error}"]
 
 
-def _answer(view: JobView, name: str) -> str:
+def _member_stage(view: JobView, name: str) -> str:
     """Return how far an invited member has got with a job. The latest stage that it has reached counts.
 
     From the latest to the earliest: it refused; it ended; its approval lapsed; it is among the `members` with whom the
@@ -195,10 +205,12 @@ def _answer(view: JobView, name: str) -> str:
     if name in view.refused:
         verb = "withdrew it" if name == view.proposer and view.state is State.WITHDRAWN else "refused"
         return f"{verb}: {in_quotes(view.refused[name])}" if view.refused[name] else verb
-    cause = view.causes.get(name)
+    cause = view.causes.get(name)  # why the job has no result at that member
     if name in view.ended:
-        has_own_cause = cause not in (None, Cause.LEFT, Cause.CHARTER)
-        return f"{view.ended[name]} (cause: {cause})" if has_own_cause else view.ended[name]
+        outcome = view.ended[name]
+        # Leaving the job, or a change of the consortium's charter, is no failure of the member.
+        names_failure = cause not in (None, Cause.LEFT, Cause.CHARTER)
+        return f"{outcome} (cause: {cause})" if names_failure else outcome
     if cause in (Cause.EXPIRED, Cause.CLOCK):
         return "approved, and that has lapsed"
     if name in view.members:
@@ -212,7 +224,7 @@ def _answer(view: JobView, name: str) -> str:
 
 
 def job_json(job: JobHandle) -> dict[str, Any]:
-    """Return one job for programs, with its six lines, its verdict and its terms if this member has them."""
+    """Return one job for programs, with its summary, its verdict and its terms if this member has them."""
     values = job.view().to_json() | {"summary": None, "judgment": None, "terms": None}
     try:
         terms = job.terms().charter.model_dump(mode="json", exclude_none=True)

@@ -1,12 +1,15 @@
-"""The processes of a standing peer: how it starts one, and what runs in it.
+"""Starts the child processes in which a member works on jobs, and is the program that they run.
 
 The *standing peer* is the long-running `p2pfl serve` of a member. It calls `run_process` for each piece of `Work`, and
-the child process runs `main`. Members record proposals, approvals and ends of jobs in a shared *ledger*.
+the child process runs `main`:
 
     python -m p2pfl.node.consortium.process WORK CONFIG JOB
 
-The keys come through standard input, which then stays open: when it ends, the standing peer is gone. Such a process
-is no sandbox. A task's file runs in it with the member's rights and keys.
+The member's keys come through standard input, which then stays open: when it ends, the standing peer is gone. The child
+is no sandbox. A job's code runs in it with the member's rights and keys.
+
+Members record proposals, approvals and ends of jobs in a shared *ledger*. A *policy* is a member's rule for approving
+jobs without a person. A job's `Kind` (training, study or vertical job) implements the work itself.
 """
 
 import json
@@ -52,7 +55,7 @@ FAILED = 1
 FINAL = 3
 """The exit code after an error that another start would not mend."""
 IDLE_SECONDS = 600.0
-"""How long an answerer stays without a request. A guess."""
+"""How long a process for `Work.ANSWER` stays without a request. A guess."""
 LAST_SECONDS = 5.0
 """How long a process that was asked twice to stop gets before it is killed."""
 
@@ -63,13 +66,13 @@ class Work(StrEnum):
     RUN = "run"
     """Runs a job that all its members have signed."""
     FETCHED = "fetched"
-    """Ends a job with the result that the standing peer has fetched."""
+    """Ends a job that this member has missed, with the result that the standing peer has fetched from another."""
     ANSWER = "answer"
-    """The answerer: serves other members' requests about a job that is done."""
+    """Serves other members' requests about a job that is done, such as for scores from its model."""
     APPROVE = "approve"
     """Applies this member's policies to a proposal."""
     TRAIN = "train"
-    """Runs the training that the consortium's charter itself may have, and that is no job."""
+    """Runs a training that is no job: one that is written into the *charter*, the members' signed agreement."""
 
 
 async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: trio.Event, patience: float) -> int:
@@ -83,7 +86,7 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
     # In a session of its own, Ctrl-C reaches only the standing peer, which keeps the links while its jobs stop.
     process = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, start_new_session=True)
 
-    async def end() -> None:
+    async def escalate_after_stop() -> None:
         await stop.wait()
         for seconds in (patience, LAST_SECONDS):
             process.terminate()
@@ -93,7 +96,7 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
     try:
         await send_keys(process, signer)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(end)
+            nursery.start_soon(escalate_after_stop)
             await process.wait()
             nursery.cancel_scope.cancel()
     finally:
@@ -105,82 +108,14 @@ async def run_process(work: Work, home: Home, job: str, signer: Signer, stop: tr
 
 
 async def send_keys(process: trio.Process, signer: Signer) -> None:
-    """Give the member's keys to a process that calls `adopt`."""
+    """Write the member's keys to a child's standard input, where `adopt` reads them."""
     keys = [signer.identity.seed().hex(), None if signer.sm2_key is None else signer.sm2_key.private().hex()]
     with suppress(trio.BrokenResourceError):  # it has died already
         await process.stdin.send_all(json.dumps(keys).encode() + b"\n")  # type: ignore[union-attr]
 
 
-def main(work: Work, config: Path, job: str) -> int:
-    """Do the work in this process, and return the exit code."""
-    signer = adopt()
-    home = last_good_home(config)
-    folder = JobFolder.of(home, job)
-    try:
-        if work is Work.TRAIN:
-            _train(home, signer)
-        elif work is Work.APPROVE:
-            file = LedgerFile(home)
-            apply_policies(file, signer, file.find(job))
-        else:
-            _work_on_job(work, LedgerFile(home), job, folder, signer)
-    except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only a fixed cause
-        text = _line_for(error)
-        if work is Work.TRAIN:
-            sys.stderr.write(f"error: {printable(text)}\n")
-            return FINAL if isinstance(error, LocalError) else FAILED
-        if not isinstance(error, P2pflError):
-            import traceback  # noqa: PLC0415
-
-            write_quickly(folder.path / "traceback.txt", traceback.format_exc().encode(errors="replace"))
-        folder.note_problem(" ".join(text.splitlines()))
-        return FINAL if isinstance(error, JobFailed) else FAILED
-    return 0
-
-
-def _work_on_job(work: Work, file: LedgerFile, job: str, folder: JobFolder, signer: Signer) -> None:
-    """Run a job in force, end it with a fetched result, or answer requests for it."""
-    own = job_in_force(file, file.find(job))
-    kind = kind_named(own.kind)
-    transport = JobTransport(file.home, own.charter)
-    second_transport = JobTransport(file.home, own.charter, "second/")  # for a job with two protocols in a row
-    runtime = Runtime(transport, signer, folder.progress, second_transport, partial(_dropped_out, file, job))
-    with exclusive(folder.path, "the job's last process is still ending"):
-        if work is Work.RUN:
-            _run(file, own, runtime)
-        elif work is Work.FETCHED:
-            result = _fetched_result(file, own)
-            folder.keep_result(kind.fetched(own, result, signer) or result)
-        else:
-            trio.run(_answer, transport, kind.answerer(own, runtime))
-
-
-def _dropped_out(file: LedgerFile, job: str) -> set[str]:
-    file.refresh()
-    return without_result(file.find(job))
-
-
-def _run(file: LedgerFile, job: OwnJob[Any], runtime: Runtime) -> None:
-    """Run a job once; write its result, or else the cause that the other members may learn."""
-    folder = JobFolder(job.folder)
-    try:
-        folder.note_problem("")
-        keep_used_data(job.folder, job.dataset.data)
-        _verify_rows(file, job)
-        folder.keep_result(kind_named(job.kind).run(job, runtime))
-    except Exception as error:
-        folder.note_cause(cause_of_error(job, error))
-        raise
-
-
-def _line_for(error: Exception) -> str:
-    if isinstance(error, P2pflError):
-        return str(error)
-    return missing_extra(error) or f"{type(error).__name__}: {error}"
-
-
 def adopt() -> Signer:
-    """Make this process a child of the standing peer: read the keys that it sends, and exit as soon as it is gone."""
+    """In a child: return the keys that the standing peer sends, and arrange to exit as soon as that peer is gone."""
     pipe = os.fdopen(os.dup(0), "rb", buffering=0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # so that nothing else reads the pipe as standard input
     keys = pipe.readline()
@@ -200,12 +135,45 @@ def adopt() -> Signer:
     return Signer(Identity(bytes.fromhex(seed)), sm2_key)
 
 
-def _fetched_result(file: LedgerFile, job: OwnJob[Any]) -> Result:
-    """Return the result in the job's folder, with the rounds that the ledger names for it."""
-    kind = kind_named(job.kind)
-    digest = kind.digest_of(job.folder / str(kind.shared_result))
-    ends = file.find(job.id).firsts(End).values()  # each member's entry on how the job ended for it
-    return Result(digest, next(end.rounds for end in ends if end.result == digest))
+def main(work: Work, config: Path, job: str) -> int:
+    """Do the work in this process, and return the exit code."""
+    signer = adopt()
+    home = last_good_home(config)
+    folder = JobFolder.of(home, job)
+    try:
+        if work is Work.TRAIN:
+            _train(home, signer)
+        elif work is Work.APPROVE:
+            file = LedgerFile(home)
+            apply_policies(file, signer, file.find(job))
+        else:
+            _work_on_job(work, LedgerFile(home), job, folder, signer)
+    except Exception as error:  # noqa: BLE001 - the operator gets one line, and the ledger only a fixed cause
+        return _print_failure(error) if work is Work.TRAIN else _note_failure(error, folder)
+    return 0
+
+
+def _print_failure(error: Exception) -> int:
+    """Report the failure of a training that is no job on standard error; return the exit code."""
+    sys.stderr.write(f"error: {printable(_line_for(error))}\n")
+    return FINAL if isinstance(error, LocalError) else FAILED
+
+
+def _note_failure(error: Exception, folder: JobFolder) -> int:
+    """Report the failure of a job in its folder, where `p2pfl jobs` finds it; return the exit code."""
+    text = _line_for(error)
+    if not isinstance(error, P2pflError):
+        import traceback  # noqa: PLC0415
+
+        write_quickly(folder.path / "traceback.txt", traceback.format_exc().encode(errors="replace"))
+    folder.note_problem(" ".join(text.splitlines()))
+    return FINAL if isinstance(error, JobFailed) else FAILED
+
+
+def _line_for(error: Exception) -> str:
+    if isinstance(error, P2pflError):
+        return str(error)
+    return missing_extra(error) or f"{type(error).__name__}: {error}"
 
 
 def _train(home: Home, signer: Signer) -> None:
@@ -215,8 +183,45 @@ def _train(home: Home, signer: Signer) -> None:
     run_charter(Peer.prepare(home, JobTransport(home, load_charter(home.charter_path)), signer))
 
 
+def _work_on_job(work: Work, file: LedgerFile, job_id: str, folder: JobFolder, signer: Signer) -> None:
+    """Run a job, end it with a fetched result, or answer requests for it."""
+    job = job_in_force(file, file.find(job_id))  # Raises unless all who take part have signed it.
+    kind = kind_named(job.kind)
+    transport = JobTransport(file.home, job.charter)
+    second_transport = JobTransport(file.home, job.charter, "second/")  # for a job with two protocols in a row
+    runtime = Runtime(transport, signer, folder.progress, second_transport, partial(_dropped_out, file, job_id))
+    with exclusive(folder.path, "the job's last process is still ending"):
+        if work is Work.RUN:
+            _run(file, job, runtime)
+        elif work is Work.FETCHED:
+            result = _fetched_result(file, job)
+            with_own_figures = kind.fetched(job, result, signer)  # None if the kind has nothing to add
+            folder.keep_result(with_own_figures or result)
+        else:
+            trio.run(_answer, transport, kind.answerer(job, runtime))
+
+
+def _dropped_out(file: LedgerFile, job_id: str) -> set[str]:
+    """Return the members for whom the job has ended without a result, as the ledger says now."""
+    file.refresh()
+    return without_result(file.find(job_id))
+
+
+def _run(file: LedgerFile, job: OwnJob[Any], runtime: Runtime) -> None:
+    """Run a job once; write its result, or else the cause that the other members may learn."""
+    folder = JobFolder(job.folder)
+    try:
+        folder.note_problem("")
+        keep_used_data(job.folder, job.dataset.data)
+        _verify_rows(file, job)
+        folder.keep_result(kind_named(job.kind).run(job, runtime))
+    except Exception as error:
+        folder.note_cause(cause_of_error(job, error))
+        raise
+
+
 def _verify_rows(file: LedgerFile, job: OwnJob[Any]) -> None:
-    """If a policy has approved a job without reading a row, apply the guards that need the rows."""
+    """If a policy has approved the job, make the privacy checks that need the data. Policies never read data."""
     approval = file.find(job.id).first(Approve, file.me)
     if approval is None or approval.policy is None:
         return
@@ -227,19 +232,27 @@ def _verify_rows(file: LedgerFile, job: OwnJob[Any]) -> None:
         raise JobFailed(f"{error}; have it proposed again, and approve it in person") from error
 
 
+def _fetched_result(file: LedgerFile, job: OwnJob[Any]) -> Result:
+    """Return the digest of the fetched file, and the number of rounds that a member has reported with that digest."""
+    kind = kind_named(job.kind)
+    digest = kind.digest_of(job.folder / str(kind.shared_result))
+    ends = file.find(job.id).firsts(End).values()  # each member's entry on how the job ended for it
+    return Result(digest, next(end.rounds for end in ends if end.result == digest))
+
+
 async def _answer(transport: JobTransport, handler: StreamHandler) -> None:
     """Serve requests, until none has been open for `IDLE_SECONDS`."""
-    busy = 0
+    open_requests = 0
 
     async def serve(stream: DuplexStream) -> None:
-        nonlocal busy
-        busy += 1
+        nonlocal open_requests
+        open_requests += 1
         idle.deadline = float("inf")
         try:
             await handler(stream)
         finally:
-            busy -= 1
-            if not busy:
+            open_requests -= 1
+            if not open_requests:
                 idle.deadline = trio.current_time() + IDLE_SECONDS
 
     with trio.move_on_after(IDLE_SECONDS) as idle:

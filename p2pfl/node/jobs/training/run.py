@@ -53,7 +53,7 @@ from p2pfl.node.monitoring.status_file import STATUS_FILE, StatusWriter
 
 
 def run_peer(peer: Peer) -> bool:
-    """Run a peer; return whether a thread still makes local steps, as `Ended.is_training`."""
+    """Run a peer to its end; return whether the thread for local training is still busy, as it can be after a stop."""
     return run_charter(peer).is_training
 
 
@@ -62,16 +62,17 @@ def run_charter(
 ) -> Ended:
     """Run a peer until the charter's last round, until the next charter, or until a signal stops it.
 
-    `watch` is called with each event of its trace. `dropped_out` returns the members that will never come.
+    `watch` is called with each event of its trace. `dropped_out` returns the members that will never come; by default,
+    an empty set.
 
     Raises:
         P2pflError: the run failed.
     """
     home = peer.home
     torch.set_num_threads(home.config.threads)
-    return_large_blocks()
-    # Network buffers for chunks of the vector are usually kept in a pool. With 8 or 16 bits, peers sum changes of the
-    # model. They then need most memory when these buffers are idle, so a pool would add to the peak.
+    return_large_blocks()  # makes the allocator give freed vectors back to the system
+    # Network buffers are usually kept in a pool for reuse. With 8 or 16 bits, peers sum the changes of their models,
+    # and their memory peaks while these buffers are idle. A pool would add to that peak, so it gets the size 0.
     sums_changes = peer.federation.charter.averaging.bits in (8, 16)
     pooled_parameters = 0 if sums_changes else peer.initial.size
     with (
@@ -84,7 +85,7 @@ def run_charter(
     ):
         _verify_unfinished(home.run_path / FINISHED_FILE, peer.plan.charter)
         run = _Run.begin(peer, files, watch)
-        return trio.run(run.run, dropped_out)
+        return trio.run(run.to_end, dropped_out)
 
 
 def _verify_unfinished(path: Path, charter: bytes) -> None:
@@ -105,7 +106,7 @@ class _Run:
         machine: its protocol.
         latest: its latest model, with the number of rounds that led to it.
         trainer_state: the trainer's state from the checkpoint that it resumed from.
-        remarks: what was noticed while the files were opened.
+        remarks: lines for the trace, on problems that were worked around while the files were opened.
         best: keeps the model that did best on this member's held-out data, in case the last one is much worse.
         recorder: writes the run's events to the trace, the status file and the log.
         finished: the machine's last event; None until it has ended.
@@ -129,34 +130,38 @@ class _Run:
         """
         run_path = peer.home.run_path
         config = peer.home.config
-        initial = mapped(peer.initial.take(), run_path)  # backed by a file, to save memory
+        initial = mapped(peer.initial.take(), run_path)  # the initial model; backed by a file, to save memory
+
+        # Store what must stay the same after a restart: the seed, the noisy number of examples, and the held-out rows.
         remarks = keep_seed(run_path, peer.seed, config.seed)  # must precede the checkpoints; see `seed_for`
-        if peer.count is not None:  # The noisy number of examples must stay the same after a restart.
+        if peer.count is not None:
             keep_count(run_path, peer.plan.charter, peer.count)
         opened = _open_checkpoints(peer, initial)
         files.callback(opened.checkpoints.close)
-        keep_record(peer.data, run_path, peer.federation.charter, peer.home.data)  # of which rows are held out
+        keep_record(peer.data, run_path, peer.federation.charter, peer.home.data)
         trace = TraceWriter(run_path / TRACE_FILE, partial(traffic, peer), config.logging.trace_bytes)
         files.callback(trace.close)
+
+        # Go on from the last checkpoint, if there is one.
         remarks += opened.notes
-        if opened.trainer is not None:
-            remarks += peer.trainer.restore(opened.trainer)
+        trainer_state = opened.trainer
+        if trainer_state is not None:
+            remarks += peer.trainer.restore(trainer_state)
         checkpoint = Checkpoint(Round(0), initial, None) if opened.resume is None else opened.resume.checkpoint
-        # A checkpoint has the last average, `base`, and what local training has changed since then, `update`.
-        vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
-        model = peer.trainer.model_after(vector, checkpoint.mixed)
-        every = config.history_every
+        model = _model_at(checkpoint, peer)
+        every = config.history_every  # The history keeps the model of one in so many rounds.
         history = files.enter_context(open_history(run_path / HISTORY_FILE, every, model.nbytes, checkpoint.round))
         status = StatusWriter(run_path / STATUS_FILE)
         machine = peer.machine(initial, opened.resume)
         latest = LatestModel(model, checkpoint.round, history, every)
+
         metrics = metrics_of(peer, status, opened.checkpoints)
         best = OwnBest(peer)
         contributors = Contributors(run_path / CONTRIBUTORS_FILE, peer.started.member)
         recorder = Recorder(peer, trace, status, metrics, contributors, watch)
-        return cls(peer, opened.checkpoints, machine, latest, opened.trainer, tuple(remarks), best, recorder)
+        return cls(peer, opened.checkpoints, machine, latest, trainer_state, tuple(remarks), best, recorder)
 
-    async def run(self, dropped_out: Callable[[], set[str]]) -> Ended:
+    async def to_end(self, dropped_out: Callable[[], set[str]]) -> Ended:
         """Run to the end, and save the model."""
         self.recorder.record_start(Round(self.latest.rounds), self.remarks)
         ended = await self._take_part(dropped_out)
@@ -173,9 +178,10 @@ class _Run:
         names = {PeerId(member.peer_id): member.name for member in charter.members}
 
         def emit(event: Event) -> None:
+            """Record an event of the machine."""
             if isinstance(event, PeerFinished):
                 self.finished = event  # Recorded after the model is saved, so readers of the event find the model.
-            elif isinstance(event, Refused):
+            elif isinstance(event, Refused):  # The machine knows a member by its id, and people by its name.
                 recorder.record(replace(event, who=names.get(PeerId(event.who), event.who)))
             else:
                 recorder.record(event)
@@ -189,10 +195,12 @@ class _Run:
         )
 
         def persist(record: Record) -> MappedCheckpoint | None:
+            """Store a record that the machine needs after a restart. A checkpoint also gets the trainer's state."""
             state = worker.state_before(record.round) if isinstance(record, Checkpoint) else None
             return self.checkpoints.persist(record, state)
 
         def adopt(round: Round, vector: Vector, mixed: bool) -> None:
+            """Take a round's result as the latest model. `mixed` says whether this peer's training went into it."""
             latest.adopt(round, peer.trainer.model_after(vector, mixed))
 
         hooks = Hooks(emit, adopt, persist, recorder.metrics.refused)
@@ -220,8 +228,15 @@ class _Run:
         save_average(peer, self.machine.last_average)
         if is_done:
             write_atomic(peer.home.run_path / FINISHED_FILE, f"{peer.plan.charter.hex()}\n".encode())
+        # `agreed` says that this member ends with the same model as the others. An earlier round's model is not that.
         has_common_model = finished.agreed and chosen.earlier is None
         self.recorder.record(replace(finished, agreed=has_common_model, reason=warning))
+
+
+def _model_at(checkpoint: Checkpoint, peer: Peer) -> Vector:
+    """Return the model of a checkpoint: the last average, `base`, plus the `update` of local training since then."""
+    vector = checkpoint.base if checkpoint.update is None else checkpoint.base + checkpoint.update
+    return peer.trainer.model_after(vector, checkpoint.mixed)
 
 
 def _open_checkpoints(peer: Peer, initial: Vector) -> Opened:

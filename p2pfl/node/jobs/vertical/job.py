@@ -1,8 +1,9 @@
 """A vertical job in a consortium: members have different columns about the same people, and use them together.
 
-They count or match their common people, value columns, or train a joint model. The proposer is the *label holder*,
-which has the column to predict; the others are *partners*. The protocol is written as a generator, a *script*. After an
-interruption, it begins again with a new *attempt*.
+The job's *action* is to `count` or `match` the common people, to measure the `value` of columns for a prediction, to
+`train` a joint model, or to `transfer` one. The proposer is the *label holder*, which has the column to predict; the
+others are *partners*. The protocol is written as a generator, a *script*. After an interruption, it begins again with a
+new *attempt*. A member whose attempt gets to the end stores its `Outcome`, such as its part of the model.
 
 `p2pfl serve` imports this file and must stay small, so all that is large is imported when it is used.
 """
@@ -35,23 +36,26 @@ from p2pfl.vertical.verdict import judge_vertical
 
 if TYPE_CHECKING:
     from p2pfl.node.jobs.vertical.result import VerticalResult
+    from p2pfl.vertical.people import People
+    from p2pfl.vertical.protocol import Outcome
 
 
 class VerticalKind(Kind[VerticalCharter]):
-    """Counting, matching, valuing, training and transfer on different columns. See `Kind` for the methods."""
+    """How a vertical job is proposed, checked, run and shown. `Kind` says who calls each method."""
 
     charter_type = VerticalCharter
     options = Choices
 
     def draft(self, request: Request) -> tuple[str, Values]:
-        """Make the proposer the label holder, and leave it room for a tenth more ids than it has."""
+        """Return a title and terms, in which the proposer is the label holder and may bring 10 % more ids than now."""
         return draft_vertical(request)
 
     def draft_again(self, request: Request, earlier: Job[VerticalCharter]) -> tuple[str, Values]:
         """Keep all terms but the limit on ids, which follows from the table as it is now."""
         drafted_anew = {"most_ids", "needs_p2pfl_0_3"}
         before = earlier.charter.vertical.model_dump(mode="json", exclude_none=True, exclude=drafted_anew)
-        return self.draft(replace(request, values=merged({"tags": "curve", **before}, request.values)))
+        before = {"tags": "curve", **before}  # Terms that name no method for matching ids have used this one.
+        return self.draft(replace(request, values=merged(before, request.values)))
 
     def charter(self, values: Values, proposer: str, conditions: Any) -> VerticalCharter:
         """Refuse terms in which the proposer gives another member the role of the label holder."""
@@ -65,7 +69,7 @@ class VerticalKind(Kind[VerticalCharter]):
         return "vertical"
 
     def judge(self, charter: VerticalCharter, min_members: int) -> Judgment:  # noqa: ARG002
-        """Return the verdict."""
+        """Return how much the job can reveal about one person."""
         return judge_vertical(charter.vertical)
 
     def summary(self, job: Job[VerticalCharter]) -> Summary:
@@ -93,14 +97,18 @@ class VerticalKind(Kind[VerticalCharter]):
         return notes_and_warnings(job, people)
 
     def consents(self, job: OwnJob[VerticalCharter]) -> tuple[str, ...] | None:
-        """Return a partner's consents to trees. Other jobs record none, so that 0.2 can verify their passports."""
+        """Return a partner's `--consent` options, for its record of the job; None unless the job grows trees.
+
+        Other jobs may have members with release 0.2, which could not verify a record that lists consents.
+        """
         terms = job.charter.vertical
-        if not terms.needs_p2pfl_0_3 or job.member == terms.holder:
+        grows_trees = terms.needs_p2pfl_0_3  # set in each proposal of trees
+        if not grows_trees or job.member == terms.holder:
             return None
         return tuple(sorted(set(job.options.consent)))
 
     def can_finish(self, job: OwnJob[VerticalCharter], remaining: Collection[str]) -> bool:
-        """Each step needs all members. Who has kept its outcome already has a result."""
+        """Return whether all members remain, as each step needs, or this member has stored its outcome already."""
         from p2pfl.node.jobs.vertical.files import kept_run
 
         return super().can_finish(job, remaining) or kept_run(job.folder) is not None
@@ -113,50 +121,57 @@ class VerticalKind(Kind[VerticalCharter]):
         from p2pfl.node.jobs.machine_job import run_machine
         from p2pfl.node.jobs.vertical import files
         from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
-        from p2pfl.vertical.protocol import Outcome, script
+        from p2pfl.vertical.protocol import script
         from p2pfl.vertical.side import Side
 
         charter = job.charter
         terms = charter.vertical
         partners = tuple(sorted(set(charter.names()) - {terms.holder}))
-        side = Side(terms, job.member, partners, suite(charter.security.suite), os.urandom, charter.hash())
+        cipher_suite = suite(charter.security.suite)
         cores = allowed_cores(job.home.config.cores)
         workers = CurveWorkers(cores)
-        side = replace(side, before_scores=partial(before_scores, job), multiplier=workers)
-        read_once = cache(partial(own_people, job))
+        side = Side(
+            terms,
+            job.member,
+            partners,
+            cipher_suite,
+            os.urandom,
+            charter.hash(),
+            before_scores=partial(before_scores, job),  # raises if this member would reveal more than it has approved
+            multiplier=workers,  # multiplies points of the elliptic curve, on several cores
+        )
+        read_people = cache(partial(own_people, job))  # All attempts share one reading of the table.
 
-        def keep(outcome: Outcome | None) -> None:
-            if outcome is None:  # An attempt begins, and only sizes have left so far.
-                files.pin_rows(job.folder, read_once())
-                if terms.action == "value" and not side.is_holder:
-                    replace_durably(job.folder / VALUED, [])
-                files.remove_outcome(job.folder)
+        def keep(outcome: "Outcome | None") -> None:
+            """Update the folder. The script passes None when an attempt begins, and the outcome when it ends."""
+            if outcome is None:
+                _begin_attempt(job, read_people())
             else:
-                files.store_outcome(job.folder, read_once(), outcome)
+                files.store_outcome(job.folder, read_people(), outcome)
 
         def attempt() -> Script[object]:
             _verify_release(terms)  # This member may have approved before it was upgraded.
-            people = yield from computed(read_once, text="reading the table")
+            people = yield from computed(read_people, text="reading the table")  # in another thread
             return (yield from script(side, people, keep))
 
         others = {PeerId(each.peer_id): each.name for each in charter.members if each.name != job.member}
-        machine = ScriptMachine(
-            charter.hash(), others, os.urandom(INCARNATION_BYTES), attempt, terms.patience, runtime.progress
-        )
+        incarnation = os.urandom(INCARNATION_BYTES)  # lets the others notice that this process is a new one
+        machine = ScriptMachine(charter.hash(), others, incarnation, attempt, terms.patience, runtime.progress)
         try:
             with workers:
                 run_machine(job, runtime, machine, threads=cores)
         except P2pflError as error:
-            if error is not machine.error:  # It is not the protocol's, so another start may mend it.
+            if error is not machine.error:  # The protocol itself has not failed, so a restart may help.
                 raise
-            # After a crash at the very end, the others are done and gone, and what this member has kept is the result.
+            # If this member crashed after storing its outcome, the others are done and gone. That outcome then counts.
             had_finished = isinstance(error, Unreachable) and files.kept_run(job.folder) is not None
             if not had_finished:
                 raise JobFailed(str(error)) from error
-        return Result(hashlib.sha256(files.kept_run(job.folder) or b"").hexdigest())
+        attempt_id = files.kept_run(job.folder) or b""  # of the attempt whose outcome is stored
+        return Result(hashlib.sha256(attempt_id).hexdigest())
 
     def answerer(self, job: OwnJob[VerticalCharter], runtime: Runtime) -> StreamHandler:  # noqa: ARG002
-        """Return a partner's side of joint scoring."""
+        """Return the handler with which a partner answers the label holder's requests for scores."""
         from p2pfl.node.jobs.vertical.answerer import Answerer
         from p2pfl.node.jobs.vertical.files import load_model
         from p2pfl.vertical.models import Part
@@ -166,7 +181,7 @@ class VerticalKind(Kind[VerticalCharter]):
         return Answerer(job, part, table_path(job.dataset))
 
     def result(self, job: OwnJob[VerticalCharter]) -> "VerticalResult":
-        """Return the report, and what scores."""
+        """Return the object through which a notebook reads the report, and predicts with the model."""
         from p2pfl.node.jobs.vertical.result import VerticalResult
 
         return VerticalResult(job)
@@ -189,6 +204,18 @@ class VerticalKind(Kind[VerticalCharter]):
         elif (job.folder / MODEL).exists():
             lines.append(f"to score: p2pfl predict FOLDER FILE --job {job.id[:8]}")
         return lines
+
+
+def _begin_attempt(job: OwnJob[VerticalCharter], people: "People") -> None:
+    """Prepare the job's folder for an attempt, before this member sends anything but the size of its table."""
+    from p2pfl.node.jobs.vertical import files
+
+    terms = job.charter.vertical
+    files.pin_rows(job.folder, people)  # Raises if an earlier attempt had other rows.
+    if terms.action == "value" and job.member != terms.holder:
+        # An empty marker file. Later approvals warn that the label holder has measured these columns before.
+        replace_durably(job.folder / VALUED, [])
+    files.remove_outcome(job.folder)
 
 
 def _verify_release(terms: VerticalTerms) -> None:
