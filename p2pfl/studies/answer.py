@@ -1,4 +1,8 @@
-"""The answer of a study as plain data: tables, notes and plots. It shows in a terminal or a notebook, and as files."""
+"""The answer of a study as plain data: tables, notes and plots. It shows in a terminal or a notebook, and as files.
+
+A *study* is a statistical analysis of all members' rows, computed from *masked sums*, which reveal only totals. A
+*rehearsal* plays all members on one machine. A number is *hidden* if it is about so few rows that it could reveal them.
+"""
 
 import csv
 import html
@@ -29,7 +33,7 @@ class Hidden(str):
 
 
 HIDDEN = Hidden("hidden")
-"""The cell of a number that too few rows stand behind."""
+"""The cell that stands in place of a hidden number."""
 ANSWER_FILE = "answer.json"
 MODEL_FILE = "model.json"
 FORMAT = "p2pfl-answer/1"
@@ -78,15 +82,11 @@ class Table:
         """Return the table for a terminal."""
         rows = [[*map(printable, self.columns)], *self.texts()]
         widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
-        is_left = [all(isinstance(row[at], str) for row in self.rows) for at in range(len(widths))]
-
-        def padded(text: str, at: int) -> str:
-            space = " " * (widths[at] - cell_len(text))
-            return text + space if is_left[at] else space + text
-
+        is_text_column = [all(isinstance(row[at], str) for row in self.rows) for at in range(len(widths))]
         lines = [printable(self.title)]
         for row in rows:
-            lines.append("  ".join(padded(text, at) for at, text in enumerate(row)).rstrip())
+            cells = [_padded(text, widths[at], align_left=is_text_column[at]) for at, text in enumerate(row)]
+            lines.append("  ".join(cells).rstrip())
         return lines
 
     def to_csv(self) -> str:
@@ -165,7 +165,9 @@ class Answer:
         """Return the answer as plain values with all digits. Models have files of their own, and are left out."""
         tables = [vars(table) | {"hidden": table.hidden_cells()} for table in self.tables]
         values = vars(self) | {"tables": tables, "plots": [*map(asdict, self.plots)]}
-        if not self.datasets:  # Members compare these values while they compute, also with release 0.2.
+        # At the end of a study, the members check that their JSON is equal. `datasets` is still empty then, and must
+        # be left out, because a member that runs release 0.2 does not write this key.
+        if not self.datasets:
             del values["datasets"]
         return {"format": FORMAT, **values, "models": self.models if models else {}}
 
@@ -224,12 +226,13 @@ class Answer:
 
 
 def _table_of(values: Any) -> Table:
+    """Return a table from its JSON, in which a hidden number is the plain text "hidden"."""
     fields = dict(values)
     rows = [list(row) for row in fields["rows"]]
     if "hidden" in fields:
         for row, column in fields.pop("hidden"):
             rows[row][column] = HIDDEN
-    else:  # Release 0.2 did not list them.
+    else:  # Release 0.2 did not list the hidden cells, so take every such text for one.
         rows = [[HIDDEN if cell == HIDDEN else cell for cell in row] for row in rows]
     return Table(**fields | {"rows": rows})
 
@@ -237,6 +240,11 @@ def _table_of(values: Any) -> Table:
 def _plot_of(values: Any) -> Plot:
     series = [Series(**each) for each in values["series"]]
     return Plot(**values | {"series": series})
+
+
+def _padded(text: str, width: int, *, align_left: bool) -> str:
+    space = " " * (width - cell_len(text))
+    return text + space if align_left else space + text
 
 
 def _cell(value: Any) -> Cell:
@@ -268,5 +276,5 @@ def has_hidden(cells: Iterable[Any]) -> bool:
 
 
 def shown(count: int) -> Cell:
-    """Return the cell for a pooled count, which is negative if it is hidden."""
+    """Return the cell for a count over all members. A negative count means that it must be hidden."""
     return HIDDEN if count < 0 else int(count)

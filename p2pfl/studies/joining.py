@@ -5,10 +5,10 @@ the rows of two *classes* in each, those without and those with an event, over a
 member, after subtracting its own rows, would see 1 to `min_rows` - 1 rows in it (`disclosure.py`). Each cell with a
 small count joins the cell whose rate of events is most like its own.
 
-The exact rates cannot be used for that: the totals of the classes less the counts of the large cells would reveal a
-small one. So the choice rests on *rough counts*. Each member rounds its counts down to a multiple of `min_rows` before
-they are summed, so that the few rows that make a cell small add nothing. One leak remains, which the study declares: if
-the exact count of a joined bin equals its rough count, the small cell in it has no row of that class.
+The members must not sum the exact counts to get these rates, not even those of the large cells: subtracting them from
+the known totals would reveal a small cell. They sum *rough counts* instead, which each member has rounded down to a
+multiple of `min_rows`. With `min_rows` = 5, a member's 3 rows count as 0, and its 17 as 15. One leak remains, which the
+study declares: if a joined bin's exact count of a class equals its rough count, its small cell has no such row.
 
 A *group* is the cells that have joined so far. Groups are numbered anew after each pass of `_join`. Within a pass, a
 group's *leader* is the first of the groups that it has joined. In this example, the first two cells have joined
@@ -65,15 +65,21 @@ def _join_until_large(member: StudyMember, groupings: Sequence[Grouping], rate: 
     """Test all groups, join the small ones, and repeat that for the groupings that have changed."""
     untested = [each for each in groupings if each.has_several_groups()]
     while untested:
-        counts = [sums_by(each.group_of_cell, each.own_counts) for each in untested]
+        own_counts = [sums_by(each.group_of_cell, each.own_counts) for each in untested]  # each [groups, 2]
         if not by_class:
-            counts = [each.sum(1, keepdims=True) for each in counts]
-        small_cells = yield from small_cells_of(member, counts)
-        to_join = [(each, is_small) for each, is_small in zip(untested, small_cells, strict=True) if is_small.any()]
-        yield from _add_rough_counts(member, [each for each, _ in to_join if each.rough_counts is None])
-        for grouping, is_small in to_join:
-            _join(member, grouping, np.asarray(is_small.any(1)), rate)
-        untested = [each for each, _ in to_join if each.has_several_groups()]
+            own_counts = [each.sum(1, keepdims=True) for each in own_counts]
+        small_counts = yield from small_cells_of(member, own_counts)  # bool, in the same shapes
+
+        to_join = []
+        small_groups = []
+        for grouping, is_small_count in zip(untested, small_counts, strict=True):
+            if is_small_count.any():
+                to_join.append(grouping)
+                small_groups.append(np.asarray(is_small_count.any(1)))
+        yield from _add_rough_counts(member, [each for each in to_join if each.rough_counts is None])
+        for grouping, is_small in zip(to_join, small_groups, strict=True):
+            _join(member, grouping, is_small, rate)
+        untested = [each for each in to_join if each.has_several_groups()]
 
 
 def _add_rough_counts(member: StudyMember, groupings: Sequence[Grouping]) -> Sums[None]:
@@ -89,8 +95,8 @@ def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float)
     """Make one pass: let each small group join another. `is_small` is bool [groups].
 
     Usually a group joins the partner with the nearest rate. But small levels of a category that have equal rough
-    counts, called *twins*, all join each other. Any choice among them would depend on their names, and the result must
-    not.
+    counts, called *twins*, all join each other. Only their names could break the tie between them, and renaming a
+    level must not change the result.
     """
     assert grouping.rough_counts is not None  # noqa: S101
     counts = sums_by(grouping.group_of_cell, grouping.rough_counts)
@@ -101,7 +107,9 @@ def _join(member: StudyMember, grouping: Grouping, is_small: Array, rate: float)
 
     joins = _Joins(len(counts))
     smallest_first = np.lexsort((rates, sizes))
-    for group in smallest_first[is_small[smallest_first]].tolist():
+    for group in smallest_first.tolist():
+        if not is_small[group]:
+            continue
         partners = _partners(group, len(counts), range_group_count)
         twins = _twins(group, partners, counts, is_small)
         if has_only_levels and twins:
@@ -148,7 +156,7 @@ def _nearest(group: int, partners: Array, rates: Array, sizes: Array) -> int:
 
 
 def _likely_rates(member: StudyMember, rough_counts: Array, common_rate: float) -> Array:
-    """Estimate each group's rate of events from its rough counts, [groups, 2].
+    """Estimate each group's rate of events, [groups], from its rough counts, [groups, 2].
 
     The rows that rounding may have dropped are assumed to have the rate of all rows, `common_rate`. This draws the
     estimate of a group with few rows toward that rate.

@@ -20,13 +20,13 @@ from p2pfl.tables.matching import folded
 
 BUCKETS = 256
 _ROWS = ""
-"""The entry of a sketch that counts the rows themselves, beside those of the columns."""
+"""The name of a constant column that each sketch gets in addition. Its counts are the numbers of rows."""
 Sketch = Mapping[str, Array]
-"""By column: the counts [all rows and then each group, buckets]."""
+"""By column, the counts [groups, buckets]. The first group is all rows together; the study's own groups follow."""
 
 
 def _hashes(column: Column) -> Array:
-    """Return a hash of each cell. A level counts by its name, because studies list levels differently."""
+    """Return a hash of each cell. A level is hashed by its name, since its position differs between studies."""
     values = column.recoded([*map(_code, column.levels)]) if column.levels else column.values
     return mixed(bits_of(values))
 
@@ -68,8 +68,9 @@ def sketch_of(rows: Rows, by: str) -> Sketch:
     else:
         group_of_row = np.zeros(count(rows), int)
         groups = 1
+    constant = Column(_ROWS, np.zeros(count(rows)))
     sketch = {}
-    for name, column in {_ROWS: Column(_ROWS, np.zeros(count(rows))), **rows}.items():
+    for name, column in {_ROWS: constant, **rows}.items():
         if not name.isprintable():  # Helper columns that a study adds itself have names such as "\0score".
             continue
         bucket_of_row = (_hashes(column) % BUCKETS).astype(int)
@@ -77,7 +78,7 @@ def sketch_of(rows: Rows, by: str) -> Sketch:
         has_value = ~np.isnan(column.values)
         by_group = np.bincount(flat_index[has_value], minlength=groups * BUCKETS).reshape(groups, BUCKETS)
         whole = by_group.sum(0, keepdims=True)
-        sketch[name] = np.r_[whole, by_group] if by else whole
+        sketch[name] = np.concatenate([whole, by_group]) if by else whole
     return sketch
 
 
@@ -95,13 +96,15 @@ def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -
 
 
 def _distances(first: Array, second: Array, min_rows: int) -> list[int]:
-    """Return a lower bound on the rows that differ, for each pair of groups with nearly the same size above 0."""
-    # Both arguments are counts [groups, buckets]. `is_near` is [groups of the first, groups of the second].
-    first_sizes = first.sum(1)[:, None]
+    """Return a lower bound on the number of differing rows for pairs of groups, from two counts [groups, buckets].
+
+    A pair is left out if a group is empty, or if the sizes alone differ by `min_rows` or more.
+    """
+    first_sizes = first.sum(1)[:, None]  # so that `is_near` is [groups of the first, groups of the second]
     second_sizes = second.sum(1)
     is_near = (np.abs(first_sizes - second_sizes) < min_rows) & (first_sizes > 0) & (second_sizes > 0)
     first_groups, second_groups = np.nonzero(is_near)
-    change = first[first_groups] - second[second_groups]
+    change = first[first_groups] - second[second_groups]  # [pairs, buckets]
     only_in_first = change.clip(0).sum(1)
     only_in_second = (-change).clip(0).sum(1)
     return [int(distance) for distance in np.maximum(only_in_first, only_in_second)]

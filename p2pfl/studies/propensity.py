@@ -29,9 +29,10 @@ _TREATED = "\0treated"
 def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
     """Return the logistic regression that is stored in the folder of an earlier study's answer.
 
-    A regression may have an intercept for each member, and a real member's folder has the model with its own. But a
-    rehearsal, which plays all members on one machine, stores only that of the first. So it names the `member`, whose
-    intercept is then taken from the answer's table.
+    Args:
+        folder: that of the answer.
+        member: given only in a rehearsal, which plays all members on one machine. If each member has its own
+            intercept, the rehearsal's model file holds only the first member's. This member's then replaces it.
 
     Raises:
         InvalidConfig: the folder has no such model.
@@ -53,7 +54,7 @@ def load_propensity_model(folder: Path, member: str | None = None) -> Fitted:
 
 
 def _intercepts_by_member(answer: Answer) -> dict[Cell, Cell]:
-    """Return each member's intercept in a regression; nothing if all have the same."""
+    """Return the intercepts that a regression's answer lists by member; empty if all members share one."""
     intercepts = {}
     for table in answer.tables:
         if table.name == "intercept":
@@ -70,9 +71,9 @@ def model_columns(model: Fitted) -> tuple[str, ...]:
 def propensity_columns(model: Fitted, rows: Rows) -> Rows:
     """Return the `PROPENSITY_COLUMNS` for rows with the `model_columns`. They are NaN where an input is missing.
 
-    The stabilized weights are those for the ATE, until `with_stabilized_weights` has the pooled share of the treated.
+    The column `STABILIZED` is only a copy of the ATE weights here. `with_stabilized_weights` completes it later.
     """
-    treated = model.truth(rows[model.about.target.column])
+    treated = model.truth(rows[model.about.target.column])  # 1, 0 or NaN
     predicted_log_odds = model.margins(model.inputs(rows), count(rows))[:, 0]
     log_odds = np.where(np.isnan(treated), np.nan, predicted_log_odds)
     # The weights are written with odds, as in 1 / score = 1 + (1 - score) / score. Computing 1 - score would lose
@@ -100,7 +101,9 @@ def used_columns(columns: Rows, names: tuple[str, ...]) -> Rows:
 
 
 def with_stabilized_weights(member: StudyMember, rows: Rows) -> Sums[Rows]:
-    """Return the rows with each stabilized weight multiplied by the share of the row's group among all members' rows.
+    """Stabilize the weights: multiply each by the share of its group, treated or control, among all members' rows.
+
+    All members call this together. Like all that return `Sums`, it is a generator that yields to sum over members.
 
     Raises:
         NoAnswer: few rows are in one of the groups.

@@ -208,7 +208,7 @@ class NumberReader:
 
 
 def _with_dates_as_years(column: NumberColumn, span: Span | None, notation: str | None) -> NumberColumn:
-    """Read 20240702 and 45475 as years, if the column is one of dates."""
+    """If the column holds dates, turn numbers such as 20240702 or 45475 (a spreadsheet's count of days) into years."""
     if column.notation == "date":
         # Dates that were written as text are years already. Only cells that were written as numbers remain.
         is_year = column.values < 10_000
