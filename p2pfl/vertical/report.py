@@ -1,4 +1,10 @@
-"""What a member is told when a vertical job ends: plain data, and its lines."""
+"""The report that a member gets when a vertical job ends, and its lines for a terminal.
+
+In a *vertical* job, members have different columns about the same people. The *label holder* has the target column, and
+the others are its *partners*. The job's *action* decides which fields of a `Report` are filled: `count` and `match`
+only find the people whom all have in common, `value` rates each column, `train` fits a joint model, and `transfer`
+gives each partner a model of its own.
+"""
 
 import math
 import shlex
@@ -24,7 +30,7 @@ WEAK_VALUE = 0.02
 
 
 class ColumnValue(Settings):
-    """What one column tells about the target, among the common people.
+    """How well one column predicts the target among the common people, as an information value (IV).
 
     Attributes:
         member: whose column it is.
@@ -52,18 +58,19 @@ class Report(Settings):
     """One member's result. Only the label holder has metrics.
 
     Attributes:
-        action: the job's.
+        action: the job's action.
         member: whose report it is.
-        common: how many ids all members have; None at a partner after a count.
+        common: how many ids all members have; None at a partner, if the action is `count`.
         people: how many persons these ids belong to; None if each id is a person.
         model: the kind of model.
-        held_out: the common people on whom the metrics are measured.
-        alone: of the same kind of model on the label holder's columns, trained on all its other people.
-        together: of the joint model.
-        added: for each partner, by how much AUC or R² fall without it; for trees, rise in its turn.
+        held_out: the number of common people on whom the metrics are measured.
+        alone: the metrics of such a model with only the label holder's columns, trained on all its other people.
+        together: the metrics of the joint model.
+        added: for each partner, the AUC or R² with it less that without it. Trees are grown with one partner after the
+            other, so there it is the gain over the trees before.
         added_interval: for each partner, the 95 % interval of `added`; None if too few people are held out.
-        sums: how many sums each partner got in each step.
-        partners: in a rehearsal of a transfer, the metrics of each partner's own model.
+        sums: for each partner, how many sums over the label holder's rows it got in each step of the fit.
+        partners: the metrics of each partner's model, if a `transfer` was rehearsed on one machine.
         values: at the label holder, the information values of the partners' columns, and then of its own.
         notes: further lines for the member.
     """
@@ -85,7 +92,7 @@ class Report(Settings):
     notes: tuple[str, ...] = ()
 
     def telling_columns(self) -> dict[str, list[str]]:
-        """Return by partner the columns whose information values are worth a look, as `partner_columns` takes them."""
+        """Return by partner the columns whose information value is high enough, in the form of `partner_columns`."""
         by_partner: dict[str, list[str]] = {}
         for each in self.values or ():
             if each.tells and each.member != self.member:
@@ -105,14 +112,19 @@ class Report(Settings):
             lines += self._table(self.partners)
         elif self.alone and self.together:
             lines += self._table({"alone": self.alone, "together": self.together})
-            main_metric = _NAMES[next(iter(self.together))]
-            for partner, added in (self.added or {}).items():
-                line = f"{partner} adds {_cell(added, '+.4f')} {main_metric}"
-                if interval := (self.added_interval or {}).get(partner):
-                    low, high = interval
-                    line += f" (95 % interval: {low:+.4f} to {high:+.4f})"
-                lines.append(line)
+            lines += self._gain_lines(main_metric=next(iter(self.together)))
         return [*lines, *(f"note: {note}" for note in self.notes)]
+
+    def _gain_lines(self, main_metric: str) -> list[str]:
+        """Return a line for each partner, with what it adds to the model."""
+        lines = []
+        for partner, added in (self.added or {}).items():
+            line = f"{partner} adds {_cell(added, '+.4f')} {_NAMES[main_metric]}"
+            if interval := (self.added_interval or {}).get(partner):
+                low, high = interval
+                line += f" (95 % interval: {low:+.4f} to {high:+.4f})"
+            lines.append(line)
+        return lines
 
     def _value_lines(self, values: tuple[ColumnValue, ...]) -> list[str]:
         """Return a table of information values, and the options with which a model gets just the telling columns."""

@@ -1,8 +1,14 @@
-"""The ids of a table's rows, from the cells of its id columns. Messages quote ids, so they are for the owner only.
+"""Makes the ids by which a vertical job matches the members' rows, from the cells of one or more id columns.
 
-Each cell is checked for damage, rewritten by the job's rules (`id_rules.py`), and then cleaned or hashed. `table_ids`
-does that for the table that a member brings to a job, and also looks for placeholders and for mixed notations
-(`id_placeholders.py`, `id_forms.py`). `row_ids` does it for rows that are scored.
+Each cell passes these steps, so that equal ids become equal bytes at all members:
+
+1. `checked` refuses a damaged cell, such as 1.23E+15.
+2. The job's `ColumnRules` remove a phone number's country code, or bring dates into one notation.
+3. `simplified` removes spaces, letter case and leading zeros, except for those that the job's option `keep` names.
+4. If the rules name a hash, the cell is hashed, to match another member that has only hashes.
+
+`table_ids` does that for the table that a member brings to a job, and `row_ids` for rows that a model scores later.
+Notes and errors quote ids, so they are shown only to the table's owner.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -27,8 +33,8 @@ SPREADSHEET_DIGITS = 15
 FLOAT_ROUNDED_LENGTHS = range(18, 41)
 """Lengths of ids that are checked for rounding to a float64. That is printed with at most 17 digits, so from 18 on it
 ends in zeros. The upper end is generous, and keeps `float` from overflowing."""
-FEW_CELLS = 500
-"""Fewer, such as an applicant's, are cleaned sooner than Arrow compiles a pattern."""
+MIN_CELLS_FOR_PATTERN = 500
+"""With fewer cells, cleaning all of them is faster than compiling the pattern that finds those that need it."""
 Texts = CompactList[str]
 
 
@@ -38,8 +44,8 @@ class TableIds:
 
     Attributes:
         by_row: each row's id; empty if it has none, or a placeholder.
-        forms: `form_shares` of each column of the id.
-        placeholders: the ids that stand for "not known".
+        forms: for each id column, the share of its cells that have each form, such as {"11 digits": 0.98, ...}.
+        placeholders: ids such as 99999 that fill so many rows that they must mean "not known".
         notes: lines for the owner.
     """
 
@@ -50,12 +56,12 @@ class TableIds:
 
     @property
     def shape(self) -> str:
-        """What other members are told about these ids."""
+        """The most frequent `forms` as a text. Other members get it, to notice ids in another notation."""
         return " and ".join(map(shape_of, self.forms))
 
 
 class _ColumnIds(NamedTuple):
-    """The cleaned cells of a column, and what is matched: the same, or their hashes."""
+    """A column after step 3 (`plain`) and after step 4 (`matched`). Without a hash, the two are the same."""
 
     plain: Texts
     matched: Texts
@@ -67,7 +73,7 @@ def table_ids(cells: Mapping[str, Sequence[str]], terms: VerticalTerms, options:
     Raises:
         InvalidConfig: an id is damaged, a column looks rounded, or its dates cannot be read.
     """
-    parts = []  # For each column, what is matched in each row.
+    parts = []  # The `matched` cells of each column.
     has_placeholder = np.zeros(max(map(len, cells.values())), bool)
     notes = []
     for (name, column), rules in zip(cells.items(), rules_of(terms), strict=True):
@@ -116,21 +122,19 @@ def _joined(parts: Sequence[Texts]) -> CompactList[bytes]:
 def _column_ids(
     name: str, cells: Sequence[str], rules: ColumnRules, keep: Collection[str], options: ReadOptions
 ) -> _ColumnIds:
+    """Take a column through all four steps."""
     texts = _rewritten_column(name, compact_texts(cells), rules, options.of(name).dates or options.dates)
-    plain = _cleaned_by(lambda text: simplified(text, keep), name, texts)
+    plain = _cleaned_column(lambda text: simplified(text, keep), name, texts)
     _refuse_rounded(name, plain, keep)
     if not rules.hash_name:
         return _ColumnIds(plain, plain)
-    hashes = _results(lambda text: _hashed(text, rules, keep), name, texts, np.arange(len(texts)))
+    hashes = _map_cells(lambda text: _hashed(text, rules, keep), name, texts, np.arange(len(texts)))
     return _ColumnIds(plain, compact_texts(hashes))
 
 
 def _rewritten_column(name: str, cells: Texts, rules: ColumnRules, date_order: str | None) -> Texts:
-    """Return the cells of a column, checked, and without the country code or as dates in one notation.
-
-    An error names the column.
-    """
-    checked_cells = _cleaned_by(checked, name, cells)
+    """Return the cells of a column after steps 1 and 2."""
+    checked_cells = _cleaned_column(checked, name, cells)
     if rules.country_code:
         return compact_texts(national_number(text, rules.country_code) for text in checked_cells)
     if not rules.is_date:
@@ -139,7 +143,7 @@ def _rewritten_column(name: str, cells: Texts, rules: ColumnRules, date_order: s
         texts = iso_dates(checked_cells, date_order)
     except InvalidConfig as error:
         raise InvalidConfig(f"column {name!r}: {error}") from None
-    # A few cells that are no dates, such as 0000-00-00, cost their rows. Many mean that the rule names a wrong column.
+    # A cell that is no date, such as 0000-00-00, leaves its row without an id. If most are such, the column is wrong.
     no_dates = [cell for cell, text in zip(checked_cells, texts, strict=True) if cell and not text]
     if 2 * len(no_dates) > len(cells):
         raise InvalidConfig(
@@ -150,21 +154,21 @@ def _rewritten_column(name: str, cells: Texts, rules: ColumnRules, date_order: s
 
 
 def _hashed(text: str, rules: ColumnRules, keep: Collection[str]) -> str:
-    """Return the hash of a text with its letter case and its zeros, as another member's database has hashed it."""
+    """Return the hash of a text. Letter case and zeros are kept, since the other member's database hashed them too."""
     return hashed(simplified(text, {*keep, "case", "zeros"}), rules.hash_name) if text else ""
 
 
-def _cleaned_by(step: Callable[[str], str], name: str, cells: Texts) -> Texts:
-    """Return the cells of a column after a step of cleaning, which only those need that are not `ALREADY_CLEAN`."""
-    if len(cells) < FEW_CELLS:
-        return compact_texts(_results(step, name, cells, np.arange(len(cells))))
+def _cleaned_column(step: Callable[[str], str], name: str, cells: Texts) -> Texts:
+    """Apply `step` to the cells of a column. To save time, skip those that match `ALREADY_CLEAN`."""
+    if len(cells) < MIN_CELLS_FOR_PATTERN:
+        return compact_texts(_map_cells(step, name, cells, np.arange(len(cells))))
     needs_step = ~cells.matches(ALREADY_CLEAN)
-    results = _results(step, name, cells.where(needs_step), np.flatnonzero(needs_step))
+    results = _map_cells(step, name, cells.where(needs_step), np.flatnonzero(needs_step))
     return cells.replaced(needs_step, compact_texts(results))
 
 
-def _results(step: Callable[[str], str], name: str, cells: Texts, rows: Array) -> Iterator[str]:
-    """Yield the results of a step for the cells in these rows of a column. An error names the column and the row."""
+def _map_cells(step: Callable[[str], str], name: str, cells: Texts, rows: Array) -> Iterator[str]:
+    """Yield `step` of each cell. The column's `name` and each cell's index in the table, `rows`, are for errors."""
     for place, cell in enumerate(cells):
         try:
             yield step(cell)
@@ -183,7 +187,7 @@ def _refuse_rounded(name: str, ids: Texts, keep: Collection[str]) -> None:
 def _rounded_ids(ids: Texts) -> Sequence[str]:
     """Return the ids that look rounded by a spreadsheet or to a float64, if they are more than chance explains."""
     is_long = ids.sizes() > SPREADSHEET_DIGITS
-    if not _exceeds_chance(is_long.sum(), 0):  # too few, even if all were rounded
+    if not _exceeds_chance(is_long.sum(), expected=0):  # too few, even if all were rounded
         return []
     long_ids = ids.where(is_long)
     numerals = long_ids.where(long_ids.matches("^[0-9]+$"))
@@ -194,7 +198,8 @@ def _rounded_ids(ids: Texts) -> Sequence[str]:
     if _exceeds_chance(len(cut_off), np.sum(0.1 ** (lengths - SPREADSHEET_DIGITS))):
         return cut_off
 
-    # Neighboring floats are a `spacing` apart, so one true id in that many is how a float is printed.
+    # An id that went through a float64 survives a second trip unchanged. A true id does so with the chance 1 / s, where
+    # s is the spacing of floats at its size.
     numerals = numerals.where(np.isin(lengths, FLOAT_ROUNDED_LENGTHS))
     rounded = [text for text in numerals.where(numerals.matches("0$")) if Decimal(repr(float(text))) == Decimal(text)]
     expected = np.sum(1 / np.spacing(numerals.floats()))

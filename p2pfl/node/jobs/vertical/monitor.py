@@ -1,6 +1,10 @@
-"""What a member keeps in a job's folder to compare later rows with those of the training; see `vertical.monitoring`.
+"""Stores the histograms with which a member notices that its data has drifted since a vertical model was trained.
 
-A member that scores counts the rows of each day. A partner counts the table from which it answers. No file holds an id,
+`Counts` are a histogram for each column. The *reference* has the bins, and the counts of the training's rows. A column
+has *shifted* if later counts differ much from these; `vertical.monitoring` decides that.
+
+Two kinds of later rows are counted. The member that scores new rows with the model adds them to a file for each day.
+Its *partners*, which look up their own columns for these rows in a table, count that whole table. No file holds an id,
 and none leaves the member.
 """
 
@@ -29,14 +33,14 @@ _COUNTS = TypeAdapter(dict[str, list[int]])
 
 
 class Monitor:
-    """The counts in the folder of one job."""
+    """Reads and writes the counts in the folder of one job."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     @cached_property
     def reference(self) -> Reference | None:
-        """The member's bins, with the rows of the training; None for a model of 0.2.0."""
+        """The stored reference; None if the model was trained by release 0.2.0, which stored none."""
         path = self._folder / REFERENCE
         return load_json(path, TypeAdapter(Reference)) if path.exists() else None
 
@@ -54,7 +58,7 @@ class Monitor:
         return self.reference.shifted(counts)
 
     def scored(self, days: int) -> Counts:
-        """Return the counts of the rows that were scored in so many days, with today; empty without rows."""
+        """Return the total counts of the last `days` days, including today; empty if no row was scored."""
         first_day = str(datetime.now(UTC).date() - timedelta(days - 1))
         paths = [path for path in (self._folder / SCORED).glob("*.json") if path.stem >= first_day]
         return _sum_of([_counts_in(path) for path in paths])
@@ -64,7 +68,7 @@ class Monitor:
         replace_durably(self._folder / REFERENCE, [reference.model_dump_json().encode()])
 
     def accept(self, counts: Counts) -> None:
-        """Note that a partner's table with these counts is right."""
+        """Record that a partner's operator has accepted a changed table, which has these counts."""
         replace_durably(self._folder / ACCEPTED, [json.dumps(counts).encode()])
 
     def accepted(self) -> Counts:
@@ -72,7 +76,7 @@ class Monitor:
         return _counts_in(self._folder / ACCEPTED)
 
     def unaccepted(self, shifted: list[Stability], counts: Counts) -> list[Stability]:
-        """Return those of the shifted columns of a partner's table that also differ from the accepted table."""
+        """Return those `shifted` columns whose present `counts` differ from the accepted ones, too."""
         accepted = self.accepted()
         if not accepted:
             return shifted
@@ -102,6 +106,7 @@ def _counts_in(path: Path) -> Counts:
 
 
 def _sum_of(all_counts: list[Counts]) -> Counts:
+    """Add histograms bin by bin. Those that are not empty all have the same columns."""
     present = [counts for counts in all_counts if counts]
     if not present:
         return {}
