@@ -9,7 +9,7 @@ makes a third:
 
 * `CARRIED_FILE` is the member's own last model. It stays with the member, and supplies the tensors never averaged.
 * `OFFERED_FILE` is the charter's initial model, overwritten with the last average. Other members may get it. Equal
-  averages give equal files, so members can compare hashes; also with release 0.1, if all tensors are averaged.
+  averages give equal files, so members can compare hashes. If all tensors are averaged, release 0.1 writes the same.
 * `START_FILE` is the model that the members agree on, with this member's own tensors from `CARRIED_FILE`.
 """
 
@@ -42,6 +42,8 @@ NO_ROUNDS = -1
 """The value of `Start.rounds` for a member that has no average."""
 BEFORE_FIRST_ROUND = -1
 """`CONTRIBUTORS_FILE` has the round of each member's first contribution. This one means an earlier charter."""
+_FLOAT_DTYPES = ("F", "BF")
+"""How safetensors' names of floating-point types begin, as in F32 and BF16."""
 
 
 @dataclass(frozen=True, order=True)
@@ -49,7 +51,7 @@ class Start:
     """Identifies the average that a member could start from, so that members can compare theirs.
 
     Attributes:
-        rounds: after how many rounds it had this average; `NO_ROUNDS` if it has none.
+        rounds: the number of rounds that the member had finished when it got this average; `NO_ROUNDS` if it has none.
         sha256: the hash of its file, in hexadecimal; empty if there is none.
     """
 
@@ -77,8 +79,8 @@ def carry_over(previous: Path, following: Path, initial: Path | None) -> None:
         P2pflError: a file cannot be read or written.
     """
     make_folder(following)
-    if own := first_file(previous, MODEL_FILE, CARRIED_FILE):
-        link(own, following / CARRIED_FILE)
+    if last_model := first_file(previous, MODEL_FILE, CARRIED_FILE):
+        link(last_model, following / CARRIED_FILE)
     for name in (BEST_FILE, HELD_OUT_FILE):
         if (previous / name).exists():
             link(previous / name, following / name)
@@ -119,40 +121,39 @@ def write_start(charter: Charter, common: Path, run: Path) -> None:
     Raises:
         P2pflError: a file cannot be read or written.
     """
-    has_own_model = bool(metadata_in(run / CARRIED_FILE))
-    own = never_averaged(charter, common) if has_own_model else set()
-    if own:
-        write_over(common, run / CARRIED_FILE, run / START_FILE, metadata_in(common), own)
+    has_own_model = bool(metadata_in(run / CARRIED_FILE))  # False if the file is missing or unreadable.
+    own_tensors = never_averaged(charter, common) if has_own_model else set()
+    if own_tensors:
+        write_over(common, run / CARRIED_FILE, run / START_FILE, metadata_in(common), only=own_tensors)
     else:
         link(common, run / START_FILE)
 
 
 def never_averaged(charter: Charter, model: Path) -> set[str]:
     """Return the names of a model's personal tensors, and of those that hold no floating-point numbers."""
-    # Only algorithms with personal tensors have the method `stays`.
-    is_personal = getattr(algorithm_of(charter.training, charter.averaging), "stays", lambda _: False)
+    algorithm = algorithm_of(charter.training, charter.averaging)
+    # An algorithm with personal tensors has a method `stays(name)`, which says whether a tensor is one of them.
+    is_personal = getattr(algorithm, "stays", lambda _: False)
     tensors = tensors_in(model).items()
-    return {name for name, tensor in tensors if is_personal(name) or not tensor.dtype.startswith(("F", "BF"))}
+    return {name for name, tensor in tensors if is_personal(name) or not tensor.dtype.startswith(_FLOAT_DTYPES)}
 
 
-def write_over(
-    model: Path, average: Path, target: Path, metadata: dict[str, str], only: set[str] | None = None
-) -> None:
+def write_over(model: Path, update: Path, target: Path, metadata: dict[str, str], only: set[str] | None = None) -> None:
     """Write a copy of a model in which tensors are replaced by those of the same name in another file.
 
     Args:
         model: the file to copy.
-        average: the file with the replacements; usually an average, but it may be any model.
+        update: the file with the replacements, such as an average.
         target: the file to write. It may be one of the other two.
         metadata: the metadata of the new file.
-        only: the names of the tensors to replace; by default all that `average` has.
+        only: the names of the tensors to replace; by default all that `update` has.
 
     Raises:
-        P2pflError: a file cannot be read or written, or the average has other tensors than the model.
+        P2pflError: a file cannot be read or written, or `update` has other tensors than the model.
     """
     # Keep the files that are attached to the model as metadata, such as its tokenizer; see `learning.starting_point`.
     attachments = {key: value for key, value in metadata_in(model).items() if key.startswith("carried.")}
-    with open_tensors(model) as (model_file, originals), open_tensors(average) as (average_file, replacements):
+    with open_tensors(model) as (model_file, originals), open_tensors(update) as (update_file, replacements):
         in_file_order = sorted(originals, key=lambda name: (originals[name].start, originals[name].end))
         sources = {name: (model_file, originals[name]) for name in in_file_order}
         names = replacements.keys() if only is None else replacements.keys() & only
@@ -161,9 +162,10 @@ def write_over(
         for name in names:
             tensor = replacements[name]
             has_same_type = name in originals and originals[name].dtype == tensor.dtype
-            if not (has_same_type and (may_change_shape or originals[name].shape == tensor.shape)):
-                raise InvalidConfig(f"{average}: has other tensors than {model}")
-            sources[name] = average_file, tensor
+            fits = has_same_type and (may_change_shape or originals[name].shape == tensor.shape)
+            if not fits:
+                raise InvalidConfig(f"{update}: has other tensors than {model}")
+            sources[name] = update_file, tensor
         replace_durably(target, file_of_tensors(sources, attachments | metadata))
 
 

@@ -1,21 +1,21 @@
-"""The trace file of a peer, with an event on each line: one writer, and any number of readers that follow it.
+"""Writes and reads a peer's *trace*, its log with one JSON event on each line. Readers can follow it while it grows.
 
-A trace has at most two files: once the current one reaches its largest size, it replaces the older one.
+A trace is *rotated*: once the current file reaches its largest size, it replaces the older file, and a new one begins.
+So the trace of a long run lacks its first rounds; `trace_begins` says from which round on it is complete.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
 
 from p2pfl.core.config import LoggingConfig
 from p2pfl.core.errors import InvalidConfig, Malformed, StoreFailed
 from p2pfl.core.trace import Entry, Event, PeerStarted, RoundEnded, decode_entry, encode_entry
 
 TRACE_FILE = "trace.jsonl"
-STARTED, ROUND = (f'{{"event":"{kind.name}",'.encode() for kind in (PeerStarted, RoundEnded))
-"""How the lines of these events begin in a trace."""
+_STARTED_PREFIX = f'{{"event":"{PeerStarted.name}",'.encode()
+_ROUND_PREFIX = f'{{"event":"{RoundEnded.name}",'.encode()
 MAX_BYTES = LoggingConfig().trace_bytes
 
 
@@ -86,12 +86,10 @@ class TraceReader:
 
     def __init__(self, path: Path, skip: bool = False) -> None:
         self._path = path
-        self._offset = 0
-        """How many bytes of the file with `_inode` were read."""
+        # The reader's position is a file and an offset in it. The file is known by its inode, which rotation keeps.
         self._inode: int | None = None
-        """The inode of the file that was read last; a renamed file keeps it."""
-        self._begins_with_older = not skip
-        """Whether the next read is the first one, of a reader that skips nothing."""
+        self._offset = 0
+        self._starts_at_older_file = not skip
         if skip and path.exists():
             status = path.stat()
             self._offset = status.st_size
@@ -105,10 +103,10 @@ class TraceReader:
         """
         older_inode = _inode(older_of(self._path))
         current_inode = _inode(self._path)
-        if self._begins_with_older and older_inode is not None:
+        if self._starts_at_older_file:  # only in the first call
+            self._starts_at_older_file = False
             self._inode = older_inode
-        self._begins_with_older = False
-        # If the file that was read last is the older one now, finish it before the current one.
+        # If the position is in the older file, as after a rotation, finish that file first.
         if older_inode is not None and older_inode == self._inode:
             yield from self._read(older_of(self._path))
         if current_inode is None:
@@ -121,15 +119,12 @@ class TraceReader:
     def _read(self, path: Path) -> Iterator[Entry]:
         with path.open("rb") as file:
             file.seek(self._offset)
-            yield from self._entries(file)
-
-    def _entries(self, file: BinaryIO) -> Iterator[Entry]:
-        for line in file:
-            if not line.endswith(b"\n"):
-                return
-            self._offset += len(line)
-            # Bytes that are not UTF-8 are replaced by a character that JSON allows only in strings.
-            yield decode_entry(line.decode(errors="replace"))
+            for line in file:
+                if not line.endswith(b"\n"):
+                    return
+                self._offset += len(line)
+                # Invalid UTF-8 is tolerated inside a JSON string. Elsewhere, it makes the line `Malformed`.
+                yield decode_entry(line.decode(errors="replace"))
 
 
 def _inode(path: Path) -> int | None:
@@ -149,24 +144,26 @@ def read_trace(path: Path) -> list[Entry]:
 
 
 def first_round(events: Iterable[Event]) -> int:
-    """Return the first round in a part of a trace; 0 if the part has the start of the run."""
-    first = None
+    """Return the first round that the events of a trace cover; 0 if they include the start of the run."""
+    rounds = []
     for event in events:
-        if isinstance(event, PeerStarted) and not event.resumed_at:
-            first = 0  # The run began anew, whatever came before.
-        elif first is None and isinstance(event, PeerStarted | RoundEnded):
-            first = event.resumed_at if isinstance(event, PeerStarted) else event.round
-    return first or 0
+        if isinstance(event, RoundEnded):
+            rounds.append(event.round)
+        elif isinstance(event, PeerStarted):
+            if event.resumed_at == 0:  # A new run began here, so any earlier events belong to another run.
+                return 0
+            rounds.append(event.resumed_at)
+    return rounds[0] if rounds else 0
 
 
 def trace_begins(path: Path) -> int:
     """Return the first round in a trace; 0 if nothing was deleted from it, or if there is no trace."""
-    return first_round(_beginnings(path))
+    return first_round(_events_for_first_round(path))
 
 
-def _beginnings(path: Path) -> Iterator[Event]:
+def _events_for_first_round(path: Path) -> Iterator[Event]:
     """Yield all `PeerStarted` events of a trace, and the first `RoundEnded`. To save time, decode no other lines."""
-    wanted: tuple[bytes, ...] = (STARTED, ROUND)
+    wanted: tuple[bytes, ...] = (_STARTED_PREFIX, _ROUND_PREFIX)
     for line in _lines(path):
         if not line.startswith(wanted):
             continue
@@ -176,7 +173,7 @@ def _beginnings(path: Path) -> Iterator[Event]:
             continue
         yield event
         if isinstance(event, RoundEnded):
-            wanted = (STARTED,)
+            wanted = (_STARTED_PREFIX,)
 
 
 def _lines(path: Path) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""The buffers of an encrypted connection, whose data travels in *records* (see `records`).
+"""The buffers of an encrypted connection (`records.py`), whose data travels in *records*: header, ciphertext and tag.
 
 A record is *small* if it fits into `IDLE_BUFFER`, and else *large*. Buffers grow for large records, and shrink again
 when none has come for `IDLE_AFTER` seconds.
@@ -28,13 +28,13 @@ IDLE_AFTER = 5.0
 READ_AHEAD = 64 * 1024
 """Most bytes read beyond a small record, so that one system call brings many small ones. Measured."""
 
-LOOK_AHEAD = 2 * OVERHEAD + 16
-"""Bytes read beyond a large record: the record with the next frame's header, and the length of the record that
-follows. More bytes would have to be moved to make room for that record. Measured."""
+READ_AHEAD_OF_LARGE = 2 * OVERHEAD + 16
+"""Most bytes read beyond a large record. In a bulk transfer, a tiny record of the multiplexer follows, and then the
+next large one. This covers the tiny one and the large one's header; more would have to be moved later. Measured."""
 
 UNYIELDED = 4 << 20
-"""Bytes of large records that are read or written before other tasks may run, which takes 2 ms. A checkpoint for each
-record would cost a tenth of the time. Measured."""
+"""Most bytes of large records that a task reads or writes without yielding to trio's other tasks; they take 2 ms.
+Yielding after each record would cost a tenth of the time. Measured."""
 
 
 class WorkBuffer:
@@ -88,6 +88,7 @@ class ReceiveBuffer:
             self._make_room(size)
             received = await self._receive(size - (self._end - self._start))
             if received == 0:
+                # Between two records, nothing is buffered and the reader asks for a header only.
                 is_inside_record = self._end > self._start or size > HEADER_BYTES
                 raise ConnectionClosedError(
                     "the connection ended inside a record" if is_inside_record else "the peer hung up"
@@ -108,12 +109,12 @@ class ReceiveBuffer:
         if missing <= IDLE_BUFFER:
             return await self._socket.receive_into(self._view[self._end : self._end + missing + READ_AHEAD])
         # A large record: take what the kernel has without letting other tasks run, unless it is their turn.
-        view = self._view[self._end : self._end + missing + LOOK_AHEAD]
+        view = self._view[self._end : self._end + missing + READ_AHEAD_OF_LARGE]
         if self._bytes_since_checkpoint < UNYIELDED and (size := self._socket.receive_now(view)):
             self._bytes_since_checkpoint += size
             return size
         self._bytes_since_checkpoint = 0
-        return await self._socket.receive_into(view, min(missing, len(view)))
+        return await self._socket.receive_into(view, expected=min(missing, len(view)))
 
     async def _receive_by_copy(self, missing: int) -> int:
         try:
@@ -124,23 +125,26 @@ class ReceiveBuffer:
         return len(data)
 
     def _make_room(self, size: int) -> None:
-        """Make room for more of the next `size` bytes.
-
-        The buffer doubles only as data arrives, so that announcing a large record does not make this peer allocate it.
-        """
-        capacity = len(self._view)
-        unprocessed = self._end - self._start
+        """Grow or shrink the buffer, and move its data, so that more of the next `size` bytes can be received."""
         if size > IDLE_BUFFER:
             self._last_large_at = trio.current_time()
-            is_too_small = size + READ_AHEAD > capacity
-            is_half_full = 2 * unprocessed >= capacity
-            if is_too_small and is_half_full:
-                self._move_to_front(min(2 * capacity, size + 2 * READ_AHEAD))
+            self._grow_toward(size)
         elif self._may_shrink():
             self._move_to_front(IDLE_BUFFER)
         would_pass_the_end = self._start + size > len(self._view)
         if self._start > 0 and would_pass_the_end:
             self._move_to_front(len(self._view))
+
+    def _grow_toward(self, size: int) -> None:
+        """Double a buffer that is too small for `size` bytes, but only once it is half full.
+
+        So a sender must really send data to make this peer allocate memory; a large length in a header is not enough.
+        """
+        capacity = len(self._view)
+        is_too_small = size + READ_AHEAD > capacity
+        is_half_full = 2 * (self._end - self._start) >= capacity
+        if is_too_small and is_half_full:
+            self._move_to_front(min(2 * capacity, size + 2 * READ_AHEAD))
 
     def _may_shrink(self) -> bool:
         """Return whether the buffer has grown, holds little, and has seen no large record for a while."""

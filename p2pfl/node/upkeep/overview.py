@@ -1,4 +1,8 @@
-"""What `p2pfl status` shows of a member that takes jobs. It reads the member's folder, and opens no table."""
+"""Collects what `p2pfl status` shows of a member that takes part in jobs. It reads the member's folder, but no table.
+
+The member's *standing peer* is its long-running process, `p2pfl serve`. The *ledger* is the log of jobs that all
+members share; `file` is this member's copy, and also leads to its folder and its settings, `peer.toml`.
+"""
 
 import os
 from collections import Counter
@@ -21,13 +25,13 @@ from p2pfl.node.upkeep.targets import targets_of
 
 @dataclass(frozen=True)
 class DatasetStatus:
-    """One data set.
+    """A data set that this member offers to jobs.
 
     Attributes:
         name: its name in `peer.toml`.
-        path: its table; empty if it names none.
+        path: its table's file; empty if it has no local file.
         unreadable: its files that are missing, or that this user cannot read.
-        budget: its privacy budget; None for none.
+        budget: its privacy budget, as epsilon; None if it has no limit.
         spent: the epsilon of all jobs on it; None if no epsilon bounds them.
     """
 
@@ -40,12 +44,12 @@ class DatasetStatus:
 
 @dataclass(frozen=True)
 class PolicyStatus:
-    """One policy.
+    """A policy: a rule in `peer.toml` by which the peer approves jobs without asking a person.
 
     Attributes:
         number: its place in `peer.toml`, from 1.
         kinds: the kinds of job that it approves.
-        dataset: the data set that it gives.
+        dataset: the data set that these jobs may use.
         per_day: the most jobs that it approves in 24 hours.
         approved: how many it has approved in the last 24 hours.
     """
@@ -59,21 +63,21 @@ class PolicyStatus:
 
 @dataclass(frozen=True)
 class Overview:
-    """A member's standing peer, and what that works with.
+    """The state of a member's standing peer, jobs, data sets and policies.
 
     Attributes:
         serving: whether `p2pfl serve` runs.
         linked: the members whose standing peers it reaches.
-        restored: whether the folder seems restored from a backup, so that no job is signed.
+        restored: whether the folder seems restored from a backup, in which case the peer signs no job.
         jobs: the number of jobs in each state that occurs.
         jobs_bytes: the size of all jobs' folders.
-        waiting: the ids of the jobs that wait for a person here.
-        failed_checks: those of them whose check of this member's data has failed.
+        waiting: the ids of the jobs that wait for a decision of this member's operator.
+        failed_checks: those of them for which the check of this member's data has failed.
         datasets: each data set.
         policies: each policy.
-        unsent_notices: for each target of notices, how many it has not taken yet.
+        unsent_notices: for each recipient of notices to the operator, how many are still queued.
         retention_days: how long results are kept; None for ever.
-        expiring: the ids of the jobs that the peer cleans next.
+        expiring: the ids of the jobs whose files the peer removes next, because of `retention_days`.
     """
 
     serving: bool
@@ -135,11 +139,10 @@ def unreadable_files(dataset: Dataset) -> list[str]:
 
 
 def _policy_statuses(file: LedgerFile, now: float) -> list[PolicyStatus]:
-    recent = [
-        entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > now - DAY
-    ]
-    approved = Counter(content.policy for content in recent if isinstance(content, Approve))
+    own_entries = (entry.body for entry in file.ledger.entries if entry.author == file.me)
+    of_last_day = (body.content for body in own_entries if body.at > now - DAY)
+    approvals_by_number = Counter(content.policy for content in of_last_day if isinstance(content, Approve))
     return [
-        PolicyStatus(number, policy.kinds, policy.dataset, policy.per_day, approved[number])
+        PolicyStatus(number, policy.kinds, policy.dataset, policy.per_day, approvals_by_number[number])
         for number, policy in enumerate(file.home.config.approve, 1)
     ]

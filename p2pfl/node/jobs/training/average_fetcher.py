@@ -141,7 +141,7 @@ class AverageFetcher:
         average = proof  # The file is overwritten with the average that it proves.
         rounds = write_proven(earlier_peer, proof.read_bytes(), average)
         if rounds > self.latest.rounds:
-            write_over(model=self._initial, average=average, target=self._offered, metadata={"rounds": str(rounds)})
+            write_over(model=self._initial, update=average, target=self._offered, metadata={"rounds": str(rounds)})
             self.latest = start_in(self._offered)
 
     async def take_median(self, answers: Answers) -> bool:
@@ -158,7 +158,7 @@ class AverageFetcher:
                     async with stream_to(self._transport, self._others[peer]) as stream:
                         await fetch_file(stream, START_FILE, path, start.sha256, largest)
                     # Rewriting the file in the form of the initial model fails if its tensors do not fit that model.
-                    write_over(model=self._initial, average=path, target=path, metadata={})
+                    write_over(model=self._initial, update=path, target=path, metadata={})
                     rounds_of_file[path] = start.rounds
                 if len(rounds_of_file) == needed:
                     await self._begin_with_median(rounds_of_file, Path(folder, "median"))
@@ -171,6 +171,6 @@ class AverageFetcher:
 
         await trio.to_thread.run_sync(write_median, self._initial, list(rounds_of_file), median)
         metadata = {"rounds": str(min(rounds_of_file.values()))}
-        write_over(model=self._initial, average=median, target=median, metadata=metadata)
+        write_over(model=self._initial, update=median, target=median, metadata=metadata)
         write_start(self._charter, median, self._home.run_path)
         self._tell(f"no two members have the same average; this peer begins with the median of {len(rounds_of_file)}")

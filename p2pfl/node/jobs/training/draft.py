@@ -184,7 +184,7 @@ def continued_training(request: Request, earlier: Job[Charter], given: JobFile) 
     path = request.files / before.model.file
     last_average = earlier.folder / "run" / AVERAGE_FILE
     # The average has only the tensors that were trained. The others stay as in the earlier initial model.
-    write_over(model=path, average=last_average, target=path, metadata=metadata_in(path))
+    write_over(model=path, update=last_average, target=path, metadata=metadata_in(path))
     values = merged(values, {"model": {"sha256": sha256_of(path, "the initial model"), "seed": None}})
     draft = validate(Charter, values, "the job")
     if before.privacy is None and draft.privacy is not None:
