@@ -1,9 +1,11 @@
-"""The two forms that propose a job: that of a kind of job, and "propose again". `buttons.py` sends them.
+"""The web page's two forms that propose a job to the other members: one for a new job, and "propose again".
 
-Each has a function that shows it, and one that reads it into the arguments of `p2pfl.Consortium.propose`.
+For each, `..._form` renders it, and `..._arguments` turns the submitted values into the arguments of
+`p2pfl.Consortium.propose`, which `buttons.py` then calls. A `Visit` is one HTTP request; `visit.filled` has the values
+of its form. A field with the key "options.NAME" fills `NAME` in the argument `options`.
 
-`forms.EXPOSED` is the field for a *consent*. If a study has other members than earlier ones, comparing the results can
-expose some members' totals. The field has a box for each member, which the proposer ticks to agree to that.
+`forms.EXPOSED` is the field for a *consent*. If a study (a statistical job) has other members than earlier ones,
+comparing the results can expose some members' totals. The proposer agrees to that by ticking a box for each of these.
 """
 
 import secrets
@@ -25,7 +27,7 @@ AGAIN = "Propose again"
 
 
 def kinds(visit: Visit) -> Response:
-    """Offer the kinds of job."""
+    """Show the page on which the person chooses a kind of job."""
     visit.verify_proposer()
     return visit.show("kinds")
 
@@ -42,7 +44,7 @@ def new_form(visit: Visit, status: int = 200, **more: Any) -> Response:
     values = {
         "heading": translate(visit.language, form.name),
         "about": translate(visit.language, form.about),
-        "fields": _with_all_names(visit, (*form.fields, *forms.COMMON)),
+        "fields": _with_consent_boxes(visit, (*form.fields, *forms.COMMON)),
     }
     return _show(visit, status, kind, _chosen_dataset(visit), values | more)
 
@@ -59,9 +61,8 @@ def again_form(visit: Visit, status: int = 200, **more: Any) -> Response:
     job = visit.job()
     if visit.request.method != "POST":
         # On first showing, fill in the earlier job's choices. The consent is left out: it is given anew for each job.
-        earlier = {
-            key: each for key, each in earlier_options(content.terms_of(job)).items() if key != forms.EXPOSED.key
-        }
+        earlier = dict(earlier_options(content.terms_of(job)))
+        earlier.pop(forms.EXPOSED.key, None)
         visit.filled = {**earlier, "members": job.invited, **visit.filled}
     values = {"heading": translate(visit.language, AGAIN), "about": job.title, "fields": _again_fields(visit)}
     return _show(visit, status, job.kind, approved_dataset(visit, job), values | more)
@@ -72,7 +73,8 @@ def again_arguments(visit: Visit) -> dict[str, Any]:
     job = visit.job()
     fields = _again_fields(visit)
     values = values_of(fields, visit.filled)
-    # An option that is not given is taken from the earlier job. So boxes without a tick must count as given.
+    # A browser sends nothing for a group of boxes without a tick, and `propose` would then copy the earlier job's
+    # choice. So pass an empty list.
     options = values.pop("options", {})
     for field in fields:
         if field.key in (forms.EXPOSED.key, forms.OWN_COLUMNS.key):
@@ -81,12 +83,13 @@ def again_arguments(visit: Visit) -> dict[str, Any]:
 
 
 def _again_fields(visit: Visit) -> list[Field]:
+    """Return the fields of "propose again". `forms.FEWEST` asks for the fewest members with which the job may run."""
     job = visit.job()
     if KINDS.get(job.kind) == "study":
-        return _with_all_names(visit, (forms.INVITE, forms.NOTE, forms.FEWEST, forms.EXPOSED))
-    own_part = option_fields(visit.consortium, content.terms_of(job), approved_dataset(visit, job))
+        return _with_consent_boxes(visit, (forms.INVITE, forms.NOTE, forms.FEWEST, forms.EXPOSED))
+    own_data_fields = option_fields(visit.consortium, content.terms_of(job), approved_dataset(visit, job))
     fewest = [] if job.kind == "vertical" else [forms.FEWEST]  # A vertical job needs all who are invited.
-    return [*own_part, forms.INVITE, forms.NOTE, *fewest]
+    return [*own_data_fields, forms.INVITE, forms.NOTE, *fewest]
 
 
 def _show(visit: Visit, status: int, kind: str, dataset: str, values: dict[str, Any]) -> Response:
@@ -114,8 +117,11 @@ def _chosen_dataset(visit: Visit) -> str:
     return visit.get("dataset") or content.dataset_names(visit.consortium)[0]
 
 
-def _with_all_names(visit: Visit, fields: tuple[Field, ...]) -> list[Field]:
-    """Offer the consent for every present or former member: whom a study exposes depends on whom the form invites."""
+def _with_consent_boxes(visit: Visit, fields: tuple[Field, ...]) -> list[Field]:
+    """Return the fields, with a box in `forms.EXPOSED` for every present or former member.
+
+    Whom a study exposes depends on whom it invites, which is not known before the form is sent.
+    """
     versions = visit.consortium.file.ledger.versions.values()
     names = tuple(sorted({name for version in versions for name in version.charter.names()}))
     return [replace(field, names=names) if field is forms.EXPOSED else field for field in fields]

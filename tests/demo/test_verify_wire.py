@@ -57,7 +57,7 @@ def test_all_traffic_went_past_the_observer(made: tuple[Path, Report]) -> None:
     for sent in (*report.real.sent, *report.control.sent):
         # What a peer was still sending when the other left is counted here and not there.
         assert sent.bytes >= sent.received > 0
-        assert sent.bytes == pytest.approx(sent.counted, rel=0.01)
+        assert sent.bytes == pytest.approx(sent.socket_bytes, rel=0.01)
 
 
 def test_both_runs_trained_with_each_other(made: tuple[Path, Report]) -> None:

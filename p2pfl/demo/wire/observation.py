@@ -3,8 +3,8 @@
 `p2pfl verify-wire` runs two real peers and records their TCP traffic, the *capture*. `observe` then measures that
 traffic, and searches it for bytes that must stay secret.
 
-What the peers sent is known exactly. In a settling round a peer sends the model that it adopted in the round before,
-and `history.f32` holds that model byte for byte. (Settling rounds follow the training, and only average.)
+The search needs models that are known to have been sent. A run ends with *settling* rounds, in which peers only
+average: each sends the model that it had after the round before. A peer's `history` has the bytes of all these models.
 
 Each direction of a connection begins with readable *lines*, in which libp2p agrees on a protocol. Encrypted *records*
 follow, whose lengths are readable. A *burst* is bytes without a pause between them. `evidence.py` finds all three.
@@ -40,8 +40,8 @@ class TextMatch:
 
     Attributes:
         what: a description of the text.
-        why: where peers send it, if they do.
-        where: the sender and the offset; None if it is not in the capture.
+        why: a remark for the report on when peers send this text, such as "in every message".
+        where: the stream and the offset at which it was found; None if it is not in the capture.
     """
 
     what: str
@@ -54,23 +54,23 @@ class Sent:
     """What the observer sees of one peer's traffic.
 
     Attributes:
-        bytes: sent in TCP streams.
-        counted: bytes that the peer's own sockets report as sent.
+        bytes: the number of bytes from this peer in the capture.
+        socket_bytes: bytes that the peer's own sockets report as sent.
         received: bytes that the other peer's sockets report as received.
-        lines: the readable lines of multistream-select.
+        lines: the readable lines at the start of its connections.
         records: number of encrypted records, whose lengths are readable; 0 if there are none.
-        large: the most frequent size of the large records (without records: of bursts), and how many have it.
-        interval: the median time between these, in seconds.
+        large: the pair (size, count) of its most frequent large record. If there are no records, bursts are counted.
+        interval: the median time between the records of that size, in seconds.
         bursts: number of bursts of bytes.
         entropy: of the bytes after the readable lines, in bits per byte.
         encrypted: number of these bytes.
-        updates: the search for the updates that this peer sent, in this direction.
-        models: the search for all models of this peer, in both directions.
+        updates: how much of the models that it sent in settling rounds is found in its own traffic.
+        models: how much of its models of all rounds is found in the traffic of either peer.
     """
 
     peer: str
     bytes: int
-    counted: int
+    socket_bytes: int
     received: int
     lines: tuple[str, ...]
     records: int
@@ -136,14 +136,16 @@ def _sent(peer: PeerRun, run: Run, used: Sequence[Connection], listeners: Mappin
     large = commonest([size for size, _ in sizes_and_times])
     large_size, _ = large
     after_lines = b"".join(each.stream[each.clear_bytes :] for each in directions)
-    models = [row.tobytes() for row in peer.history]
+    models = [row.tobytes() for row in peer.history]  # models[r] is the model after r rounds
     training_rounds = sum(not event.settling for _, event in peer.rounds_ended())
+    # A model is sent in the round after it was made. So the very last model was never sent.
+    sent_while_settling = models[training_rounds:-1]
     _, bytes_sent = peer.traffic()
     bytes_received, _ = other.traffic()
     return Sent(
         peer=peer.name,
         bytes=sum(len(each.stream) for each in directions),
-        counted=bytes_sent,
+        socket_bytes=bytes_sent,
         received=bytes_received,
         lines=tuple(dict.fromkeys(line for each in directions for line in each.lines)),
         records=sum(len(each.records) for each in directions),
@@ -152,8 +154,7 @@ def _sent(peer: PeerRun, run: Run, used: Sequence[Connection], listeners: Mappin
         bursts=sum(len(bursts(each.connection.pieces, each.side)) for each in directions),
         entropy=entropy(after_lines),
         encrypted=len(after_lines),
-        # The model after the last training round was sent in the first settling round, and the last one never.
-        updates=KnownText(models[training_rounds:-1]).search(each.stream for each in directions),
+        updates=KnownText(sent_while_settling).search(each.stream for each in directions),
         models=KnownText(models).search(connection.stream(side) for connection in used for side in Side),
     )
 

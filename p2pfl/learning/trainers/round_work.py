@@ -25,19 +25,19 @@ class LocalModel(NamedTuple):
 
 
 class RoundWork:
-    """The local work of a round.
+    """The local work of a round. The algorithm calls `gradient` or `steps`; the trainer then reads `count` and `loss`.
 
     Args:
         model: is overwritten with each `x`.
-        backward: computes the model's gradients on the next minibatch, or if its argument is true again on the last
+        backward: `backward(again)` computes the model's gradients on the next minibatch, or with `again` on the last
             one. It returns the loss.
-        run_steps: makes the round's steps, and calls its argument before each, to change the gradients. It returns the
-            mean loss and the number of steps.
+        run_steps: `run_steps(hook)` makes the optimizer's steps of this round. In each, it calls `hook()` after the
+            backward pass. It returns the mean loss and the number of steps, which a deadline may have cut short.
 
     Attributes:
         lr: the learning rate.
-        count: the number of steps to make; afterwards the number that was made.
-        loss: their mean loss; nan before.
+        count: the planned number of steps. `gradient` and `steps` replace it with the number that they made.
+        loss: the mean loss of these steps; nan before them.
     """
 
     def __init__(
@@ -81,27 +81,30 @@ class RoundWork:
     ) -> Steps:
         """Make the round's steps from `x`. All tensors are flat, [size]. `out` is ignored.
 
-        The optimizer gets the gradient g + `correction` + `prox` * (the model - `anchor`). With `momentum` m, which is
-        updated in place to `beta` * m + that gradient, it gets m instead; with `nesterov`, that gradient + `beta` * m.
+        Before each step of the optimizer, the gradient g is changed as follows. A line applies if its tensor is given.
+
+            g = g + correction
+            g = g + prox * (model - anchor)
+            momentum = beta * momentum + g   (in place)
+            g = g + beta * momentum with `nesterov`, else g = momentum
         """
         del out
         if prox and anchor is None:
             raise ValueError("prox has no anchor")
         pull = anchor if prox else None  # the model toward which the proximal term pulls
 
-        def steer() -> None:
-            """Change the gradients before each step of the optimizer."""
+        def change_gradients() -> None:
             if correction is None and pull is None and momentum is None:
                 return
             for parameter, place in self._model.trainable:
                 gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
                 if correction is not None:
-                    gradient = gradient + _like(correction[place], parameter)
+                    gradient = gradient + _shaped_like(correction[place], parameter)
                 if pull is not None:
-                    gradient = gradient + prox * (parameter.detach() - _like(pull[place], parameter))
+                    gradient = gradient + prox * (parameter.detach() - _shaped_like(pull[place], parameter))
                 if momentum is not None:
                     momentum[place].mul_(beta).add_(gradient.reshape(-1).to(momentum))
-                    m = _like(momentum[place], parameter)
+                    m = _shaped_like(momentum[place], parameter)
                     gradient = gradient + beta * m if nesterov else m.clone()
                 parameter.grad = gradient
 
@@ -109,12 +112,12 @@ class RoundWork:
         assign(self._model.module, start)
         # A model in 16 bits cannot hold `start` exactly. What it loses is added back after the steps.
         lost = lost_by_rounding(self._model.module, start)
-        self.loss, self.count = self._run_steps(steer)
+        self.loss, self.count = self._run_steps(change_gradients)
         trained = flatten(self._model.module)
         moved = torch.from_numpy(trained if lost is None else trained + lost)
         return Steps(moved, torch.tensor([self.loss]), momentum)
 
 
-def _like(flat: Tensor, parameter: Tensor) -> Tensor:
+def _shaped_like(flat: Tensor, parameter: Tensor) -> Tensor:
     """Return flat values in the shape and dtype of a parameter, and on its device."""
     return flat.view(parameter.shape).to(parameter)
