@@ -8,7 +8,7 @@ small count joins the cell whose rate of events is most like its own.
 The members must not sum the exact counts to get these rates, not even those of the large cells: subtracting them from
 the known totals would reveal a small cell. They sum *rough counts* instead, which each member has rounded down to a
 multiple of `min_rows`. With `min_rows` = 5, a member's 3 rows count as 0, and its 17 as 15. One leak remains, which the
-study declares: if a joined bin's exact count of a class equals its rough count, its small cell has no such row.
+study declares: if a joined bin's exact and rough counts of a class are equal, its small cell has no row of that class.
 
 A *group* is the cells that have joined so far. Groups are numbered anew after each pass of `_join`. Within a pass, a
 group's *leader* is the first of the groups that it has joined. In this example, the first two cells have joined
