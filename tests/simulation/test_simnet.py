@@ -74,7 +74,7 @@ from p2pfl.simulation.invariants import (
     SpentOnce,
 )
 from p2pfl.simulation.network import connections
-from p2pfl.simulation.network import link as simulated_link
+from p2pfl.simulation.network import host as simulated_host
 from p2pfl.simulation.results import weighted_average
 from p2pfl.simulation.simnet import Conditions, Disk, Network, PeerSpec, SimulatedKeyring
 from p2pfl.simulation.soak import Case, standard_network
@@ -734,7 +734,7 @@ def test_the_simulated_keyring_tells_signers_apart() -> None:
 def test_the_constants_are_those_of_the_real_links() -> None:
     for name in ("FIRST_PAUSE", "LONGEST_PAUSE", "PENALTY", "GRACE", "FLUSH_TIMEOUT"):
         assert getattr(connections, name) == getattr(links, name)
-    assert simulated_link.MAX_BULK == MAX_BULK
+    assert simulated_host.MAX_BULK == MAX_BULK
 
 
 @pytest.mark.long

@@ -111,8 +111,8 @@ def send_wrong_header(patch: pytest.MonkeyPatch, word: int, chunks: Callable[[in
     """Let the liar add one to a word of the masked headers of some chunks."""
     liars, hide = list[object](), Secrets.mask
 
-    def hidden(self: Secrets, *arguments: Any) -> MaskedVector:
-        made = hide(self, *arguments)
+    def hidden(self: Secrets, *arguments: Any, **options: Any) -> MaskedVector:
+        made = hide(self, *arguments, **options)
         if self._me == liar:
             liars.append(made)
         return made
