@@ -13,13 +13,15 @@ from p2pfl.gossip.vertical.script import Write
 from p2pfl.vertical.rehearsal import run_scripts
 from p2pfl.vertical.shares import curves
 from p2pfl.vertical.shares.choice import choose, choose_shares
-from p2pfl.vertical.shares.comparisons import _carries_of_digits, absolute, best, both, is_negative, stair
+from p2pfl.vertical.shares.comparisons import _carries_of_digits, absolute, both, is_negative
 from p2pfl.vertical.shares.curves import LOSS_UNIT, PROBABILITY_UNIT, SLOPE_UNIT, log_loss, sigmoid
 from p2pfl.vertical.shares.duplicates import Duplicates
 from p2pfl.vertical.shares.openings import open_numbers, open_words
 from p2pfl.vertical.shares.party import HOLDER, PARTNER
+from p2pfl.vertical.shares.quotients import stair
 from p2pfl.vertical.shares.session import start_session
 from p2pfl.vertical.shares.sums import error_deviation, hinted_matrix, one_hot
+from p2pfl.vertical.shares.tournament import best
 from p2pfl.vertical.shares.words import by_bits, low_bits, reshare, scale, select, shift, times, widen
 from tests.vertical.pair import (
     NAMES,

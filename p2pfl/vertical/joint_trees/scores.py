@@ -18,9 +18,10 @@ from p2pfl.vertical.joint_trees.columns import Columns
 from p2pfl.vertical.joint_trees.losses import GRADIENT, HESSIAN, Derivatives
 from p2pfl.vertical.joint_trees.questions import FACTOR_BITS
 from p2pfl.vertical.joint_trees.steps import STEP_FRACTION, bits_of_steps
-from p2pfl.vertical.shares.comparisons import absolute, best
+from p2pfl.vertical.shares.comparisons import absolute
 from p2pfl.vertical.shares.openings import open_numbers
 from p2pfl.vertical.shares.party import HOLDER, PARTNER
+from p2pfl.vertical.shares.tournament import best
 from p2pfl.vertical.shares.words import by_bits, scale, shift, widen
 from p2pfl.vertical.tree_models import Question
 

@@ -13,8 +13,8 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.shares.gates import Circuit
 from p2pfl.vertical.joint_trees.losses import GRADIENT, HESSIAN, Derivatives
-from p2pfl.vertical.shares.comparisons import stair
 from p2pfl.vertical.shares.party import Party
+from p2pfl.vertical.shares.quotients import stair
 from p2pfl.vertical.shares.words import by_bits, widen
 from p2pfl.vertical.tree_models import LEAF_FRACTION
 

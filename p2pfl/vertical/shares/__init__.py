@@ -8,7 +8,7 @@ docs/design/vertical-shares.md specifies it. All operations are circuits of the 
 * `openings`: the only way in which a shared value becomes known.
 * `words`: products of shared words with bits, and moves between rings.
 * `choice` and `curves`: a table for each row; by it the sigmoid and the log loss.
-* `comparisons`: signs, maxima, and rounded functions of quotients.
+* `comparisons`: signs; by them maxima (`tournament`), and rounded functions of quotients (`quotients`).
 * `sums`: a member's clear matrix times shared vectors, such as sums over the people of each bin.
 * `duplicates`: between a value for each person and a value for each of the label holder's rows.
 * `information`: the information values of a partner's columns, which are made of these operations.

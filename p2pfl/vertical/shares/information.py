@@ -25,9 +25,10 @@ from p2pfl.crypto.draws import Array
 from p2pfl.crypto.shares import binary, circuits
 from p2pfl.crypto.shares.bits import unpack
 from p2pfl.crypto.shares.gates import Circuit
-from p2pfl.vertical.shares.comparisons import is_negative, stair
+from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.openings import open_numbers
 from p2pfl.vertical.shares.party import PARTNER, Party
+from p2pfl.vertical.shares.quotients import stair
 from p2pfl.vertical.shares.sums import hinted_matrix, one_hot
 from p2pfl.vertical.shares.words import by_bits, select, widen
 
