@@ -1,8 +1,11 @@
 """Rehearses a vertical job: one process plays all members, each from a local file, so that users can try a job out.
 
 In a vertical job, the *label holder* has the target column, and *partners* have other columns about the same people.
-The action `transfer` gives each partner a model of its own columns. An *answer* is a reading option, which says how a
-file or a column is written, such as its decimal mark.
+Rows are matched by an id. A job has three kinds of settings:
+
+    terms      what all members agree on (`VerticalTerms`), such as the *action*: what the job computes
+    choices    what each member decides for itself (`Choices`), such as its column of ids
+    options    how a file or a column is written (`ReadOptions`), such as its decimal mark
 """
 
 import re
@@ -17,6 +20,7 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import settings_from, validate
 from p2pfl.crypto import suite as suites
+from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
@@ -36,7 +40,7 @@ from p2pfl.vertical.terms import MAX_IDS, MAX_MEMBERS, Choices, VerticalTerms, u
 from p2pfl.vertical.value import unknown_values_note
 
 CARD = "scorecard.csv"
-"""In a member's folder of the output."""
+"""The file for a member's scorecard, in its folder of the output."""
 
 
 def rehearse_files(
@@ -71,7 +75,7 @@ def rehearse_files(
         raise InvalidConfig(f"name 2 to {MAX_MEMBERS} tables: first the label holder's, then one for each partner")
     names = _member_names(files)
     holder_choices = validate(Choices, dict(holder), "the options")
-    changes = _changes_by_partner(partner_options, names[1:])
+    overrides = _overrides_by_partner(partner_options, names[1:])
     values = {"most_ids": MAX_IDS, "holder": names[0], "id_parts": len(holder_choices.id), **terms}
     agreed = validate(VerticalTerms, values, "the job")
     if agreed.holder != names[0]:
@@ -82,7 +86,9 @@ def rehearse_files(
         if name == agreed.holder:
             members[name] = read_people(path, agreed, holder_choices, is_holder=True, options=its_options)
         else:
-            members[name] = _read_partner(name, path, agreed, partner, its_options, changes[name])
+            members[name] = _read_partner(name, path, agreed, partner, its_options, overrides[name])
+    # Two terms default to what suits the label holder's table: which id columns name a person, and `tags`, the method
+    # by which ids are matched.
     agreed = with_person(agreed, members[agreed.holder], holder_choices.person)
     agreed = agreed.model_copy(update={"tags": agreed.tags or usual_tags(agreed, len(members[agreed.holder].ids))})
 
@@ -105,19 +111,19 @@ def rehearse_files(
     return report
 
 
-def _changes_by_partner(options: Sequence[str], partners: Sequence[str]) -> dict[str, list[str]]:
+def _overrides_by_partner(options: Sequence[str], partners: Sequence[str]) -> dict[str, list[str]]:
     """Return each partner's options as KEY=VALUE. An option without a name is for all."""
-    changes: dict[str, list[str]] = {partner: [] for partner in partners}
+    overrides: dict[str, list[str]] = {partner: [] for partner in partners}
     for option in options:
-        named = re.fullmatch(r"([^=:]+):(.*)", option)
-        if named is None:
-            for of_partner in changes.values():
+        match = re.fullmatch(r"(?P<partner>[^=:]+):(?P<setting>.*)", option)
+        if match is None:
+            for of_partner in overrides.values():
                 of_partner.append(option)
-        elif named[1] in changes:
-            changes[named[1]].append(named[2])
+        elif match["partner"] in overrides:
+            overrides[match["partner"]].append(match["setting"])
         else:
             raise InvalidConfig(f"--partner-option {option}: name one of the partners: {', '.join(partners)}")
-    return changes
+    return overrides
 
 
 def _read_partner(
@@ -126,16 +132,17 @@ def _read_partner(
     terms: VerticalTerms,
     choices: Mapping[str, Any],
     options: ReadOptions,
-    changes: Sequence[str],
+    overrides: Sequence[str],
 ) -> People:
-    """Read a partner's table, after applying its `changes` to its choices and to its reading options."""
-    answers = [change for change in changes if change.startswith("reading.")]
-    chosen = settings_from([change for change in changes if change not in answers], "--partner-option")
+    """Read a partner's table, after applying its `overrides` to its choices and to its reading options."""
+    for_reading = [override for override in overrides if override.startswith("reading.")]
+    for_choices = [override for override in overrides if override not in for_reading]
+    chosen = settings_from(for_choices, "--partner-option")
     if chosen.get("consent") == "none":
         chosen["consent"] = []
     valid = validate(Choices, {**choices, **chosen}, "the options of a partner")
     valid = with_picked_columns(valid, terms, name)
-    return read_people(path, terms, valid, is_holder=False, options=with_answers(options, answers))
+    return read_people(path, terms, valid, is_holder=False, options=with_answers(options, for_reading))
 
 
 def _write_card(path: Path, outcome: Outcome, terms: VerticalTerms) -> None:
@@ -156,7 +163,7 @@ def _member_names(files: Sequence[Path]) -> list[str]:
 
 
 def _options_of_each(files: Sequence[Path], options: ReadOptions) -> list[ReadOptions]:
-    """Return how to read each file: an answer about a column is for the files that have this column.
+    """Return how to read each file: an option for a column goes to the files that have this column.
 
     Raises:
         InvalidConfig: no file has it.
@@ -166,8 +173,8 @@ def _options_of_each(files: Sequence[Path], options: ReadOptions) -> list[ReadOp
     of_each = []
     for path in files:
         header = set(map(folded, read_columns(path, (), options).names))
-        answers = {name: answer for name, answer in options.columns.items() if folded(name) in header}
-        of_each.append(options.model_copy(update={"columns": answers}))
+        columns = {name: option for name, option in options.columns.items() if folded(name) in header}
+        of_each.append(options.model_copy(update={"columns": columns}))
     for name in options.columns:
         if not any(name in each.columns for each in of_each):
             raise InvalidConfig(f"reading.columns names {name!r}, and no table has such a column; correct it")
@@ -179,7 +186,7 @@ def _all_notes(names: Sequence[str], outcomes: Mapping[str, Outcome]) -> tuple[s
     members_by_note: dict[str, str] = {}
     for name in names:
         for note in outcomes[name].report.notes:
-            # In a rehearsal the user is all members, and so does learn the result.
+            # These two say that only the label holder learns the result. In a rehearsal, the user does learn it.
             if note not in (unknown_count_note(names[0]), unknown_values_note(names[0])):
                 members_by_note.setdefault(note, name)
     return tuple(f"{name}: {note}" for note, name in members_by_note.items())
@@ -191,32 +198,44 @@ def _with_partners_metrics(
     members: Mapping[str, People],
     run: Callable[[Mapping[str, People]], dict[str, Outcome]],
 ) -> Report:
-    """Measure a transfer, which real members cannot: repeat it without some common people, and score these."""
-    holder = members[terms.holder]
-    y = np.asarray(holder.y)
-    common = set.intersection(*(set(people.ids) for people in members.values()))
-    is_common = np.array([each in common for each in holder.ids])
-    persons, person_of_id = persons_of(holder.ids, terms)
-    is_held_out = is_common & (uniform_hashes(persons, terms.seed) < terms.held_out)[person_of_id]
+    """Return the report with the metrics of the action `transfer`, which gives each partner a model of its columns.
 
-    kept = np.flatnonzero(~is_held_out)
-    rows, id_of_row = holder.rows_of(kept)
-    kept_ids = [holder.ids[place] for place in kept.tolist()]
-    smaller = replace(holder, ids=kept_ids, id_of_row=id_of_row, x=holder.x[:, rows], y=y[rows])
+    Real members cannot measure these models, because partners have no targets. So the job is run again without some of
+    the people that all members have, and the partners' models predict their targets.
+    """
+    holder = members[terms.holder]
+    common_ids = set.intersection(*(set(people.ids) for people in members.values()))
+    is_common = np.array([each in common_ids for each in holder.ids])  # [ids]
+    # A person may have several ids, such as one for each month. They are held out together.
+    persons, person_of_id = persons_of(holder.ids, terms)
+    is_person_drawn = uniform_hashes(persons, terms.seed) < terms.held_out  # [persons]
+    is_held_out = is_common & is_person_drawn[person_of_id]  # [ids]
     try:
-        outcomes = run({**members, terms.holder: smaller})
+        outcomes = run({**members, terms.holder: _subset(holder, ~is_held_out)})
     except RoundFailed:
         note = "the common people are too few to hold some out and measure the partners' models"
         return report.model_copy(update={"notes": (*report.notes, note)})
 
-    held_out_rows, _ = holder.rows_of(np.flatnonzero(is_held_out))
-    held_out_ids = [holder.ids[place] for place in holder.id_of_row[held_out_rows].tolist()]
+    test = _subset(holder, is_held_out)
+    test_ids = _id_of_each_row(test)
     metrics = {}
     for name, people in members.items():
         if isinstance(model := outcomes[name].model, Model):
-            row_of_id = {people.ids[place]: row for row, place in enumerate(people.id_of_row.tolist())}
-            x = people.x[:, [row_of_id[each] for each in held_out_ids]]
-            metrics[name] = metrics_of(y[held_out_rows], model.predict(x), bool(holder.classes))
+            row_of_id = {each: row for row, each in enumerate(_id_of_each_row(people))}
+            x = people.x[:, [row_of_id[each] for each in test_ids]]
+            metrics[name] = metrics_of(np.asarray(test.y), model.predict(x), bool(holder.classes))
     held_out = len(np.unique(person_of_id[is_held_out]))
     entries = {"model": "each partner's own regression", "held_out": held_out, "partners": metrics}
     return report.model_copy(update=entries)
+
+
+def _subset(holder: People, is_chosen: Array) -> People:
+    """Return the label holder's inputs and targets for some of its ids; `is_chosen` is bool [ids]."""
+    chosen = np.flatnonzero(is_chosen)
+    rows, id_of_row = holder.rows_of(chosen)
+    ids = [holder.ids[index] for index in chosen.tolist()]
+    return replace(holder, ids=ids, id_of_row=id_of_row, x=holder.x[:, rows], y=np.asarray(holder.y)[rows])
+
+
+def _id_of_each_row(people: People) -> list[bytes]:
+    return [people.ids[index] for index in people.id_of_row.tolist()]
