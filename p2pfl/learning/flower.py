@@ -1,4 +1,9 @@
-"""Runs a `NumPyClient` or a `ClientApp` of Flower as a task. A `NumPyClient` does not need the package `flwr`."""
+"""Lets users train with the client code that they wrote for Flower, a framework for federated learning.
+
+Flower has two kinds of client. A `NumPyClient` has the methods `fit` and `evaluate`, and does not need the package
+`flwr` here. A `ClientApp` answers messages, and is called through `FlowerApp`. `FlowerTask` adapts either to a
+`LoopTask`, a task that runs its own training loop while p2pfl averages the model between rounds.
+"""
 
 import importlib.util
 import sys
@@ -29,7 +34,8 @@ class FlowerTask(LoopTask):
     def client(self, settings: Mapping[str, Any]) -> Any:
         """Return this peer's `NumPyClient` or `ClientApp`. `settings` is the `[data]` table of its `peer.toml`.
 
-        An app finds `settings` as its `node_config`, with `index` and `peers` also under Flower's names.
+        An app gets `settings` as its `node_config`. The settings `index` and `peers` are repeated there under Flower's
+        names, `partition-id` and `num-partitions`.
         """
 
     def run_config(self) -> dict[str, Any]:
@@ -37,11 +43,14 @@ class FlowerTask(LoopTask):
         return {}
 
     def fit_config(self, round: int) -> dict[str, Any]:
-        """Return the `config` for training. Default: `server_round`, from 1, which Flower's tutorials add to it."""
+        """Return the `config` for training. Default: `server_round`, counted from 1, as in Flower's tutorials."""
         return {"server_round": round + 1}
 
     def evaluate_config(self) -> dict[str, Any]:
-        """Return the `config` for evaluating. Default: empty. A `ClientApp` also gets `server-round` in both."""
+        """Return the `config` for evaluating. Default: empty.
+
+        For a `ClientApp`, the key `server-round` is added to this and to `fit_config`.
+        """
         return {}
 
     @staticmethod
@@ -60,16 +69,19 @@ class FlowerTask(LoopTask):
     def arrays(initial: Sequence[NDArray[Any]]) -> nn.Module:
         """Return a model that only holds these arrays, under the names 0, 1, ..."""
         tensors = [_tensor_of(array) for array in initial]
-        return nn.ParameterList(nn.Parameter(tensor, tensor.is_floating_point()) for tensor in tensors)
+        return nn.ParameterList(nn.Parameter(tensor, requires_grad=tensor.is_floating_point()) for tensor in tensors)
 
     def data(self, settings: Mapping[str, Any]) -> Any:
-        """Make the client. The setting `examples` is the number of examples, which `fit` tells too late for weights."""
-        made = self.client(settings)
-        if is_client_app(made):
+        """Make the client, and return the setting `examples`: this peer's number of examples, or None.
+
+        A weighted average needs that number before the first round, so the one that `fit` returns comes too late.
+        """
+        client = self.client(settings)
+        if is_client_app(client):
             partition = {"partition-id": settings.get("index", 0), "num-partitions": settings.get("peers", 1)}
-            self._client: Any = FlowerApp(made, self.run_config(), {**partition, **settings})
+            self._client: Any = FlowerApp(client, self.run_config(), {**partition, **settings})
         else:
-            self._client = getattr(made, "numpy_client", made)  # if it was wrapped by `to_client`
+            self._client = getattr(client, "numpy_client", client)  # This undoes Flower's `to_client`.
         return settings.get("examples")
 
     def train(self, model: nn.Module, round: int) -> float | None:
@@ -89,7 +101,9 @@ class FlowerTask(LoopTask):
             return self._client.evaluate(_arrays_of(model), self.evaluate_config())
         loss, count, metrics = self._client.evaluate(list(_arrays_of(model).values()), self.evaluate_config())
         numbers = {name: float(value) for name, value in metrics.items() if isinstance(value, Real)}
-        return {"loss": float(loss), **numbers} if count else {}  # A client without `evaluate` counts no examples.
+        if not count:  # Flower's default for a client without `evaluate` reports 0 examples.
+            return {}
+        return {"loss": float(loss), **numbers}
 
 
 def _arrays_of(model: nn.Module) -> dict[str, NDArray[Any]]:
@@ -102,7 +116,8 @@ def _load(arrays: Sequence[NDArray[Any]], model: nn.Module) -> None:
         raise ValueError(f"fit returned {len(arrays)} arrays, and the model's state_dict has {len(tensors)}")
     for (name, tensor), array in zip(tensors.items(), arrays, strict=True):
         # Flower's usual code turns a number, such as num_batches_tracked, into an array of one.
-        if np.shape(array) != tensor.shape and (np.size(array), tensor.numel()) != (1, 1):
+        is_one_number = np.size(array) == tensor.numel() == 1
+        if np.shape(array) != tensor.shape and not is_one_number:
             raise ValueError(f"fit returned the shape {list(np.shape(array))} for {name} {list(tensor.shape)}")
         tensor.copy_(_tensor_of(array).view(tensor.shape))
 

@@ -53,31 +53,37 @@ class Losses(NamedTuple):
     def are_clearly_above(self, other: "Losses", *, counts_bias: bool) -> bool:
         """Return whether this model is clearly worse than another; False if the two have different blocks.
 
+        It is worse in each of these cases:
+
+        1. Its fitted loss is higher by a large gap.
+        2. Its fitted loss is higher by a small gap, and there are enough blocks to prove that.
+        3. Its plain loss has doubled. That catches a false bias, with which a classifier always predicts one class.
+
         Args:
             other: the losses of the other model.
-            counts_bias: whether a doubled plain loss is proof enough, even if the fitted loss is fine. That catches a
-                false bias, with which a classifier predicts one class for everything. Pass False if the other model
-                has an unfair advantage, such as a bias that was trained on this member's data alone.
+            counts_bias: whether case 3 applies. Pass False if the other model has an unfair advantage, such as a bias
+                that was trained on this member's data alone.
         """
         if self.model.shape != other.model.shape:
             return False
         gaps = self.model - other.model
         blank_loss = abs(float(other.blank[PLAIN].mean()))
         learned = float(other.blank[FITTED].mean()) - other.mean
-        large_margin = max(LOST_SHARE * learned, LARGE_GAP * blank_loss)
-        small_margin = max(LOST_SHARE * learned, SMALL_GAP * blank_loss)
 
-        if _exceeds(gaps[FITTED], large_margin, LENIENT_ERRORS):
+        def has_fitted_gap(share_of_blank: float, standard_errors: float) -> bool:
+            margin = max(LOST_SHARE * learned, share_of_blank * blank_loss)
+            return _exceeds(gaps[FITTED], margin, standard_errors)
+
+        if has_fitted_gap(LARGE_GAP, LENIENT_ERRORS):
             return True
-        if len(gaps[FITTED]) < FEWEST_BLOCKS:  # The standard error is too uncertain to prove a smaller gap.
+        if len(gaps[FITTED]) < FEWEST_BLOCKS:  # The standard error is too uncertain for the other two cases.
             return False
         doubling_margin = max(float(other.model[PLAIN].mean()), blank_loss)
         is_plain_doubled = _exceeds(gaps[PLAIN], doubling_margin, STRICT_ERRORS)
-        if is_plain_doubled and counts_bias:
-            return True
-        # A doubled plain loss is evidence too, so the fitted loss then needs less.
-        errors = LENIENT_ERRORS if is_plain_doubled else STRICT_ERRORS
-        return _exceeds(gaps[FITTED], small_margin, errors)
+        if not is_plain_doubled:
+            return has_fitted_gap(SMALL_GAP, STRICT_ERRORS)
+        # Even where case 3 does not apply, the doubling is evidence. So the lenient test is enough for case 2.
+        return counts_bias or has_fitted_gap(SMALL_GAP, LENIENT_ERRORS)
 
     def are_as_low_as(self, other: "Losses") -> bool:
         """Return whether this model is at least as good as another; True if the two have different blocks."""
@@ -88,10 +94,10 @@ class Losses(NamedTuple):
         return self.mean <= other.mean + tolerance
 
 
-def _exceeds(gaps: Tensor, margin: float, errors: float) -> bool:
+def _exceeds(gaps: Tensor, margin: float, standard_errors: float) -> bool:
     """Return whether the mean of the gaps is above a margin, and above so many standard errors."""
     error = float(gaps.std()) / math.sqrt(len(gaps)) if len(gaps) > 1 else 0.0
-    return float(gaps.mean()) > max(margin, errors * error)
+    return float(gaps.mean()) > max(margin, standard_errors * error)
 
 
 def losses_of_rows(task: Task, model: nn.Module, examples: Examples) -> Losses | None:

@@ -1,8 +1,12 @@
-"""The model of a training that reads no table, such as one of pictures. Its task knows its inputs and metrics."""
+"""Predicts with, evaluates and exports a trained network whose inputs are no table, such as pictures.
+
+The *task* is the class, often the user's, that defines the network, its data and its metrics. Calls into it stand in
+`blame`, which turns an exception into an error that names the task's method. A `LoopTask` is a task that trains and
+evaluates in its own loop, so its loss function and its examples are not visible here.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from operator import itemgetter
 from pathlib import Path
 from typing import NoReturn
 
@@ -39,29 +43,35 @@ class TaskModel:
         if option := options.first_given("keep", "read", "reasons"):
             raise InvalidConfig(f"{option}: is for tables; this task reads another kind of file")
         task = self.trained.task
-        cutoff = None if options.cutoff is None else cutoff_for(options.cutoff, len(task.classes), self._held_out)
+        cutoff = (
+            None if options.cutoff is None else cutoff_for(options.cutoff, len(task.classes), self._held_out_scores)
+        )
         with blame(task, "read_inputs"):
             inputs = as_tensors(task.read_inputs(file))
-        return Predictions(self._answers(inputs, cutoff), rows=len(next(tensors(inputs))), cutoff=cutoff)
+        columns = self._result_columns(inputs, cutoff)
+        first_tensor = next(tensors(inputs))  # The inputs may be several tensors, each with a row for every example.
+        return Predictions(columns, rows=len(first_tensor), cutoff=cutoff)
 
-    def _held_out(self) -> ScoredRows:
+    def _held_out_scores(self) -> ScoredRows:
+        """Return the probabilities of class 1 for the held-out examples, from which a cutoff can be chosen."""
         data = self.trained.data()
         examples = data.test
         _, probabilities = predict(self.trained.task, self.trained.model, examples.inputs)
         return ScoredRows(probabilities[:, 1], examples.targets.numpy() == 1, "held-out examples", data.notes)
 
-    def _answers(self, inputs: Nested, cutoff: Cutoff | None) -> dict[str, Column]:
+    def _result_columns(self, inputs: Nested, cutoff: Cutoff | None) -> dict[str, Column]:
         """Return the columns of the result. The output for the first input shows which kind of model this is."""
         task, model = self.trained.task, self.trained.model
         with blame(task, "model"):
-            first = forward(model, on_tensors(itemgetter(slice(1)), inputs))
-        if first.ndim == 1:
+            first_input = on_tensors(lambda tensor: tensor[:1], inputs)
+            first_output = forward(model, first_input)
+        if first_output.ndim == 1:  # A regression gives one number for each input.
             return {"prediction": forward(model, inputs).double().numpy()}
-        if self._gives_classes(first):
+        if self._gives_classes(first_output):
             _, probabilities = predict(task, model, inputs)
             classes = self.trained.class_names(probabilities.shape[1])
             return class_columns(classes, labels_of(probabilities, cutoff), probabilities)
-        if (count := first[0].numel()) > MAX_NUMBERS:
+        if (count := first_output[0].numel()) > MAX_NUMBERS:
             raise InvalidConfig(
                 f"{type(task).__name__}.model gives {count} numbers for each input, too many for a table; "
                 "p2pfl export writes the model for use in Python"
@@ -72,22 +82,22 @@ class TaskModel:
     def _gives_classes(self, outputs: Tensor) -> bool:
         """Return whether outputs [1, ...] are scores of classes."""
         task = self.trained.task
-        if isinstance(task, LoopTask):  # Its loss is hidden in its loop.
+        if isinstance(task, LoopTask):
             return bool(task.classes)
         if type(task).loss is Task.loss:  # The default loss is the cross-entropy.
             return True
-        try:
+        try:  # With a custom loss, the targets in the member's data show whether they are classes.
             targets = true_data(self.trained.task, self.trained.peer.home.data).test.targets
         except InvalidConfig:  # The data is not on this machine, so only the shape can tell.
             return outputs.ndim == 2
         return are_classes(outputs, targets)
 
     def evaluate(self, file: Path | None) -> Measured:
-        """Measure the model on the member's held-out examples."""
+        """Measure the model on the member's held-out examples, beside the one from `p2pfl alone` if there is one."""
         if file is not None:
             raise InvalidConfig(f"{file}: this task reads no table; leave out the file to measure on held-out examples")
         data = self.trained.data()
-        own_model = load_own_model(self.trained)
+        trained_alone = load_own_model(self.trained)
         quality = self._quality(self.trained.model, data.test)
         classes: tuple[str, ...] = ()
         if isinstance(quality.evaluation, Evaluation):
@@ -98,12 +108,13 @@ class TaskModel:
             source="held-out examples",
             examples=len(data.test),
             classes=classes,
-            alone=None if own_model is None else self._quality(own_model, data.test),
+            alone=None if trained_alone is None else self._quality(trained_alone, data.test),
             positive=None if quality.scores is None else data.test.targets.numpy() == 1,
             notes=data.notes,
         )
 
     def _quality(self, model: nn.Module, examples: Examples) -> Quality:
+        """Return a model's metrics; for a classifier with two classes also each example's probability of class 1."""
         task = self.trained.task
         if isinstance(task, LoopTask):
             return Quality(metrics_of(self.trained, model, examples))
@@ -127,14 +138,23 @@ class TaskModel:
 
 def metrics_of(trained: TrainedModel, model: nn.Module, examples: Examples) -> dict[str, float]:
     """Return the loss and the task's metrics of a model by name, and the AUC of a classifier with two classes."""
-    task, terms = trained.task, trained.run.charter.training
-    if isinstance(task, LoopTask):  # It measures in its own loop, which only a trainer sets up.
-        data = Data(examples, examples)
-        trainer = Trainer(task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0)
-        share_the_rest(model, trainer.model)
-        return trainer.evaluate(flatten(model))
+    task = trained.task
+    if isinstance(task, LoopTask):
+        return _metrics_of_loop(trained, model, examples)
     metrics = score(task, model, examples)
     evaluation = measure(task, model, examples)
     if isinstance(evaluation, Evaluation) and len(evaluation.confusion) == 2 and not np.isnan(evaluation.auc):
         metrics["auc"] = evaluation.auc
     return metrics
+
+
+def _metrics_of_loop(trained: TrainedModel, model: nn.Module, examples: Examples) -> dict[str, float]:
+    """Return the metrics of a `LoopTask`. Only a `Trainer` can run its loop, so one is made, which never trains."""
+    terms = trained.run.charter.training
+    data = Data(examples, examples)
+    trainer = Trainer(
+        trained.task, data, local_steps=terms.local_steps, batch_size=terms.batch_size, clip_norm=0.0, seed=0
+    )
+    # The trainer has its own copy of the network. It gets the weights as a flat vector, and other buffers directly.
+    share_the_rest(model, trainer.model)
+    return trainer.evaluate(flatten(model))

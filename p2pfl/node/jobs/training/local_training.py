@@ -1,6 +1,8 @@
 """A peer's local work in a round: evaluate the model when it is time, pay the privacy budget, and make the steps.
 
-The *driver* (`node/driver.py`) runs the peer's protocol, and calls `LocalTraining.train` in a worker thread.
+The *driver* (`node/driver.py`) runs the peer's protocol, and calls `LocalTraining.train` in a worker thread. A `vector`
+is a model's values as one flat array. After the local steps, the peers average their vectors, and the next round starts
+from the result. The trainer's *state* is what else a checkpoint needs to resume, such as the optimizer's momentum.
 """
 
 import math
@@ -27,11 +29,16 @@ SPENT = (
 
 
 BEFORE_RUN = -1
-"""In the place of a round, for the trainer's state that the run began with."""
+"""The `after_round` of the state that the run began with."""
 
 
-class _State(NamedTuple):
-    """A trainer's state. `fetch` is a function, because the state leaves a GPU while peers average."""
+class _Snapshot(NamedTuple):
+    """The trainer's state after a round.
+
+    Attributes:
+        after_round: that round.
+        fetch: returns the state's bytes. It waits for the copy from a GPU, which runs while the peers average.
+    """
 
     after_round: int
     fetch: Callable[[], bytes | None]
@@ -64,7 +71,7 @@ class LocalTraining:
     ) -> None:
         self._threads = threads
         self._best = best
-        self._states: tuple[_State, ...] = (_State(BEFORE_RUN, lambda: state),)
+        self._snapshots: tuple[_Snapshot, ...] = (_Snapshot(BEFORE_RUN, lambda: state),)
         """The trainer's states after the last two rounds with training, the older one first."""
         self._trainer = trainer
         self._evaluate_every = evaluate_every
@@ -75,8 +82,11 @@ class LocalTraining:
     def train(self, round: Round, vector: Vector, seconds: float, mixed: bool) -> tuple[Trained, Sequence[Event]]:
         """Make a round's local steps; see `p2pfl.node.worker_threads.Worker`.
 
-        `vector` is the model to start from. `mixed` says whether it is the average that has this peer's last update.
-        With noise in the gradients the loss is left out, because it is computed without noise.
+        Args:
+            round: the round.
+            vector: the model to start from.
+            seconds: the time after which no further step begins.
+            mixed: whether the last averaging succeeded, so that `vector` includes this peer's last update.
         """
         torch.set_num_threads(self._threads)
         with keeping_blocks():  # The allocator reuses freed memory, which makes steps faster.
@@ -93,13 +103,17 @@ class LocalTraining:
         if trained.note:
             events.append(Note(trained.note))
             self._warn(trained.note)
-        previous = self._states[-1]
-        # Fetching finishes the previous state's copy from the GPU and frees its buffer, before the next copy begins.
-        previous.fetch()
-        # One assignment, because `state_before` runs in another thread.
-        self._states = (previous, _State(round, self._trainer.begin_state()))
+        self._take_snapshot(round)
+        # The loss is computed without noise, so it is not reported if the gradients have noise.
         loss = trained.loss if self._pay is None and not math.isnan(trained.loss) else None
         return Trained(round, trained.vector, loss, trained.steps, trained.ended_in), events
+
+    def _take_snapshot(self, round: Round) -> None:
+        """Begin to copy the trainer's state after this round, and keep the previous snapshot beside it."""
+        previous = self._snapshots[-1]
+        previous.fetch()  # This finishes its copy from the GPU and frees the buffer, before the next copy begins.
+        # One assignment, because `state_before` runs in another thread.
+        self._snapshots = (previous, _Snapshot(round, self._trainer.begin_state()))
 
     def _evaluate(self, round: Round, vector: Vector, mixed: bool) -> list[Event]:
         """Evaluate the model before a round, and show it to `best`, if either is due; return events for the trace."""
@@ -107,7 +121,7 @@ class LocalTraining:
         is_last_to_judge = self._best is not None and round == self._best.last_round
         if not is_due and not is_last_to_judge:
             return []
-        model = self._trainer.model_after(vector, mixed)
+        model = self._trainer.model_after(vector, mixed)  # Some algorithms keep more than the model in the vector.
         metrics = self._trainer.evaluate(model)
         if self._best is not None:
             self._best.see(round, model, metrics.get("loss"))
@@ -115,11 +129,11 @@ class LocalTraining:
 
     def state_before(self, round: int) -> bytes | None:
         """Return the trainer's state at the start of `round`, for a checkpoint that is written while it runs."""
-        states = self._states
-        for state in reversed(states):
-            if state.after_round < round:
-                return state.fetch()
-        oldest = states[0]
+        snapshots = self._snapshots
+        for snapshot in reversed(snapshots):
+            if snapshot.after_round < round:
+                return snapshot.fetch()
+        oldest = snapshots[0]
         return oldest.fetch()
 
 
