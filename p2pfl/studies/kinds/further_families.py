@@ -8,7 +8,12 @@
 for predictions. Every member runs it on its own rows, and each `yield from` waits for sums over all members.
 
 A `Design` is the matrix of the formula's terms. Fits work on its *whitened* columns, which are centered and
-uncorrelated. They raise `Separation` if some terms predict the outcome perfectly, so that no estimate is finite.
+uncorrelated. They raise `Separation` if some terms predict the outcome perfectly, so that no estimate is finite;
+`study.advised` turns that into an error with advice. The *levels* of a column are the values that it may have. The
+*classes* are those levels of the outcome that have rows.
+
+A model file (`Fitted`) has a description of the columns (`about`) and a *predictor*. `design.additive` makes a linear
+predictor from estimates. It is a sum of `Term`s, whose `Part`s each name a column and perhaps a function, like log(x).
 """
 
 import itertools
@@ -61,10 +66,15 @@ def verify_classes(study: FormulaStudy, family: str, outcome: Column) -> None:
     """Check that the outcome's classes are known, and that ordinal ones are numbers or were ordered by the user."""
     outcome.verify_listed()
     classes = outcome.listed_levels
-    has_order = outcome.name in study.levels or not any(math.isnan(numeral(each)) for each in classes)
+    is_ordered_by_user = outcome.name in study.levels
+    has_order = is_ordered_by_user or _are_numbers(classes)
     if family == "ordinal" and not has_order:
         problem = f"the values of {outcome.name!r} have no order ({first_few(classes, 5)})"
         raise InvalidConfig(f"{problem}; list them from lowest to highest: --levels {outcome.name}=A,B,C")
+
+
+def _are_numbers(levels: Sequence[str]) -> bool:
+    return not any(math.isnan(numeral(level)) for level in levels)
 
 
 def further_answer(study: FormulaStudy, family: str, member: StudyMember, rows: Rows) -> Sums[Answer]:
@@ -86,7 +96,7 @@ def _answer_for_counts(study: FormulaStudy, member: StudyMember, rows: Rows, des
     (response,) = formula.outcome
     outcome = Outcome(str(response), values_of(response, rows))
     offset = study.offset_of(rows)
-    if formula.offset:
+    if formula.offset:  # The offset acts as a log weight, and must not let single rows dominate the sums.
         yield from rules.verify_offset(member, str(formula.offset), offset, log_weights=offset)
     names = list(design.columns)
     columns = yield from whitened(member, names, design.x, outcome)
@@ -152,15 +162,15 @@ def _classes(member: StudyMember, outcome: Column) -> Sums[_Classes]:
     Raises:
         NoAnswer: a class has so few rows that its count is hidden. The fit's sums would reveal those rows' values.
     """
-    counts = yield from counts_shown(member, outcome.counts())
+    counts = yield from counts_shown(member, outcome.counts())  # [levels], with `HIDDEN_COUNT` in place of small ones
     if small := list(itertools.compress(outcome.levels, counts == HIDDEN_COUNT)):
         raise NoAnswer(f"too few rows have {outcome.name} = {first_few(small, 5)}; leave them out by --where")
-    is_filled = counts > 0
-    if is_filled.sum() < 3:
+    has_rows = counts > 0
+    if has_rows.sum() < 3:
         raise NoAnswer(f"{outcome.name!r} has fewer than three values here; for two, use --family logistic")
-    class_of_level = is_filled.cumsum() - 1  # numbers the levels that have rows from 0
+    class_of_level = has_rows.cumsum() - 1  # numbers the levels that have rows from 0
     labels = class_of_level[outcome.values.astype(int)]
-    return _Classes(tuple(itertools.compress(outcome.levels, is_filled)), labels, counts[is_filled])
+    return _Classes(tuple(itertools.compress(outcome.levels, has_rows)), labels, counts[has_rows])
 
 
 def _ordinal_answer(

@@ -1,14 +1,14 @@
-"""Survival curves and the log-rank test from noisy counts, for `survival.py`. Nothing here is summed over members.
+"""Survival curves and the log-rank test from noisy counts, for `survival.py`.
 
-The rows of a group are counted in a table [endings, intervals + 1]. The *ending* says how a row's follow-up ended:
-`CENSORED`, `EVENT`, or `COMPETING` if the study has competing events. Column i of the table holds
+Each row of the data is a subject that was followed for some time, and the time is cut into intervals. The rows of a
+group are counted in a table [endings, intervals + 1]. The *ending* says how a row's follow-up ended: `CENSORED`,
+`EVENT`, or `COMPETING` if the study has competing events.
 
-* the events that happen in interval i, and
-* the censored rows that are no longer at risk in interval i, but were in all intervals before it.
-
-The last column holds the rows that outlast all intervals. A censored row is at risk up to that end of an interval which
-is nearest to its time. For evenly spread times that is the actuarial method. Unlike that method, it is also right if
-many rows are censored just at an interval's end.
+* An event is counted in the column of the interval in which it happens.
+* A censored row is counted in the column of the first interval in which it is not at risk. For that, its time is
+  rounded to the nearest boundary: with boundaries 0, 10 and 20, a row censored at 4 is in column 0, and one at 6 is in
+  column 1. For evenly spread times that is the actuarial method, and it is also right for times on a boundary.
+* The last column holds the rows that outlast all intervals.
 
 Standard errors come from drawing the counts again many times (`errors.py`). So an argument `tables` is one such table,
 or a stack of them, [..., endings, intervals + 1].
@@ -29,6 +29,8 @@ from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT
 
 LEAST_AT_RISK = 10
 """A curve ends where the rows at risk are fewer than this many standard deviations of one count's noise."""
+LEAST_SIGNAL_TO_NOISE = 5
+"""It also ends where they are fewer than this many standard deviations of the noise in their own total."""
 
 # These select endings from a table.
 ANY_EVENT = slice(EVENT, None)
@@ -50,9 +52,10 @@ def life_table_cells(groups: Cells, endings: Cells, time: Array, ends: Array) ->
     column_if_censored = middles.searchsorted(time, "right")
     column_if_event = ends.searchsorted(time)
     column = np.where(endings.of_row == CENSORED, column_if_censored, column_if_event)
-    columns = len(ends) + 1
-    line = groups.of_row * endings.size + endings.of_row
-    return Cells(line * columns + column, groups.size * endings.size * columns)
+    column_count = len(ends) + 1
+    cells_per_group = endings.size * column_count
+    cell = groups.of_row * cells_per_group + endings.of_row * column_count + column
+    return Cells(cell, groups.size * cells_per_group)
 
 
 class LifeTable(NamedTuple):
@@ -101,8 +104,8 @@ class LifeTable(NamedTuple):
 def life_table_of(counts: Array, deviation: float, ends: Array) -> LifeTable:
     """Return a group's life table, whose curve ends before the first interval with too few rows at risk."""
     # The rows at risk are a sum of many cells, so their noise grows with the root of the number of cells.
-    summed_cells = _at_risk(np.ones_like(counts))
-    least_at_risk = deviation * np.maximum(LEAST_AT_RISK, 5 * np.sqrt(summed_cells))
+    summed_cells = _at_risk(np.ones_like(counts))  # With 1 in each cell, the sums count their cells.
+    least_at_risk = deviation * np.maximum(LEAST_AT_RISK, LEAST_SIGNAL_TO_NOISE * np.sqrt(summed_cells))
     has_enough_so_far = np.logical_and.accumulate(_at_risk(counts) > least_at_risk)
     return LifeTable(counts, deviation, ends[has_enough_so_far])
 
@@ -110,8 +113,9 @@ def life_table_of(counts: Array, deviation: float, ends: Array) -> LifeTable:
 def _at_risk(tables: Array) -> Array:
     """Return the rows at risk [..., intervals]: the events of each interval, and all rows in later columns."""
     by_column = tables.sum(-2)
-    from_here_on = by_column[..., ::-1].cumsum(-1)[..., ::-1]
-    return np.asarray(from_here_on - tables[..., CENSORED, :])[..., :-1]
+    from_here_on = np.flip(np.flip(by_column, -1).cumsum(-1), -1)
+    censored_here = tables[..., CENSORED, :]
+    return np.asarray(from_here_on - censored_here)[..., :-1]  # The last column is no interval.
 
 
 def _isotonic(curve: Estimate) -> Array:
@@ -135,8 +139,9 @@ def _isotonic(curve: Estimate) -> Array:
 
 def log_rank_test(groups: list[LifeTable]) -> Table:
     """Return Wald's test that each group has its expected events, over the intervals that all curves cover."""
+    # The methods of the shortest curve cut every group's table to the intervals that all have in common.
     shortest = min(groups, key=lambda group: len(group.times))
-    counts = np.array([group.counts for group in groups])
+    counts = np.array([group.counts for group in groups])  # [groups, endings, intervals + 1]
 
     def excess(tables: Array) -> Array:
         """Return the observed less the expected events of each group but the first, which follows from the others."""
