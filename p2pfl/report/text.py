@@ -1,4 +1,16 @@
-"""The final table of a run and the lines below it."""
+"""Writes the `Summary` of a training run for the terminal: a table of the peers, and lines of facts below it.
+
+The run's model is compared with *baselines*. The summary has the main metric of each model under these names:
+
+    together    a peer's model from the run
+    alone       a model that the peer trains on its own data only
+    central     a model that is trained on all peers' data in one place
+    linear      for tabular data, a linear model of all peers' data
+    constant    for tabular data, always answering the mean or the commonest class
+
+Peers average either in *groups*, which are drawn in each round, or with their neighbors in a fixed graph, the
+*overlay*. *Masks* hide each peer's update, so that others see only sums.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -8,7 +20,7 @@ from rich.text import Text
 from p2pfl.core.text import counted, printable, size_text
 from p2pfl.report.summary_types import GroupsSummary, OverlaySummary, PeerSummary, PrivacySummary, Summary
 
-NAMED = 3
+MAX_NAMES = 3
 """The most peers that a line names; of more it gives the number."""
 MIN_GAIN = 0.01
 """A smaller gain in AUC, accuracy or R^2 over an answer without inputs counts as none. A guess."""
@@ -131,7 +143,7 @@ def _facts(summary: Summary) -> Iterator[tuple[str, str]]:
             f"spectral gap {overlay.spectral_gap:.3f}",
         )
         if summary.masked:
-            yield "rounds by outcome", _records(summary.records)
+            yield "rounds by outcome", _counts_text(summary.records)
     else:
         yield from _group_facts(summary.groups)
     yield "masks", "on: only sums were revealed" if summary.masked else f"off: {UNMASKED_RUN}"
@@ -141,8 +153,8 @@ def _reference_facts(summary: Summary) -> Iterator[tuple[str, str]]:
     """Yield what a single model reaches that is trained on all peers' data, and the task's further metrics."""
     if summary.central is not None:
         yield "reference", f"{value_text(summary.central, summary.metric)} {summary.metric} with all data in one place"
-    if summary.missing:
-        yield "reference", f"none: {summary.missing}"
+    if why_no_baselines := summary.missing:
+        yield "reference", f"none: {why_no_baselines}"
     yield from _simple_facts(summary)
     for name, further in summary.further.items():
         by_model = {
@@ -164,10 +176,12 @@ def _simple_facts(summary: Summary) -> Iterator[tuple[str, str]]:
     yield "linear model", f"{value_text(linear, metric)} {metric} with {rows}"
     yield "no model", f"{value_text(constant, metric)} {metric} by always answering {answer}"
     common = max((peer.together for peer in summary.peers if peer.together is not None), default=None)
+    if common is None:
+        return
     # On held-out rows, the training rows' mean can have an R^2 below 0. A model must beat 0 all the same.
-    if common is not None and common <= max(constant, 0.0) + MIN_GAIN:
+    if common <= max(constant, 0.0) + MIN_GAIN:
         yield "warning", f"the common model is no better than always answering {answer}; do not use it"
-    elif common is not None and common <= linear:
+    elif common <= linear:
         advice = "more rounds may help, or a regression serves as well"
         yield (
             "note",
@@ -177,9 +191,10 @@ def _simple_facts(summary: Summary) -> Iterator[tuple[str, str]]:
 
 def _cost_facts(summary: Summary) -> Iterator[tuple[str, str]]:
     """Yield how long rounds took and what peers sent."""
+    # A peer's trace is its log of events. If it has outgrown its limit, it lacks the rounds before `first_round`.
     if first := max((peer.first_round for peer in summary.peers), default=0):
-        short = [peer.name for peer in summary.peers if peer.first_round]
-        whose = ", ".join(map(printable, short)) if len(short) <= NAMED else f"{len(short)} peers"
+        truncated = [peer.name for peer in summary.peers if peer.first_round]
+        whose = ", ".join(map(printable, truncated)) if len(truncated) <= MAX_NAMES else f"{len(truncated)} peers"
         yield "rounds covered", f"from round {first}; the trace of {whose} is limited (logging.trace_bytes)"
     if summary.seconds_per_round is not None:
         yield "time per round", f"{time_text(summary.seconds_per_round)} (median of the training rounds)"
@@ -193,10 +208,12 @@ def _cost_facts(summary: Summary) -> Iterator[tuple[str, str]]:
 
 
 def _privacy_facts(privacy: PrivacySummary, metric: str) -> Iterator[tuple[str, str]]:
+    """Yield what the run has spent of its budget of differential privacy, and what it would reach without noise."""
+    affordable_rounds = privacy.borne
     yield (
         "noise",
         f"{privacy.noise:g} times the largest norm of an update; epsilon {privacy.epsilon:.4g} at delta "
-        f"{privacy.delta:g} spent in {privacy.rounds} rounds; the budget allows {privacy.borne}",
+        f"{privacy.delta:g} spent in {privacy.rounds} rounds; the budget allows {affordable_rounds}",
     )
     if privacy.noiseless is not None:
         yield (
@@ -210,14 +227,14 @@ def _group_facts(groups: GroupsSummary) -> Iterator[tuple[str, str]]:
         "topology",
         f"{groups_text(groups)}; a round leaves {groups.contraction:.3f} of the variance between peers",
     )
-    yield "rounds by outcome", _records(groups.outcomes)
+    yield "rounds by outcome", _counts_text(groups.outcomes)
     for name, reasons in groups.absences.items():
         by_reason = ", ".join(f"{printable(why)} {count}" for why, count in reasons.items())
         rounds = sum(reasons.values())
         yield "absent", f"{printable(name)} from {counted(rounds, 'round')}: {by_reason}"
 
 
-def _records(outcomes: Mapping[str, int]) -> str:
+def _counts_text(outcomes: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items() if count) or "none"
 
 

@@ -1,8 +1,11 @@
-"""Which values the fields of a statement may have.
+"""Which values the fields of a received statement may have.
 
-A *statement* is what a member signs while its group sums vectors, and any peer may send one. So `decode_statement`
-passes each field through its check in `CHECKS`. Fields with the same name have the same check in all kinds of
-statement. The fields are explained with their classes, in the other files of this package.
+A *statement* is a signed message of the protocol by which a group sums its members' vectors. Any peer may send one, so
+`decode_statement` passes each field through its check in `CHECKS`, which limits its type and size. Fields with the same
+name have the same check in all kinds of statement. Their meaning is explained with the classes in this package.
+
+A vector is summed in *chunks*, at most one for each member. A member's *place* is its index in the sorted list of all
+members. Random *masks* hide the single vectors.
 """
 
 from collections.abc import Callable
@@ -16,6 +19,7 @@ from p2pfl.core.upload_log import SESSION_BYTES
 MAX_GROUP = 64
 """The largest group. Lists with one digest for each member then stay far below the limit of a message."""
 MAX_ATTEMPTS = 3
+"""How often a group may try to begin its sum in one round."""
 MAX_ROUND = 2**48
 MAX_SECONDS = 10.0**7
 DIGEST_BYTES = 32
@@ -23,12 +27,15 @@ KEY_BYTES = 32
 """The length of a private key, and the longest key of a mask."""
 MAX_KEYS_BYTES = 256
 MAX_SEALED_BYTES = 256
+"""The limit for the secret shares that are encrypted for one member."""
+
+# These three repeat sizes from `p2pfl.crypto.masking`, which `core` must not import.
 MAX_CHECKSUMS_BYTES = 80
-"""For one chunk: `CHECKSUM_BYTES` of `p2pfl.crypto.masking.checksums`. A group of 64 has 64 chunks, so 5.5 kB."""
+"""The checksums of one chunk (`checksums.py`)."""
 PROJECTION_BYTES = 128
-"""`PROJECTION_BYTES` of `p2pfl.crypto.masking.projections`."""
+"""The random projections of one chunk or vector (`projections.py`)."""
 MASKED_HEADER_BYTES = 16
-"""`HEADER_BYTES` of `p2pfl.crypto.masking.sum_header`."""
+"""The header of one masked chunk (`sum_header.py`)."""
 
 Check = Callable[[str, object], object]
 """Takes a field's name and its received value. Returns the value, or raises `Malformed`."""
@@ -51,7 +58,7 @@ def _list_of(check: Check) -> Check:
 
 
 def _places(name: str, value: object) -> tuple[int, ...]:
-    """Check a list of members, each given by its index in the sorted list of all members."""
+    """Check a list of members, given by their places in ascending order."""
     places = tuple(place(name, each) for each in items(name, value))
     if any(a >= b for a, b in pairwise(places)):
         raise Malformed(f"{name} must be ascending")

@@ -1,4 +1,13 @@
-"""The verdict of `p2pfl verify-wire`, and its tables."""
+"""The verdict and the printed report of `p2pfl verify-wire`, which shows that peers encrypt their traffic.
+
+The command lets two peers train twice and records their TCP traffic: once with encryption, the *real* run, and once
+without, the *control*. It searches both recordings for short pieces (*windows*) of the peers' models, and for texts
+that the peers know. The real run must show none of them. The control must show every piece of the updates that were
+sent, which proves that the search works.
+
+The exact updates are known only for *settling rounds*, which follow the training and only average the models.
+`observation.py` does the search: an `Observation` describes one run, and has a `Sent` for each peer's traffic.
+"""
 
 import io
 from collections.abc import Iterator
@@ -52,7 +61,7 @@ class Report:
             Text(),
             Text("What an observer sees without any key"),
             Text(),
-            *(Text(f"- {line}", overflow="fold") for line in _seen(self.real)),
+            *(Text(f"- {line}", overflow="fold") for line in _observer_lines(self.real)),
             Text(),
             Text.assemble("verify-wire: ", verdict),
             *(Text(f"- {fault}", overflow="fold") for fault in self.faults),
@@ -70,6 +79,7 @@ class Report:
 
 
 def _faults(real: Observation, control: Observation) -> Iterator[str]:
+    """Yield each reason why the check fails."""
     for sent in control.sent:
         has_found_all = sent.updates.windows > 0 and sent.updates.found == sent.updates.windows
         if not has_found_all:
@@ -84,7 +94,8 @@ def _faults(real: Observation, control: Observation) -> Iterator[str]:
         if text.where is not None:
             yield f"the {text.what} can be read: {text.where}"
     for sent in (*real.sent, *control.sent):
-        if not 0 < sent.received <= sent.bytes:
+        is_capture_complete = 0 < sent.received <= sent.bytes
+        if not is_capture_complete:
             yield (
                 f"{sent.bytes} bytes from {sent.peer} were captured, but {sent.received} arrived: the observer missed "
                 "some traffic"
@@ -98,8 +109,8 @@ def _search_table(report: Report) -> Table:
     for real, control in zip(report.real.sent, report.control.sent, strict=True):
         table.add_row(f"updates of {real.peer}", _count(real.updates), _count(control.updates), "in settling rounds")
         table.add_row("all its models", _count(real.models), _count(control.models), "updates are made of them")
-    for text, other in zip(report.real.texts, report.control.texts, strict=True):
-        table.add_row(text.what, _where(text, "not found"), _where(other, "not sent"), text.why)
+    for text, in_control in zip(report.real.texts, report.control.texts, strict=True):
+        table.add_row(text.what, _where(text, "not found"), _where(in_control, "not sent"), text.why)
     return table
 
 
@@ -111,22 +122,23 @@ def _where(text: TextMatch, absent: str) -> Text:
     return Text(absent, "green") if text.where is None else Text(text.where, "bold red")
 
 
-def _seen(seen: Observation) -> Iterator[str]:
-    ends = "; ".join(f"from {dialer} to {listener}" for dialer, listener in seen.connections)
-    plural = "s" if len(seen.connections) > 1 else ""
-    refused = f"; {seen.refused} refused before the other peer listened" if seen.refused else ""
-    yield f"the peers' addresses: {len(seen.connections)} TCP connection{plural}, {ends}{refused}"
-    names = dict.fromkeys(line for sent in seen.sent for line in sent.lines)
-    yield f"the protocols: libp2p with {', '.join(names) or 'no names'} (multistream-select)"
+def _observer_lines(run: Observation) -> Iterator[str]:
+    """Yield what an eavesdropper learns in spite of the encryption, and then the limits of this check."""
+    ends = "; ".join(f"from {dialer} to {listener}" for dialer, listener in run.connections)
+    plural = "s" if len(run.connections) > 1 else ""
+    refused = f"; {run.refused} refused before the other peer listened" if run.refused else ""
+    yield f"the peers' addresses: {len(run.connections)} TCP connection{plural}, {ends}{refused}"
+    protocols = dict.fromkeys(line for sent in run.sent for line in sent.lines)  # libp2p negotiates these in the clear
+    yield f"the protocols: libp2p with {', '.join(protocols) or 'no names'} (multistream-select)"
     yield "the temporary keys of the handshake (Noise XX); the peers' permanent keys are encrypted"
-    for sent in seen.sent:
+    for sent in run.sent:
         yield _volume(sent)
-    training, settling = seen.rounds
+    training, settling = run.rounds
     yield (
-        f"from these sizes: the model's size ({seen.parameters} values are {4 * seen.parameters} bytes), the number of "
+        f"from these sizes: the model's size ({run.parameters} values are {4 * run.parameters} bytes), the number of "
         f"rounds ({training} of training and {settling} of settling), and when each round ended"
     )
-    for sent in seen.sent:
+    for sent in run.sent:
         yield (
             f"{sent.encrypted} encrypted bytes from {sent.peer}, with an entropy of {sent.entropy:.4f} bits per byte; "
             f"as many random bytes have {random_entropy(sent.encrypted):.4f}"
@@ -139,7 +151,8 @@ def _seen(seen: Observation) -> Iterator[str]:
 
 
 def _volume(sent: Sent) -> str:
-    size, count = sent.large
+    """Describe the sizes and the timing of a peer's traffic. A record is one encrypted message."""
+    size, count = sent.large  # the commonest size among the large records, and how many have it
     records = f" and {sent.records} records, whose lengths are readable" if sent.records else ""
     pace = f", {1000 * sent.interval:.1f} ms apart (median)" if sent.interval is not None else ""
     volume = f"{sent.peer} sends {size_text(sent.bytes)} in {sent.bursts} bursts{records}"

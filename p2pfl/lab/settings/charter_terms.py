@@ -1,4 +1,10 @@
-"""Turns the settings of a scenario into those of a charter: for the engine simnet, or as a draft for real peers."""
+"""Turns a scenario, the settings of a simulation, into a charter, the agreement under which real peers train.
+
+That is needed in two places. The simulator's engine `simnet` runs the code of real peers, and gets a whole charter from
+`charter_of`. A user who goes from a simulation to a real training gets the settings for a draft from `draft_terms`.
+
+The other engine, `dense`, simulates more than real peers can do. `verify_peers` refuses such settings.
+"""
 
 from typing import Any, Literal, get_args
 
@@ -41,15 +47,15 @@ def _verify_terms(scenario: Scenario) -> None:
     if scenario.defense.rule not in ("none", MedianOfGroups.name, NormChecked.name):
         raise InvalidConfig('defense: real peers do not support it yet; leave it out, or take the engine "dense"')
     name = scenario.training.algorithm
-    if is_own(name):
+    if is_own(name):  # a class in a user's file
         raise InvalidConfig(
-            "training.algorithm: real peers do not support your own yet; take one that "
-            "docs/reference/settings.md lists, or the "
-            'engine "dense"'
+            "training.algorithm: real peers do not support your own yet; take one that docs/reference/settings.md "
+            'lists, or the engine "dense"'
         )
-    if name in NOT_FOR_PEERS:
+    if name in NOT_FOR_PEERS:  # It maps each such algorithm to the reason.
         raise InvalidConfig(f'real peers do not support it: {NOT_FOR_PEERS[name]}, or take the engine "dense"')
-    topologies = [name for name in get_args(AveragingTerms.model_fields["topology"].annotation) if name in SCHEDULES]
+    charter_topologies = get_args(AveragingTerms.model_fields["topology"].annotation)
+    topologies = [topology for topology in charter_topologies if topology in SCHEDULES]  # those that the lab also has
     if scenario.averaging.topology not in topologies:
         raise InvalidConfig(
             f"averaging.topology: real peers do not support {short(scenario.averaging.topology)}; take one of "
@@ -112,18 +118,19 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
     training["options"] = scenario.training.options or None
     training["local_steps"] = steps
     training["learning_rate"] = scenario.training.learning_rate or None
-    if _is_plain(scenario):
+    if _is_d_psgd(scenario):
         training["algorithm"] = "d-psgd"
     averaging = {key: getattr(scenario.averaging, key) for key in AveragingTerms.model_fields}
-    averaging["protection"] = PROTECTION
+    averaging["protection"] = PROTECTION  # the highest level, as in every new charter
     averaging["defense"] = _defense(scenario)
     privacy = _privacy(scenario)
     names = [f"peer-{place}" for place in range(scenario.peers)]
+    # Which of the model's values are averaged: all floats (None) of a built-in task, and else those that are trained.
     averaged: Literal["trained"] | None = None if scenario.data.task in BUILT_IN else "trained"
     try:
         charter = Charter(
             name=f"{scenario.name}-{seed}",
-            # A charter's task file is beside it. This charter has no folder, and its task is loaded already.
+            # The simulator has loaded the task and the model already, so their files and hashes are placeholders.
             task=TaskTerms(source=scenario.data.task.rpartition("/")[2], sha256="0" * 64),
             model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=parameters, averaged=averaged),
             training=TrainingTerms(**training),
@@ -140,8 +147,8 @@ def charter_of(scenario: Scenario, parameters: int, steps: int, seed: int) -> Ch
     return charter
 
 
-def _is_plain(scenario: Scenario) -> bool:
-    """Return whether the algorithm is the one that a charter calls d-psgd."""
+def _is_d_psgd(scenario: Scenario) -> bool:
+    """Return whether the algorithm is local-sgd without options. A charter calls that d-psgd, its default."""
     return scenario.training.algorithm == "local-sgd" and not scenario.training.options
 
 
@@ -180,13 +187,18 @@ def draft_terms(scenario: Scenario) -> tuple[dict[str, dict[str, Any]], list[str
         tables[name] = {key: value for key, value in given.get(name, {}).items() if key in kind.model_fields}
     if (defense := _defense(scenario)) is not None:
         tables["averaging"]["defense"] = defense
-    if _is_plain(scenario):
+    if _is_d_psgd(scenario):
         tables["training"].pop("algorithm", None)
     if not scenario.training.learning_rate:
         tables["training"].pop("learning_rate", None)
     privacy = _privacy(scenario)
     if privacy is not None:
         tables["privacy"] = privacy
+    return tables, _left_out(scenario, given)
+
+
+def _left_out(scenario: Scenario, given: dict[str, Any]) -> list[str]:
+    """Return a line for each setting that a charter cannot have. `given` has those that the scenario sets itself."""
     left_out = [f"{name}: only for simulations" for name in (*ONLY_SIMULATED, "engine", "cost") if name in given]
     if scenario.training.epochs:
         left_out.append("training.epochs: a charter counts local_steps; set them")
@@ -199,4 +211,4 @@ def draft_terms(scenario: Scenario) -> tuple[dict[str, dict[str, Any]], list[str
         )
     if "data" in given:
         left_out.append("data: each member names its own data in its peer.toml")
-    return tables, left_out
+    return left_out

@@ -23,10 +23,10 @@ from p2pfl.node.disk.run_owner import owner_of
 from p2pfl.node.disk.store import read_text
 
 REVEALED_FILE = "revealed-salts"
-"""The file in a member's folder with a line for each version that it has signed: federation, version, commitments.
+"""The file in which a member records each version that it signs, with a line: federation, version, digest.
 
-A member's entry in a charter commits to a secret salt, which its signature reveals; see
-`p2pfl.crypto.charter.beacon`."""
+The digest (`drawn_from`) covers the members' names and keys, and their commitments to secret random numbers, the
+*salts*. The file has its name because signing reveals the member's salt; see `p2pfl.crypto.charter.beacon`."""
 
 
 def has_run(home: Home) -> bool:
@@ -40,8 +40,8 @@ def has_run(home: Home) -> bool:
 def remember_charter(home: Home, charter: Path) -> bool:
     """Note in `peer.toml` the charter that this member joined or signed. The rest of the file stays as it is.
 
-    It becomes `next` if it continues the present one, or if a peer has run under that: the present one stays in force
-    until all have signed the new one. Otherwise it becomes `charter`.
+    It becomes `next` if it is a later version of the present charter, or if the member's peer has already run under
+    the present one. That then stays in force until all have signed the new one. Otherwise it becomes `charter`.
 
     Returns:
         Whether the file had to be changed.
@@ -53,7 +53,7 @@ def remember_charter(home: Home, charter: Path) -> bool:
         return False
     was_run = has_run(home)
     is_successor = False
-    with suppress(InvalidConfig):  # there is no present one
+    with suppress(InvalidConfig):  # A new member has no present charter.
         is_successor = continues(load_any_charter(charter), load_any_charter(home.charter_path))
     key = "next" if was_run or is_successor else "charter"
     relative_path = os.path.relpath(charter.resolve(), home.path.resolve())
@@ -90,17 +90,17 @@ def is_binding(home: Home, path: Path) -> bool:
 
     All its members must have signed it. Beyond that, one of these must hold:
 
-    * this member has signed it from this folder, or is in it with its present key;
-    * it removes this member, and more than half of the present members' keys have signed it;
-    * it removes this member, who has agreed to that with `change --leave`.
+    1. this member has signed it from this folder;
+    2. it lists this member with its present key;
+    3. it keeps more than half of the present members, who can so remove this member against its will;
+    4. this member has agreed to be removed, with `change --leave`.
 
     Otherwise one member could stop all peers, with a version that lists only keys which that member has made itself.
     """
     try:
         following = load_any_charter(path)
-        if charter_faults(following):
+        if charter_faults(following):  # such as a missing signature
             return False
-        # On signing, this member recorded a digest of the version's members, keys and commitments (`drawn_from`).
         recorded_digest = revealed(home).get((following.name, following.version))
         has_signed_here = recorded_digest == drawn_from(following)
         if has_signed_here:
@@ -111,11 +111,13 @@ def is_binding(home: Home, path: Path) -> bool:
     stays_with_its_key = home.config.name in kept_keys(following, present)
     if stays_with_its_key:
         return True
-    return has_majority(following, present) or path.with_name(LEAVING_FILE).exists()
+    if has_majority(following, present):
+        return True
+    return path.with_name(LEAVING_FILE).exists()  # `change --leave` puts this file beside the charter.
 
 
 def revealed(home: Home) -> dict[tuple[str, int], str]:
-    """Return a digest of all members' commitments for each charter that this member has signed, by name and version.
+    """Read `REVEALED_FILE`: the digest of each charter that this member has signed, by federation and version.
 
     Raises:
         InvalidConfig: the record cannot be read.

@@ -1,8 +1,11 @@
-"""How much a member has spent of the privacy budgets in its charter, according to its upload log.
+"""Computes how much a member has spent of its budgets of differential privacy, for the commands that report it.
 
-A charter can have two budgets of differential privacy. Noise in the sums protects all of a *member's* data, and each
-upload costs `rho`, in zero-concentrated DP (zCDP). Noise in the gradients protects a single *example*, and each local
-step costs. Both are reported as an epsilon: for the present charter, and together with its earlier versions.
+A *charter* is the agreement under which members train, and members can replace it by a new *version*. It can have two
+budgets. Noise in the sums protects all of a *member's* data, and each upload of an update costs `rho`, in
+zero-concentrated DP (zCDP). Noise in the gradients protects a single *example*, and each local step costs.
+
+A peer records these costs in its *upload log* (`Spent`), and a budget's method `spent` converts a cost to an epsilon.
+Epsilons are reported for the present version, and for all versions together.
 """
 
 import math
@@ -17,6 +20,9 @@ from p2pfl.node.disk.home import Home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.upload_log import Spent, read_owner, read_spent
 from p2pfl.node.disk.versions import earlier_runs, home_of_run
+
+REPLACEMENT_FACTOR = 4.0
+"""Replacing a member's data moves a sum twice as far as removing it, and the cost grows with the square of that."""
 
 
 @dataclass(frozen=True)
@@ -67,41 +73,48 @@ def spendings(home: Home, charter: Charter) -> Spendings | None:
     if entry is None or charter.privacy is None:
         return None
     spent = read_spent(home.run_path / STATE_FOLDER, charter.hash(), PeerId(entry.peer_id))
-    present = spendings_of(charter, spent)
+    of_this_version = spendings_of(charter, spent)
     versions = [(charter, spent), *earlier_spending(home, charter)]
-    if present.member is not None and (budget := charter.budget) is not None:
+
+    member = of_this_version.member
+    if member is not None and (budget := charter.budget) is not None:
         # In zCDP, costs add up (Bun and Steinke 2016, arXiv 1605.02065).
-        is_noisy = all(version.budget is not None for version, _ in versions)
-        total = budget.spent(sum(cost.rho for _, cost in versions)) if is_noisy else math.inf
-        present = replace(present, member=replace(present.member, total=total))
-    if present.example is not None and (examples := charter.example_budget) is not None:
-        total = total_epsilon(examples, [(each.example_budget, cost.steps) for each, cost in versions])
-        present = replace(present, example=replace(present.example, total=total))
-    return present
+        all_have_noise = all(version.budget is not None for version, _ in versions)
+        total = budget.spent(sum(cost.rho for _, cost in versions)) if all_have_noise else math.inf
+        member = replace(member, total=total)
+    example = of_this_version.example
+    if example is not None and (example_budget := charter.example_budget) is not None:
+        total = total_epsilon(example_budget, [(version.example_budget, cost.steps) for version, cost in versions])
+        example = replace(example, total=total)
+    return replace(of_this_version, member=member, example=example)
 
 
 def total_epsilon(present: ExampleBudget, versions: Iterable[tuple[ExampleBudget | None, int]]) -> float:
-    """Return what versions of a charter, each with its budget and its steps, reveal of one example together.
+    """Return the epsilon of one example over all versions of a charter; infinite if one of them has no noise.
 
-    Versions with equal noise are composed exactly. The epsilons of several kinds add up, each with a part of the
-    present delta. The result is infinite if a version has no noise.
+    Versions with the same *mechanism*, which is the noise and the sampling, are composed exactly. The epsilons of
+    different mechanisms add up, each at an equal part of the present delta.
+
+    Args:
+        present: the budget of the present version.
+        versions: each version's budget, and the local steps that were made under it.
     """
-    # A kind is a budget's noise and sampling. Its limits are set to the present ones, so they do not matter.
-    steps_by_kind: dict[ExampleBudget, list[int]] = {}
+    steps_by_mechanism: dict[ExampleBudget, list[int]] = {}
     for budget, steps in versions:
         if budget is None:
             return math.inf
-        kind = replace(budget, epsilon=present.epsilon, delta=present.delta)
-        steps_by_kind.setdefault(kind, []).append(steps)
+        # Budgets that differ only in their limits get the same key.
+        mechanism = replace(budget, epsilon=present.epsilon, delta=present.delta)
+        steps_by_mechanism.setdefault(mechanism, []).append(steps)
     total = 0.0
-    for kind, steps_of_versions in steps_by_kind.items():
-        # Each version also draws a noisy count of the examples. k counts cost as much as one with 1 / sqrt(k) of the
-        # noise.
-        deviation = kind.count_deviation
+    for mechanism, steps_of_versions in steps_by_mechanism.items():
+        # Each version may also reveal a noisy count of the examples. k such counts cost as much as a single one with
+        # 1 / sqrt(k) of the noise.
+        deviation = mechanism.count_deviation
         if deviation is not None:
             deviation /= math.sqrt(len(steps_of_versions))
-        together = replace(kind, delta=present.delta / len(steps_by_kind), count_deviation=deviation)
-        total += together.spent(sum(steps_of_versions))
+        composed = replace(mechanism, delta=present.delta / len(steps_by_mechanism), count_deviation=deviation)
+        total += composed.spent(sum(steps_of_versions))
     return total
 
 
@@ -112,16 +125,17 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
         InvalidConfig: an upload log is damaged.
     """
     for run in earlier_runs(home):
-        before = home_of_run(home, run)
-        owner = read_owner(run / STATE_FOLDER)
-        # A change of release 0.1 kept all settings of privacy, so a charter that is gone had the present ones.
-        charter = present if before is None else load_any_charter(before.charter_path)
+        home_then = home_of_run(home, run)  # None if the charter of that run is gone
+        owner = read_owner(run / STATE_FOLDER)  # the charter's hash and the peer that the run's log belongs to
+        # Release 0.1 did not keep every old charter. But its new versions kept all settings of privacy, so the present
+        # charter can stand in.
+        charter = present if home_then is None else load_any_charter(home_then.charter_path)
         if owner is not None and isinstance(charter, Charter) and charter.rounds:
             yield charter, read_spent(run / STATE_FOLDER, bytes.fromhex(owner.charter), PeerId(owner.peer))
 
 
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:
-    """Return the costs in an upload log as parts of a charter's budgets."""
+    """Return what one upload log has spent of a charter's budgets, without regard to earlier versions."""
     budget = charter.budget
     examples = charter.example_budget
     parts = Spendings()
@@ -130,8 +144,7 @@ def spendings_of(charter: Charter, spent: Spent) -> Spendings:
         left = max(0, charter.rounds - uploads)
         epsilon = budget.spent(spent.rho)
         member = Spending(budget.epsilon, budget.delta, epsilon, uploads, left, total=epsilon)
-        # Replacing data moves a sum twice as far as removing it, and the cost grows with the square of that.
-        any_member = budget.spent(spent.rho, 4.0)
+        any_member = budget.spent(spent.rho, REPLACEMENT_FACTOR)
         parts = Spendings(member, spent.rho, any_member)
     if examples is not None:
         rounds = -(-spent.steps // examples.steps)  # rounded up
