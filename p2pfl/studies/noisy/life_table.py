@@ -36,7 +36,6 @@ LEAST_SIGNAL_TO_NOISE = 5
 ANY_EVENT = slice(EVENT, None)
 THE_EVENT = slice(EVENT, EVENT + 1)
 COMPETING_EVENT = slice(COMPETING, COMPETING + 1)
-CAUSES = (THE_EVENT, COMPETING_EVENT)
 
 
 def life_table_cells(groups: Cells, endings: Cells, time: Array, ends: Array) -> Cells:
