@@ -29,7 +29,7 @@ from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import Suite
 from p2pfl.crypto.tag_table import read_table, table_cells, write_table
 from p2pfl.gossip.vertical.script import Progress
-from p2pfl.vertical.matching import pieces
+from p2pfl.vertical.curve_matching import pieces
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.people import People
 from p2pfl.vertical.scoring_words import words_for, words_for_entries

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.suite import suite
 from p2pfl.crypto.tag_table import read_table
-from p2pfl.vertical import matching
+from p2pfl.vertical import curve_matching, matching
 from p2pfl.vertical.rehearsal import sides_of
 from tests.vertical.members import NAMES, made_up, people_of, play, run, terms_of
 
@@ -21,8 +21,10 @@ def members_of(*sets):
 def test_all_find_the_ids_that_all_have(count, name, monkeypatch):
     if name == "gm":
         pytest.importorskip("fastecdsa")
-    monkeypatch.setattr(matching, "BATCH", 2)
-    monkeypatch.setattr(matching, "pieces", lambda _, ids: [slice(at, min(at + 3, ids)) for at in range(0, ids, 3)])
+    monkeypatch.setattr(curve_matching, "BATCH", 2)
+    monkeypatch.setattr(
+        curve_matching, "pieces", lambda _, ids: [slice(at, min(at + 3, ids)) for at in range(0, ids, 3)]
+    )
     members = members_of(*([each for each in range(14) if each != place] for place in range(count)))
     found = run(terms_of("match"), members, name)
     for member, people in members.items():
@@ -56,7 +58,7 @@ def test_the_label_holder_sees_no_overlap_with_a_single_partner(monkeypatch):
         seen.append(read(cells, tags))
         return seen[-1]
 
-    monkeypatch.setattr("p2pfl.vertical.matching.read_table", watched)
+    monkeypatch.setattr("p2pfl.vertical.curve_matching.read_table", watched)
     found = run(terms_of("match"), members_of(range(200), range(100), range(100, 200)))
     assert found["bank"].report.common == 0
     for values in seen[-2:]:  # What it reads at each partner, which has half of its ids.

@@ -41,7 +41,7 @@ from p2pfl.node.jobs.vertical.lookups import (
 )
 from p2pfl.node.jobs.vertical.sessions import Sessions
 from p2pfl.node.network.transport import DuplexStream
-from p2pfl.vertical.matching import pieces
+from p2pfl.vertical.curve_matching import pieces
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.scoring import MAX_TABLE_BYTES, SALT_BYTES, Answers, answers_in, keys_and_cells, table_bytes
 from p2pfl.vertical.shared_scoring import holder_sums
