@@ -10,7 +10,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.dense.kernels.base import Kernel, Pulls
 from p2pfl.lab.dense.kernels.fused import FusedKernel, fits
 from p2pfl.lab.dense.kernels.optimizers import OPTIMIZER_PREFIX, OwnOptimizer
-from p2pfl.lab.dense.kernels.stacked import StackedKernel, layers
+from p2pfl.lab.dense.kernels.stacked import StackedKernel
+from p2pfl.lab.dense.kernels.stacked_layers import layers
 from p2pfl.lab.dense.kernels.vmap import VmapKernel
 from p2pfl.learning.task import Examples, Task, make_model
 
