@@ -1,8 +1,12 @@
-"""How well scores predict a target, over all members' rows. Each function takes this member's rows.
+"""Measures how well scores predict a target, over all members' rows, without showing any member's scores.
 
-No member shows its scores. For two classes they are ranked in fine bins, whose rows count as a *tie* (`pooled.py`);
-that gives the AUC. Counts by class are summed only in coarser *bands*, which give the ROC curve, KS and the
-calibration.
+The functions are generators. Each takes this member's rows, and `yield from` gives it sums over all members.
+
+For two classes, the scores are grouped at two levels:
+
+- Narrow *bins* (`pooled.py`) give the ranks for the AUC. All rows of a bin count as tied.
+- Wider *bands* of whole bins give the ROC curve, the Kolmogorov-Smirnov statistic (KS) and the calibration. Only bands
+  are counted by class, and they are joined until no count is so small that it could show a row's label.
 """
 
 import math
@@ -19,19 +23,19 @@ from p2pfl.studies.pooled import Ranks, doubled_midranks, pooled_ranks
 from p2pfl.studies.sums import add_up, counts_by_class, sums_by, total_of
 
 PERCENTILES = 100
-"""The most bands of scores, before small ones join."""
+"""The most bands of scores, before small ones are joined."""
 DECILES = 10
 LEAST_PROBABILITY = 1e-15
 """Keeps the log loss of a certain, wrong prediction finite."""
 KS_TOLERANCE = 0.05
-"""KS is hidden if the bands leave it more open than this."""
+"""The bands give only bounds for KS. It is hidden if they are further apart than this."""
 
 
 class _Bands(NamedTuple):
     """Ascending bands of scores.
 
     Attributes:
-        band_of_row: for each own row.
+        band_of_row: the band of each of this member's rows.
         counts: the pooled rows without and with the event, int64 [bands, 2].
         is_one_score: for each band, whether all its rows are known to have the same score.
     """
@@ -83,18 +87,12 @@ def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Arra
     others, events = classes.tolist()
     rows = others + events
     (ranks,) = yield from pooled_ranks(member, [scores], np.array([rows]))
-    if len(ranks.ties) == 1 and ranks.is_one_value[0]:
-        raise NoAnswer("all rows have the same score; name another --score or --model")
-    if len(ranks.ties) == 1:
-        raise NoAnswer(f"too few rows differ from the others in their score; {LOWER_MIN_ROWS}")
-    # The ranks of the events are summed as one number, so that no fine bin shows a label.
+    _verify_scores_differ(ranks)
+    # The ranks of the events are summed as one number, so that no bin shows a label. Doubled ranks are integers.
     doubled_rank_sum = yield from total_of("ranks", ranks.doubled @ labels, np.int64)
     mann_whitney_u = int(doubled_rank_sum) / 2 - events * (events + 1) / 2
 
     bands = yield from _bands(member, ranks, labels, rows)
-    # From the highest band down: the shares of the others and of the events that lie above each threshold.
-    shares_above = bands.counts[::-1].cumsum(0) / classes
-    false_rates, true_rates = np.vstack([[0, 0], shares_above]).T
     least_ks, most_ks = _ks_bounds(bands)
     has_ks = most_ks - least_ks <= KS_TOLERANCE
     figures = {
@@ -103,20 +101,9 @@ def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Arra
         "AUC": mann_whitney_u / (events * others),
         "KS": least_ks if has_ks else HIDDEN,
     }
-    axes = ("false positive rate", "true positive rate")
-    roc = Table("roc", "ROC", axes, list(zip(false_rates, true_rates, strict=True)), is_shown=False)
+    roc, plots = _roc_curve(bands, classes)
     bounds = Table("ks", "Bounds of KS", ["at least", "at most"], [[least_ks, most_ks]], is_shown=False)
-    plots = []
-    if len(bands.counts) > 1:  # A single band would draw the diagonal, as if the score said nothing.
-        plots.append(Plot("roc", "ROC", "lines", *axes, [Series("", [*false_rates], [*true_rates])], has_diagonal=True))
-    notes = []
-    if not ranks.is_one_value.all():
-        notes.append(f"The AUC is approximate, from {len(ranks.ties)} bins of scores.")
-    if not bands.is_one_score.all():
-        notes.append(
-            f"KS lies between {least_ks:.3f} and {most_ks:.3f}, and the ROC curve is as coarse: "
-            f"scores are joined in bands without a small cell, here {len(bands.counts)}."
-        )
+    notes = _notes_on_precision(ranks, bands, least_ks, most_ks)
     if (yield from any_member_has(member, (scores < 0) | (scores > 1))):
         notes.append("The scores are no probabilities of the event, so nothing is calibrated.")
         return Answer([_metrics_table(figures), roc, bounds], notes, plots)
@@ -127,43 +114,78 @@ def binary_metrics(member: StudyMember, target: str, labels: Array, scores: Arra
     return Answer([_metrics_table(figures), calibration, roc, bounds], notes, plots)
 
 
+def _verify_scores_differ(ranks: Ranks) -> None:
+    bin_count = len(ranks.ties)
+    if bin_count == 1 and ranks.is_one_value[0]:
+        raise NoAnswer("all rows have the same score; name another --score or --model")
+    if bin_count == 1:
+        raise NoAnswer(f"too few rows differ from the others in their score; {LOWER_MIN_ROWS}")
+
+
 def _bands(member: StudyMember, ranks: Ranks, labels: Array, rows: int) -> Sums[_Bands]:
-    """Return the percentiles of the scores, joined until none is small. A small band would show its rows' labels."""
+    """Return the bands: the percentiles of the scores, with neighbors joined until none has a small count."""
 
     def percentile_of(doubled_ranks: Array) -> Array:
         return doubled_ranks * PERCENTILES // (2 * rows + 1)
 
-    # The cells are the percentiles that have rows. A tie is never split.
-    filled, cell_of_tie = np.unique(percentile_of(doubled_midranks(ranks.ties)), return_inverse=True)
-    cell_of_row = filled.searchsorted(percentile_of(ranks.doubled))
-    own_counts = counts_by_class(cell_of_row, labels, cells=len(filled))
+    # Each bin goes whole into the percentile of its mean rank. The percentiles that get rows are numbered as *cells*.
+    bin_sizes = ranks.ties
+    percentiles, cell_of_bin = np.unique(percentile_of(doubled_midranks(bin_sizes)), return_inverse=True)
+    cell_of_row = percentiles.searchsorted(percentile_of(ranks.doubled))
+    own_counts = counts_by_class(cell_of_row, labels, cells=len(percentiles))  # [cells, 2]
     (band_of_cell,) = yield from merged_groups(member, [own_counts])
     counts = yield from total_of("bands", sums_by(band_of_cell, own_counts), np.int64)
-    band_of_tie = band_of_cell[cell_of_tie]
-    ties_in_band = np.bincount(band_of_tie)
-    true_ties_in_band = np.bincount(band_of_tie, ranks.is_one_value)
-    is_one_score = (ties_in_band == 1) & (true_ties_in_band == 1)
+
+    band_of_bin = band_of_cell[cell_of_bin]
+    bins_in_band = np.bincount(band_of_bin)
+    one_score_bins_in_band = np.bincount(band_of_bin, weights=ranks.is_one_value)
+    is_one_score = (bins_in_band == 1) & (one_score_bins_in_band == 1)
     return _Bands(band_of_cell[cell_of_row], counts, is_one_score)
+
+
+def _roc_curve(bands: _Bands, class_sizes: Array) -> tuple[Table, list[Plot]]:
+    """Return the ROC curve as a table, and its plot if it has one. The borders of the bands are the thresholds."""
+    shares_above = bands.counts[::-1].cumsum(0) / class_sizes  # [thresholds, 2], from the highest down
+    false_rates, true_rates = np.vstack([[0, 0], shares_above]).T
+    axes = ("false positive rate", "true positive rate")
+    table = Table("roc", "ROC", axes, list(zip(false_rates, true_rates, strict=True)), is_shown=False)
+    if len(bands.counts) <= 1:  # A single band would draw the diagonal, as if the score said nothing.
+        return table, []
+    curve = Series("", [*false_rates], [*true_rates])
+    return table, [Plot("roc", "ROC", "lines", *axes, [curve], has_diagonal=True)]
+
+
+def _notes_on_precision(ranks: Ranks, bands: _Bands, least_ks: float, most_ks: float) -> list[str]:
+    notes = []
+    if not ranks.is_one_value.all():
+        notes.append(f"The AUC is approximate, from {len(ranks.ties)} bins of scores.")
+    if not bands.is_one_score.all():
+        notes.append(
+            f"KS lies between {least_ks:.3f} and {most_ks:.3f}, and the ROC curve is as coarse: "
+            f"scores are joined in bands without a small cell, here {len(bands.counts)}."
+        )
+    return notes
 
 
 def _ks_bounds(bands: _Bands) -> tuple[float, float]:
     """Return the least and the most that the statistic of Kolmogorov and Smirnov can be.
 
-    The distance of the two classes' distributions is known between bands. Within one, either class may come first.
+    KS is the largest gap between the two classes' distribution functions. These are known only at the bands' borders.
+    Within a band, the gap is largest if all rows of one class come before those of the other.
     """
-    shares = bands.counts / bands.counts.sum(0)
+    shares = bands.counts / bands.counts.sum(0)  # [bands, 2], as the arrays below
     up_to = shares.cumsum(0)
     below = up_to - shares
     least = np.abs(up_to[:, 0] - up_to[:, 1]).max()
     other_class_below = below[:, ::-1]
-    within = (up_to - other_class_below)[~bands.is_one_score]  # if all rows of one class come first in a band
+    within = (up_to - other_class_below)[~bands.is_one_score]
     return float(least), float(within.max(initial=least))
 
 
 def _brier_score_and_calibration(bands: _Bands, labels: Array, probabilities: Array) -> Sums[tuple[float, Table]]:
     """Return the Brier score, and the predicted and observed rates by decile.
 
-    A decile consists of whole bands. Other borders would cut small cells out of the bands.
+    A decile consists of whole bands. With other borders, the difference to a band's counts could be a few rows.
     """
     sizes = bands.counts.sum(1)
     rows = int(sizes.sum())

@@ -1,13 +1,15 @@
-"""Guesses how a file is written, for all its columns and without any job's terms.
+"""Guesses from a table's file how it is written: its encoding, decimal mark, order of day and month, and so on.
 
-Where cells disagree, most of them decide, so that no content is a reason to refuse the file. The result is
-called *answers* (`answers.py`): the file's encoding, its decimal mark, the order of day and month, and so on. The
-member stores them and reads by them from then on, so that how one row is read never depends on the other rows.
+The result is called *answers* (`answers.py`). The member stores them, and all later jobs read the file by these *kept*
+answers, so that how one row is read never depends on the other rows.
+
+Where cells disagree, the majority decides, so no content is a reason to refuse the file.
 """
 
 import codecs
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,7 +29,8 @@ from p2pfl.tables.lines import read_lines
 from p2pfl.tables.missing import ALL_MISSING, FIGURES, TOTALS
 from p2pfl.tables.no_rows import as_word, units_and_totals
 from p2pfl.tables.notes import Note
-from p2pfl.tables.numerals import ANSWERS, NO, YES, Numerals, read_numerals
+from p2pfl.tables.numerals import ANSWERS as YES_NO_WORDS
+from p2pfl.tables.numerals import NO, YES, Numerals, read_numerals
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.spreadsheet import read_sheet
 from p2pfl.tables.statistics_files import READERS, read_statistics
@@ -36,8 +39,8 @@ from p2pfl.tables.values import STORED
 
 SAMPLE_ROWS = 20_000
 """Rows, spread over the file, whose cells show how a column is written."""
-MIN_ANSWERS = 0.9
-"""The share of a column's cells that must be yes or no. In a column of M and F, the F is neither."""
+MIN_YES_NO_SHARE = 0.9
+"""The share of cells that must say yes or no for a column to be read so. In a column of M and F, F is not False."""
 Choice = TypeVar("Choice")
 
 
@@ -53,8 +56,8 @@ def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
     for name in dict.fromkeys(columns.names):
         if not is_numeric(columns.cells(name)):
             by_column[name] = _column_answers(columns.cells(name))
-    marks = {column.decimal for column in by_column.values()} - {None}
-    decimal = marks.pop() if len(marks) == 1 else None
+    decimal_marks = {column.decimal for column in by_column.values()} - {None}
+    decimal = decimal_marks.pop() if len(decimal_marks) == 1 else None
     if decimal is not None:  # The columns agree, so the mark is kept once, for the file.
         by_column = {name: column.model_copy(update={"decimal": None}) for name, column in by_column.items()}
     return answers.model_copy(
@@ -68,7 +71,7 @@ def guess_answers(path: Path, options: ReadOptions) -> FileAnswers:
 
 
 def stamp_of(path: Path) -> str:
-    """Return a file's size and time; nothing where these do not show a change, as for a query or a folder."""
+    """Return a file's size and time as text; empty where these do not show a change, as for a query or a folder."""
     if not path.is_file() or path.suffix.lower() == QUERY:
         return ""
     status = path.stat()
@@ -77,8 +80,9 @@ def stamp_of(path: Path) -> str:
 
 def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list[Note]:
     """Return a warning if the file has changed so that a new guess would differ from the kept answers."""
-    is_unchanged = kept.stamp and kept.stamp == stamp_of(path)  # An empty stamp proves nothing.
-    if kept.stamp is None or is_unchanged:  # Only stored answers have a stamp, so with None nothing can be stale.
+    if kept.stamp is None:  # These answers were never stored, so they cannot be stale.
+        return []
+    if kept.stamp and kept.stamp == stamp_of(path):  # The file has not changed.
         return []
     try:
         now = guess_answers(path, options)
@@ -98,37 +102,44 @@ def misfit_warnings(path: Path, kept: FileAnswers, options: ReadOptions) -> list
 
 def _layout(path: Path, source: Source, options: ReadOptions) -> tuple[FileAnswers, Columns]:
     """Return the answers that say where the table is in a file, and all its columns."""
-
-    def choose_all(names: Sequence[str]) -> list[int]:
-        verify_width(path, len(names))
-        return list(range(len(names)))
-
     file, kind = source.file, source.format
     if kind == "text":
-        encoding = usual_encoding(file, options.encoding)
-        head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
-        text = layout_of(path, head, encoding, options).text
-        # `line_breaks` says whether a quoted cell may go on in the next line. If the member has not said (None), allow
-        # it for this reading, and keep it in the answers only if the file has such a cell.
-        text = text.model_copy(update={"line_breaks": options.line_breaks is not False})
-        # Two stray quotes can enclose several rows. So lines that look like rows are joined into one cell only if the
-        # member has set `quotes = true`, which says that every pair of quotes is meant.
-        lines = read_lines(file, encoding, text, choose_all, trusts_pairs=bool(options.quotes))
-        if options.line_breaks is None:
-            text = text.model_copy(update={"line_breaks": lines.has_line_breaks})
-        return FileAnswers(format=kind, names=(), encoding=encoding, text=text), columns_of_lines(lines)
+        return _text_layout(path, file, options)
     if kind == "workbook":
         sheet = read_sheet(file, options)
         return FileAnswers(format=kind, names=(), sheet=sheet.answers), columns_of(sheet.names, sheet.table)
-    if kind in READERS:
+    if kind in READERS:  # the files of statistics programs
         content = read_statistics(file, kind, options.encoding)
         return FileAnswers(format=kind, names=(), encoding=content.encoding), columns_of_named(content.table, {})
     answers = FileAnswers(format=kind, names=())
     if kind == "JSON":
         encoding = usual_encoding(file, options.encoding)
-        names = dict.fromkeys(name for row in json_rows(file, encoding) for name in row or () if name.isprintable())
+        objects = filter(None, json_rows(file, encoding))
+        names = dict.fromkeys(name for row in objects for name in row if name.isprintable())
         answers = FileAnswers(format=kind, names=tuple(names), encoding=encoding)
-    return answers, read_source(source, answers, choose_all, options)
+    return answers, read_source(source, answers, partial(_all_columns, path), options)
+
+
+def _text_layout(path: Path, file: Path, options: ReadOptions) -> tuple[FileAnswers, Columns]:
+    """Do `_layout` for delimited text, such as CSV. `file` has the content, and `path` is what errors call it."""
+    encoding = usual_encoding(file, options.encoding)
+    head = codecs.getincrementaldecoder(encoding)("replace").decode(read_head(file))
+    text = layout_of(path, head, encoding, options).text
+    # `line_breaks` says whether a quoted cell may go on in the next line. If the member has not said (None), allow
+    # it for this reading, and keep it in the answers only if the file has such a cell.
+    text = text.model_copy(update={"line_breaks": options.line_breaks is not False})
+    # Two stray quotes can enclose several rows. So lines that look like rows are joined into one cell only if the
+    # member has set `quotes = true`, which says that every pair of quotes is meant.
+    lines = read_lines(file, encoding, text, partial(_all_columns, path), trusts_pairs=bool(options.quotes))
+    if options.line_breaks is None:
+        text = text.model_copy(update={"line_breaks": lines.has_line_breaks})
+    return FileAnswers(format="text", names=(), encoding=encoding, text=text), columns_of_lines(lines)
+
+
+def _all_columns(path: Path, names: Sequence[str]) -> list[int]:
+    """Tell a reader to read every column of a header, unless there are too many."""
+    verify_width(path, len(names))
+    return list(range(len(names)))
 
 
 def _column_answers(cells: Any) -> ColumnAnswers:
@@ -139,7 +150,7 @@ def _column_answers(cells: Any) -> ColumnAnswers:
     votes = np.bincount(codes[codes >= 0], minlength=len(words))
     votes[[word in ALL_MISSING for word in words]] = 0
     numerals = read_numerals(texts)
-    is_number = ~np.isnan(numerals.values["."])  # the values if the decimal mark is a point
+    is_number = ~np.isnan(numerals.values["."])  # `values` has the parsed numbers for each decimal mark.
     percent_votes = votes[numerals.has_percent & is_number].sum()
     return ColumnAnswers(
         decimal=_decimal_mark(words, numerals, votes),
@@ -152,7 +163,7 @@ def _column_answers(cells: Any) -> ColumnAnswers:
 
 def _decimal_mark(words: list[str], numerals: Numerals, votes: NDArray[np.int64]) -> Decimal | None:
     """Return the decimal mark that most cells prove. 1,5 proves the comma, while 1,500 could have either mark."""
-    # A cell that the file stores as a number got its point from us, and the suffix `STORED`. It proves nothing.
+    # `cell_texts` writes binary numbers with a point and the suffix `STORED`. That point says nothing about the file.
     was_text = np.array([not word.endswith(STORED) for word in words], np.bool_)
     proofs: dict[Decimal, NDArray[np.bool_]] = {".": numerals.proves["."] & was_text, ",": numerals.proves[","]}
     return _most_usual(proofs, votes)
@@ -172,7 +183,8 @@ def _are_yes_and_no(words: list[str], votes: NDArray[np.int64]) -> bool:
     """Return whether nearly all cells are yes, no, 1 or 0, and some say it in words."""
     lowered = [word.lower() for word in words]
     has_words = not (YES | NO).isdisjoint(lowered)
-    return has_words and bool(votes[[word in ANSWERS for word in lowered]].sum() >= MIN_ANSWERS * votes.sum())
+    is_yes_or_no = [word in YES_NO_WORDS for word in lowered]
+    return has_words and bool(votes[is_yes_or_no].sum() >= MIN_YES_NO_SHARE * votes.sum())
 
 
 def _most_usual(proofs: Mapping[Choice, NDArray[np.bool_]], votes: NDArray[np.int64]) -> Choice | None:
@@ -193,17 +205,23 @@ def _no_rows(columns: Columns, skip: Sequence[int]) -> tuple[dict[str, str], ...
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
     try:
-        lines = units_and_totals(columns.table, columns.names)
+        rows_by_kind = units_and_totals(columns.table, columns.names)
     except (pa.ArrowException, UnicodeError):  # a cell that is no text
-        lines = {}
-    marks = [_totals_mark(columns, place) for places in lines.values() for place in places.tolist()]
-    marks += [_cells_of(columns, place) for place in np.flatnonzero(np.isin(columns.numbers_of_rows, skip)).tolist()]
-    return tuple(marks)
+        rows_by_kind = {}
+    markers = []
+    for rows in rows_by_kind.values():
+        markers += [_totals_marker(columns, row) for row in rows.tolist()]
+    skipped_rows = np.flatnonzero(np.isin(columns.numbers_of_rows, skip))
+    markers += [_cells_of(columns, row) for row in skipped_rows.tolist()]
+    return tuple(markers)
 
 
-def _totals_mark(columns: Columns, place: int) -> dict[str, str]:
-    """Return a line's label, such as Total, if it is unique in its column; else all cells. Totals change with rows."""
-    cells = _cells_of(columns, place)
+def _totals_marker(columns: Columns, row: int) -> dict[str, str]:
+    """Return the cells by which to recognize a line of totals or units.
+
+    Its numbers change when rows are added. So only its label, such as "Total", is used, if no other line has it.
+    """
+    cells = _cells_of(columns, row)
     for name, cell in cells.items():
         if as_word(cell) in TOTALS | FIGURES:
             texts, codes = shown_texts(columns.cells(name))
@@ -212,10 +230,10 @@ def _totals_mark(columns: Columns, place: int) -> dict[str, str]:
     return cells
 
 
-def _cells_of(columns: Columns, place: int) -> dict[str, str]:
+def _cells_of(columns: Columns, row: int) -> dict[str, str]:
     """Return the cells of a row as text, by column."""
     cells = {}
     for name in columns.names:
-        texts, _ = shown_texts(columns.cells(name).slice(place, 1))
+        texts, _ = shown_texts(columns.cells(name).slice(row, 1))
         cells[name] = texts[0] if texts else ""  # A null has no text.
     return cells
