@@ -1,6 +1,7 @@
 """`p2pfl join`: an invited member gets the draft of the charter, checks its table against it, and asks to join.
 
-`agreeing.py` has the steps that follow: waiting for the others, comparing the code, signing.
+The *charter* is the consortium's contract; it is a *draft* until all members have signed it. `agreeing.py` has the
+steps that follow: waiting for the others, comparing a short code to see that all have the same draft, and signing.
 """
 
 import os
@@ -47,7 +48,6 @@ def join(
 
     On a terminal it asks for what no option gives. Run it again after an interruption; it goes on where it was.
     """
-    from p2pfl.core.charter import Charter
     from p2pfl.node.charter.draft_store import DraftStore
     from p2pfl.node.charter.drafts import draft_folder
     from p2pfl.node.disk.next_charter import remember_charter
@@ -58,15 +58,13 @@ def join(
     with tempfile.TemporaryDirectory(prefix=".joining-", dir=folder) as temporary:
         received = Path(temporary) / "charter.toml"
         draft = _receive(invited, received, wait)
-        what = f"{draft.task.source}, {counted(draft.rounds, 'round')}" if isinstance(draft, Charter) else "jobs only"
-        say(f"{draft.name}, version {draft.version}: {what}")
-        say_cautions(draft)
+        _describe(draft)
         name = _own_name(name, draft, invited)
         _verify_may_join(folder / name, draft)
         home = open_member(folder / name, given)
         verify_table(home, received, "ask the member who invites for wider ranges")
         stored_folder = draft_folder(home, draft.version)
-        if not is_signed(stored_folder / received.name):
+        if not is_signed(stored_folder / received.name):  # An earlier run may have got as far as signing.
             shutil.rmtree(stored_folder, ignore_errors=True)
             shutil.copytree(temporary, stored_folder)
     store = DraftStore(stored_folder / "charter.toml", name)
@@ -90,10 +88,19 @@ def _invitation_in(argument: str) -> "Invitation":
         return read_invitation(text_of_mail(file.read(MAX_TEXT)), argument)
 
 
-def _own_name(given: str | None, draft: "BaseCharter", invitation: "Invitation") -> str:
+def _describe(draft: "BaseCharter") -> None:
+    """Print what the draft is about. A `Charter` has a training of its own; other charters only host jobs."""
+    from p2pfl.core.charter import Charter
+
+    what = f"{draft.task.source}, {counted(draft.rounds, 'round')}" if isinstance(draft, Charter) else "jobs only"
+    say(f"{draft.name}, version {draft.version}: {what}")
+    say_cautions(draft)
+
+
+def _own_name(name_option: str | None, draft: "BaseCharter", invitation: "Invitation") -> str:
     """Return the name under which this member joins: that of `--name`, or one that is asked for."""
     choices = draft.awaited() or draft.names()  # who has not joined yet; or all, if the command is run again
-    name = answered(given, "which member are you", "--name", choices)
+    name = answered(name_option, "which member are you", "--name", choices)
     if name not in (*draft.names(), *draft.awaited()):
         raise InvalidConfig(f"--name {name}: is not invited; choose one of {', '.join(choices)}")
     member = draft.member(name)
@@ -118,7 +125,7 @@ def _verify_may_join(folder: Path, draft: "BaseCharter") -> None:
 
 
 def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
-    """Get the draft and its files from the member who invites. A trained model comes when that member has signed."""
+    """Fetch the draft and its files from the member who invites, and save the draft at `path`, with them beside it."""
     import trio
 
     from p2pfl.core.charter import Charter
@@ -138,6 +145,7 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
             try:
                 await fetch_file(stream, name, path.parent / name, sha256)
             except NoSuchFile:
+                # If the initial model is a trained one, the inviter hands it out only after it has signed.
                 may_come_later = isinstance(draft, Charter) and name == draft.model.file
                 if not may_come_later:
                     raise
@@ -150,7 +158,7 @@ def _receive(invited: "Invitation", path: Path, wait: float) -> "BaseCharter":
 
 
 def _offer(invited: "Invitation", store: "DraftStore", wait: float) -> None:
-    """Ask the member who invites to add this member to the draft."""
+    """Offer our copy of the draft, which now lists this member, to the member who invites."""
     import trio
 
     from p2pfl.node.charter.draft_exchange import ask_inviter, unwrapped

@@ -1,4 +1,9 @@
-"""`p2pfl page`: the people of the page of `p2pfl serve --page`, and their links."""
+"""`p2pfl page`: manages who may use a member's web page, which `p2pfl serve --page` serves.
+
+A person gets in by opening a one-time *link*, which starts a *session* in the browser. `Access` stores the people,
+their roles, links and sessions in the member's folder. Its `place` says where the page listens. That may be behind a
+reverse proxy, which signs people in itself and passes their names on in the HTTP header `user_header`.
+"""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -69,16 +74,20 @@ def _revoke(access: "Access", user: str | None) -> None:
 
 
 def _verify_not_restored(folder: Path, access: "Access") -> None:
-    """Refuse to give access in a restored folder: it would not work, and confirming the folder would end it."""
+    """Refuse to give access if the folder was restored from a backup, and the operator has not yet confirmed that.
+
+    Until then the page is closed, and `p2pfl ledger --confirm` removes everybody's access.
+    """
     from p2pfl.node.consortium.client import Consortium
     from p2pfl.node.consortium.ledger_file import LEDGER_FOLDER
 
-    if (access.folder.parent / LEDGER_FOLDER).exists():  # People can get their roles before there is a charter.
+    has_ledger = (access.folder.parent / LEDGER_FOLDER).exists()  # A new member has none, but may give out roles.
+    if has_ledger:
         Consortium(folder).file.verify_not_restored()
 
 
 def _person(access: "Access", user: str | None, roles: list[Role] | None) -> Person:
-    """Return whom the link is for. New roles count at once, even if the page is down."""
+    """Return the person whom the link is for. If roles are given, store them first, even if the page is not running."""
     if user is None:
         return UNNAMED
     person = access.add_person(user, roles) if roles else access.person(user)

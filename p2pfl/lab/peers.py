@@ -4,7 +4,8 @@ A peer runs the same code as in `p2pfl peer`. Only the layers below are replaced
 results are those of real peers, but the engine is slow and takes some tens of peers. Bytes of headers and payloads
 are counted, not estimated. Seconds are virtual.
 
-This file puts together the parts in `simnet/`: the peers, their faults (`Churn`), and the `Recorder` of the curve.
+This file puts the parts together: the peers, `Churn`, which takes peers offline as the scenario says, and the
+`Recorder`, which collects each round's losses and metrics in a `Curve`.
 """
 
 from collections.abc import Callable
@@ -40,6 +41,8 @@ TIME_LIMIT = 1e9
 """In virtual seconds, and in effect no limit: the network stops an endless run when it has handled too many inputs."""
 MIN_LATENCY = 1e-6
 """In virtual seconds."""
+START_SPREAD = 1e-3
+"""All peers start within so many virtual seconds."""
 
 
 def run_peers(
@@ -61,7 +64,7 @@ def run_peers(
         RoundFailed: an honest peer failed, or the network did not come to an end.
     """
     verify_peers(scenario)
-    start = initial(setup.task, seed)  # the common initial model
+    start = initial(setup.task, seed)  # the parameters of the common initial model
     start.flags.writeable = False
     charter = charter_of(scenario, len(start), setup.steps, seed)
     churn = Churn(scenario, seed, charter.deadlines.round)
@@ -69,13 +72,13 @@ def run_peers(
     if recorder.curve.outcome:  # The initial model already meets the rule for stopping.
         return recorder.curve
     peers = _make_peers(scenario, setup, seed, charter, start)
-    costs = scenario.cost
+    latency = max(scenario.cost.latency, MIN_LATENCY)
     network = Network(
         [peer.spec(scenario) for peer in peers],
         churn.schedule,
         seed=seed,
         charter=charter.hash(),
-        conditions=Conditions(latency=max(costs.latency, MIN_LATENCY), bandwidth=costs.bandwidth, start=1e-3),
+        conditions=Conditions(latency=latency, bandwidth=scenario.cost.bandwidth, start=START_SPREAD),
         checks=[recorder, CheckpointWatch(peers)],
         director=churn,
     )
@@ -90,21 +93,22 @@ def run_peers(
 
 
 def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, start: Vector) -> list[SimulatedPeer]:
-    """Return the peers in the order of their numbers, which is their order in the simulated network.
+    """Return the peers in the order of their numbers, by which the simulated network knows them.
 
-    The attackers have the highest numbers. So that they are not all neighbors, the order of the charter's members, the
-    roster, is shuffled if there are any.
+    The attackers have the highest numbers. Who is whose neighbor follows from the *roster*, the charter's list of peer
+    ids. If there are attackers, the peers get these ids in a shuffled order, so that attackers are not all neighbors.
     """
     data_of_peers = setup.data_of_peers(seed)
     task = setup.task_with_optimizer()
     roster = charter.roster()
+    peer_ids = [roster[index] for index in setup.places(seed)]
     peers = []
-    for number, place_in_roster in enumerate(setup.places(seed)):
+    for number, peer_id in enumerate(peer_ids):
         data = data_of_peers[number]
         trainer_seed = derived(seed, "trainer", number)
         peer = SimulatedPeer(
             charter,
-            peer=roster[place_in_roster],
+            peer=peer_id,
             place=number,
             seed=seed,
             start=start,
@@ -122,7 +126,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
 def _trainer(charter: Charter, task: Task, data: Data, seed: int) -> Trainer | MaskedTrainer:
     """Return a new trainer with a task of its own, because a task may keep something from step to step."""
     trainer = make_trainer(copy_of(task), data, charter.training, charter.averaging, seed)
-    return for_sums(trainer, charter)  # With masks, a wrapper fits its vectors into the range of the sums.
+    return for_sums(trainer, charter)  # If sums are masked, this wraps it to keep its vectors within their range.
 
 
 def _liar(scenario: Scenario, setup: Setup, seed: int, peer: int) -> LoneLiar | None:

@@ -26,7 +26,8 @@ def each(function: Callable[..., Any], first: Nested, *others: Nested) -> Nested
     """Return `first` with `function` applied to each value in it, and to the same values of `others`."""
     if isinstance(first, Mapping):
         mapped = {key: each(function, value, *(other[key] for other in others)) for key, value in first.items()}
-        return type(first)(**mapped) if is_dataclass(first) else mapped  # as the outputs of transformers
+        # The outputs of `transformers` are both mappings and dataclasses, and keep their class.
+        return type(first)(**mapped) if is_dataclass(first) else mapped
     if isinstance(first, tuple | list):
         items = [each(function, *values) for values in zip(first, *others, strict=True)]
         is_named_tuple = hasattr(first, "_fields")
@@ -62,7 +63,7 @@ def as_tensors(value: Any, *, are_targets: bool = False) -> Nested:
     Floating point becomes float32, as models have it, and integer targets become int64, as losses need it.
 
     Raises:
-        ValueError: something is neither of these.
+        ValueError: the value contains something else, such as text.
     """
     import torch  # noqa: PLC0415 - importing this module must not load torch
 
@@ -92,7 +93,8 @@ def as_tensors(value: Any, *, are_targets: bool = False) -> Nested:
 def call(model: nn.Module, inputs: Nested, through: Callable[..., Nested] | None = None) -> Nested:
     """Call a model: with a dict as named arguments, and with a tuple or list as positional ones.
 
-    A model with a single argument of another name gets them whole. One that does not take `labels` does not get them.
+    If `forward` has a single parameter, and unpacking would not fit it, it gets the dict or tuple as that one argument.
+    When a dict is unpacked, its key `labels` is left out unless `forward` accepts it.
 
     Args:
         model: the model.

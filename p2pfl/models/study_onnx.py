@@ -5,7 +5,8 @@ before they become probabilities or counts. They are sums over the trees of a `F
 `Additive` model. A term is a coefficient times a product of `Part`s, each of which is a function of one column.
 
 Every `str` that stands for a tensor here is the name of a value in the graph. `onnx_graph.py` describes the inputs and
-outputs. A scorecard has the further output `points`, double [rows].
+outputs. A scorecard has the further output `points`, double [rows]. The tensor `is_refused`, bool [rows, 1], marks the
+rows that get no prediction, such as those with a value that the model does not accept.
 """
 
 from collections import defaultdict
@@ -30,13 +31,14 @@ Columns = Mapping[str, str]
 
 def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
     """Return the content of the file. `options` say which further codes for missing values the member's files have."""
-    about, body = fitted.about, fitted.body
+    about = fitted.about  # the model's columns, target and classes
+    body = fitted.body  # its trees or coefficients
     if isinstance(body, ClassModel):
         raise InvalidConfig("a multinomial or ordinal model cannot be written as ONNX; write it as .json")
     graph = Graph(list(about.columns))
     columns, is_refused = add_cells(graph, about.columns, options)
     for name, terms in about.columns.items():
-        if terms.values:
+        if terms.values:  # Only a category lists its values.
             columns[name] = _codes_as_numbers(graph, columns[name])
 
     points = None
@@ -48,7 +50,7 @@ def study_onnx(fitted: Fitted, options: ReadOptions) -> bytes:
         margins = graph.add("Add", graph.add("MatMul", products, coefficients), graph.double(body.intercept))
         if about.kind == "scorecard":
             points = graph.add("MatMul", products, graph.double([[term.points or 0] for term in body.terms]))
-        is_refused = graph.fold("Or", [is_refused, *_problems(graph, body, columns, margins)])
+        is_refused = graph.fold("Or", [is_refused, *_refusals(graph, body, columns, margins)])
 
     _add_prediction(graph, fitted, margins, is_refused)
     if points is not None:
@@ -118,11 +120,12 @@ def _spline(graph: Graph, spline: Spline, values: str) -> str:
     return total
 
 
-def _problems(graph: Graph, body: Additive, columns: Columns, margins: str) -> list[str]:
-    """Return flags of the rows without a prediction, as `Additive.problems` finds them."""
+def _refusals(graph: Graph, body: Additive, columns: Columns, margins: str) -> list[str]:
+    """Return a tensor of flags for each reason why a row has no prediction, as in `Additive.problems`."""
     flags = [graph.add("IsNaN", graph.add("Sub", margins, margins))]  # x - x is NaN also where x is infinite.
     if not body.takes_missing:
         flags += [graph.add("IsNaN", values) for values in columns.values()]
+    # Each part in `unknown` is 1 for a level that no training row had.
     flags += [graph.add("Cast", _part(graph, part, columns), to=TensorProto.BOOL) for part in body.unknown]
     return flags
 

@@ -16,7 +16,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.draws import Array
 
 QUANTILES = 10
-"""A number is cut into so many bins of equal size. Further bins hold each end of its range, and missing values."""
+"""A numeric column is cut into so many bins of equal size. Each end of its range gets a further bin."""
 MAX_LEVELS = 20
 """So many of a category's most frequent levels get a bin each. All others share one."""
 SHIFTED_PSI = 0.25
@@ -36,8 +36,8 @@ class Bins(Settings):
     """The bins of one column. The last bin holds missing values.
 
     Attributes:
-        cuts: of a number, ascending. Each is the lowest value of a bin.
-        levels: of a category, the positions of the levels that have a bin. One more bin holds all other levels.
+        cuts: for a numeric column, the lowest value of each bin but the first, ascending.
+        levels: for a category, the codes of the levels that have a bin. One more bin holds all other levels.
         counts: the rows of the training in each bin.
     """
 
@@ -46,7 +46,7 @@ class Bins(Settings):
     counts: tuple[int, ...] = ()
 
     def count(self, values: Array) -> list[int]:
-        """Return how many of these values are in each bin. They are float64 [rows], as in `People.x`."""
+        """Return how many values are in each bin. They are numbers or codes, float64 [rows], and NaN if missing."""
         present = values[~np.isnan(values)]
         if self.levels:
             counts = [int((present == level).sum()) for level in self.levels]
@@ -77,7 +77,7 @@ class Stability:
 
 
 class Reference(Settings):
-    """The bins of all columns of a member, in the order of its `People.x`."""
+    """The bins of all columns of a member, in the order in which the arrays `x` have them."""
 
     format: Literal[1] = 1
     columns: dict[str, Bins]
@@ -119,7 +119,8 @@ def _level_bins(present: Array) -> Bins:
 
 
 def _number_bins(present: Array, terms: ColumnTerms) -> Bins:
-    # Numbers are clipped to their range. With a bin for each end, a new unit shows even if few rows have it.
+    # Values are clipped to the column's agreed range. If some come in another unit, such as cents for euros, they pile
+    # up at one end of it. So each end gets a bin of its own.
     low, high = terms.low or 0.0, terms.high or 0.0
     cuts = {float(np.nextafter(low, np.inf)), float(high)}
     if len(present):
@@ -153,7 +154,7 @@ def _exceeds_chance(counts: Array) -> bool:
 def mostly_clipped(columns: Mapping[str, ColumnTerms], raw: Mapping[str, Array]) -> list[str]:
     """Return the columns in which most numbers are outside the range of the training. `raw` is not clipped.
 
-    That is all that can be said for a model of 0.2.0, which has no reference.
+    This check replaces the PSI for models that were trained with release 0.2.0, which stored no reference.
     """
     clipped = []
     for name, terms in columns.items():

@@ -14,8 +14,16 @@ Filled = Mapping[str, Sequence[str]]
 FieldKind = Literal[
     "column", "columns", "ordered", "members", "choice", "choices", "text", "list", "levels", "whole", "number", "flag"
 ]  # fmt: skip
-"""A plural has a box for each value. `ordered` is several columns in an order. `list` is a text of values with commas,
-and `levels` has a line `COLUMN = A, B` for each column."""
+"""How a field is filled in:
+
+    column, choice              one of the table's columns, or of the field's `choices`
+    columns, members, choices   any number of them, with a checkbox for each
+    ordered                     several columns, in an order that matters
+    text, whole, number         a text, an integer, or any number
+    list                        a text of values with commas
+    levels                      a text with a line `COLUMN = A, B` for each column
+    flag                        a single checkbox
+"""
 
 
 @dataclass(frozen=True)
@@ -23,12 +31,13 @@ class Field:
     """A field of a form.
 
     Attributes:
-        key: as in a job's file. A dot leads into a table, and `options.` is what an approver gives.
-        label, hint: what people read.
+        key: the setting that it fills, as `KEY` or `TABLE.KEY`. The table `options` has the member's own choices, such
+            as its column of ids. All other settings are terms of the job.
+        label, hint: its title, and a line of help.
         kind: see `FieldKind`.
-        choices: the words for each value of a `choice` or of `choices`.
-        names: those among which `members` chooses; None for all other members.
-        count: how many columns `ordered` asks for.
+        choices: for the kinds `choice` and `choices`, the label of each value.
+        names: for the kind `members`, the members to choose from; None for all but this one.
+        count: for the kind `ordered`, the number of columns.
         is_required: whether it must be filled.
         is_rare: whether it is folded away under "More settings".
     """

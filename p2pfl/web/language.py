@@ -60,7 +60,7 @@ class _Phrase:
         return re.split(r"\{\*?}", self.english)
 
     @cached_property
-    def clue(self) -> str:
+    def longest_literal(self) -> str:
         """The longest fixed text, in lower case. A text without it cannot match, which is quick to test."""
         return max(self.literals, key=len).lower()
 
@@ -69,14 +69,15 @@ class _Phrase:
         """Matches the whole clause. It has a group for each gap, and a last one for the separator that follows."""
         gaps = re.findall(r"\{\*?}", self.english)
         beginning = self.literals[0]
-        # A clause may begin a sentence. A single word is a heading, and keeps its case.
+        # Ignore the case of the beginning, as it may start a sentence. A phrase of one word is a heading, and is exact.
         pattern = f"(?i:{re.escape(beginning)})" if " " in self.english else re.escape(beginning)
-        next_gaps = [*gaps[1:], ""]
-        for gap, literal_after, next_gap in zip(gaps, self.literals[1:], next_gaps, strict=False):
+        for index, gap in enumerate(gaps):
+            literal_after = self.literals[index + 1]
             step = (_WORD if gap == "{}" else _TEXT) + re.escape(literal_after)
             # If two gaps for any text follow each other, the second takes in whatever the first leaves. So the first
             # need not backtrack, and an atomic group keeps the time linear.
-            pattern += f"(?>{step})" if gap == next_gap == "{*}" else step
+            is_text_before_text = gaps[index : index + 2] == ["{*}", "{*}"]
+            pattern += f"(?>{step})" if is_text_before_text else step
         return re.compile(pattern + _END_OF_CLAUSE)
 
 
@@ -89,7 +90,7 @@ def _phrases() -> list[_Phrase]:
 
 def _translated(text: str, nesting: int) -> str:
     lower_case = text.lower()
-    candidates = [phrase for phrase in _phrases() if phrase.clue in lower_case]
+    candidates = [phrase for phrase in _phrases() if phrase.longest_literal in lower_case]
     pieces = []
     position = 0
     while position < len(text):
@@ -99,24 +100,30 @@ def _translated(text: str, nesting: int) -> str:
 
 
 def _next_piece(text: str, position: int, phrases: list[_Phrase], nesting: int) -> tuple[str, int]:
-    """Return the translation of the clause at this position, and where it ends.
-
-    If no phrase fits, the text stays up to the next separator. A colon counts as one, as in `FILE: what is wrong`.
-    """
+    """Return the translation of the clause at this position, and where it ends."""
     follows_colon = text.endswith(": ", 0, position)
     for phrase in phrases:
-        if follows_colon and not phrase.literals[0]:
-            # The phrase begins with a gap. It was already tried before the colon, where that gap could span the colon.
+        begins_with_gap = not phrase.literals[0]
+        if follows_colon and begins_with_gap:
+            # In "FILE: bank is away", such a phrase was already tried at "FILE", as its gap can take in "FILE: bank".
             continue
         if match := phrase.pattern.match(text, position):
             *fillings, separator = match.groups()
             fillings = [_translated_filling(each, nesting) for each in fillings]
             return phrase.translation.format(*fillings) + _SEPARATORS.get(separator.strip(), ""), match.end()
+    return _unmatched_piece(text, position)
+
+
+def _unmatched_piece(text: str, position: int) -> tuple[str, int]:
+    """Return the text up to the next separator, and where it ends. It stays English, unless it is a field's label.
+
+    A colon counts as a separator, as in `FILE: what is wrong`.
+    """
     separator_ahead = re.compile(r"[.;:] ").search(text, position)
     end = len(text) if separator_ahead is None else separator_ahead.end()
     piece = text[position:end]
     label = piece.removesuffix(": ")
-    if piece.endswith(": ") and label in chinese()["page"]:  # the label of a form's field
+    if piece.endswith(": ") and label in chinese()["page"]:
         return f"{chinese()['page'][label]}\N{FULLWIDTH COLON}", end
     return piece, end
 

@@ -90,6 +90,40 @@ def load_task(source: str, base: Path, sha256: str | None = None, table: TableTe
         return replace(loaded, task=loaded.task.with_table(table))
 
 
+def _built_in(name: str, version: str | None) -> LoadedTask:
+    versions = BUILT_IN[name]
+    version = version or next(reversed(versions))  # The newest is the last.
+    if version not in versions:
+        raise InvalidConfig(
+            f"the charter asks for version {version[:12]}… of the task {name}, which this p2pfl does not have; "
+            "install the version of p2pfl that the charter was made with"
+        )
+    module, _, class_name = versions[version].partition(":")
+    try:
+        kind = getattr(import_module(f"p2pfl.learning.tasks.{module}"), class_name)
+    except ModuleNotFoundError as error:
+        if (install := missing_extra(error)) is None:
+            raise
+        raise InvalidConfig(f"task {name}: {install}") from error
+    return LoadedTask(kind(), Path(inspect.getfile(kind)), version)
+
+
+def _from_file(source: str, base: Path, sha256: str | None) -> LoadedTask:
+    if not is_own(source):  # It does not have the form file.py:ClassName.
+        known = ", ".join(sorted(BUILT_IN))
+        raise InvalidConfig(f"unknown task {source!r}; use one of {known}, or your own as file.py:ClassName")
+    file = ClassFile.read(source, base, "task")
+    if sha256 not in (None, file.sha256):
+        raise InvalidConfig(
+            f"{file.path.name} has SHA-256 {file.sha256[:12]}…, the charter says {str(sha256)[:12]}…; "
+            "ask the author of the charter for the file, or sign a new charter"
+        )
+    task = file.make(file.load(Task, "p2pfl.Task", "task"), "task")
+    if not isinstance(task, Task):
+        raise InvalidConfig(f"{file.path.name}: {file.name}() is not a Task; remove its __new__")
+    return LoadedTask(task, file.path, file.sha256)
+
+
 def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     """Load the task of a charter in the folder `base`, with the charter's columns and learning rate.
 
@@ -99,7 +133,8 @@ def load_agreed_task(charter: Charter, base: Path) -> LoadedTask:
     loaded = load_task(charter.task.source, base, charter.task.sha256, charter.task.table)
     start_from(loaded.task, base / charter.model.file)  # All members begin with the charter's initial model.
     evaluate_in_batches(loaded.task, charter.training.batch_size)
-    if charter.hides_failures:  # Under such noise, even a refusal of the data would tell the others too much about it.
+    # With differential privacy, a member that refused its own data as unusable would tell the others about that data.
+    if charter.hides_failures:
         vars(loaded.task)[_TAKES_ANY_EXAMPLES] = True
     return replace(loaded, task=with_learning_rate(loaded.task, charter.training.learning_rate))
 
@@ -254,37 +289,3 @@ def make_model(task: Task) -> Module:
     # `vars`, because wrappers such as torch.compile would pass a setattr on to the module in them.
     vars(model).update({EVALUATION_BATCH: task.evaluation_batch, CARRIED: carried_by(task)})
     return model
-
-
-def _built_in(name: str, version: str | None) -> LoadedTask:
-    versions = BUILT_IN[name]
-    version = version or next(reversed(versions))  # The newest is the last.
-    if version not in versions:
-        raise InvalidConfig(
-            f"the charter asks for version {version[:12]}… of the task {name}, which this p2pfl does not have; "
-            "install the version of p2pfl that the charter was made with"
-        )
-    module, _, class_name = versions[version].partition(":")
-    try:
-        kind = getattr(import_module(f"p2pfl.learning.tasks.{module}"), class_name)
-    except ModuleNotFoundError as error:
-        if (install := missing_extra(error)) is None:
-            raise
-        raise InvalidConfig(f"task {name}: {install}") from error
-    return LoadedTask(kind(), Path(inspect.getfile(kind)), version)
-
-
-def _from_file(source: str, base: Path, sha256: str | None) -> LoadedTask:
-    if not is_own(source):  # It does not have the form file.py:ClassName.
-        known = ", ".join(sorted(BUILT_IN))
-        raise InvalidConfig(f"unknown task {source!r}; use one of {known}, or your own as file.py:ClassName")
-    file = ClassFile.read(source, base, "task")
-    if sha256 not in (None, file.sha256):
-        raise InvalidConfig(
-            f"{file.path.name} has SHA-256 {file.sha256[:12]}…, the charter says {str(sha256)[:12]}…; "
-            "ask the author of the charter for the file, or sign a new charter"
-        )
-    task = file.make(file.load(Task, "p2pfl.Task", "task"), "task")
-    if not isinstance(task, Task):
-        raise InvalidConfig(f"{file.path.name}: {file.name}() is not a Task; remove its __new__")
-    return LoadedTask(task, file.path, file.sha256)

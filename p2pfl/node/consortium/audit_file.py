@@ -10,7 +10,7 @@ The file is text. Each line is a word, a space, and a value:
     version JSON             each version of the consortium's charter, the present one last
     job JSON                 only in a passport: see `Passport`
     entry ID SIGNATURE BODY
-    person ID NAME           only in a ledger whose member records names: who decided its entry with this id
+    person ID NAME           only in a ledger: the person at this member who decided on entry ID, if that was recorded
     seal NAME SIGNATURE      the member's signature of the SHA-256 of all bytes before this line
 
 `read_audit_file` checks only the seal. `audit.py` checks the content.
@@ -96,19 +96,20 @@ def passport_text(file: LedgerFile, signer: Signer, job: JobEntries, exported: S
     Raises:
         InvalidConfig: this member has no result of the job.
     """
-    own = done_job(file, job)
-    kind = kind_named(own.kind)
+    own_job = done_job(file, job)  # the job as this member ran it, with its folders and options
+    kind = kind_named(own_job.kind)
     result_file = kind.shared_result  # The name of the file that is the same at all members, if there is one.
-    folder = JobFolder(own.folder)
+    folder = JobFolder(own_job.folder)
     tensors = None
     if result_file and result_file.endswith(".safetensors") and not folder.is_cleaned:
-        tensors = sorted(tensors_in(own.folder / result_file))
-    terms = read_bytes(own.files / TERMS_FILE, "the job's terms").decode()
+        tensors = sorted(tensors_in(own_job.folder / result_file))
+    terms = read_bytes(own_job.files / TERMS_FILE, "the job's terms").decode()
     files = {path.name: sha256_in(path) for path in exported}
     # A folder from a backup made before the job began may lack the options with which it ran.
-    consents = kind.consents(own) if folder.has_begun else None
+    consents = kind.consents(own_job) if folder.has_begun else None
     passport = Passport(id=job.id, terms=terms, files=files, tensors=tensors, consents=consents)
-    versions = _versions(file, file.ledger.versions[job.version].charter.version)
+    charter_at_proposal = file.ledger.versions[job.version].charter  # `job.version` is that charter's hash.
+    versions = _versions(file, first=charter_at_proposal.version)
     return _sealed(file, signer, versions, passport, _proof(file, job))
 
 

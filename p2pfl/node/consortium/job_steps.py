@@ -38,6 +38,8 @@ RETRY_SECONDS = 5.0
 """Seconds before a step that has failed is tried again."""
 CHECK_SECONDS = 3600.0
 """The longest time for a policy's check."""
+NO_PROBLEM = ""
+"""Removes the note in a job's folder that tells the operator why the job does not get on."""
 
 
 class JobSteps:
@@ -82,12 +84,12 @@ class JobSteps:
         if folder.missing(proposal_of(job)):
             await trio.sleep(1)
         else:
-            folder.note_problem("")
+            folder.note_problem(NO_PROBLEM)
 
     async def apply_policies(self, job: JobEntries) -> bool:
         """Let a child process approve or refuse a job by the policies; return whether it has done either."""
         file = self._file
-        async with self._policy_lock:  # one at a time, so that `per_day` and `training_epsilon` hold
+        async with self._policy_lock:  # one at a time, so that two approvals cannot together exceed a policy's limits
             if len(open_jobs(file.ledger, file.me)) >= MAX_OPEN_JOBS:
                 raise InvalidConfig(f"its policy waits, because {file.me} has {MAX_OPEN_JOBS} open jobs")
             with trio.move_on_after(CHECK_SECONDS):
@@ -109,36 +111,39 @@ class JobSteps:
             decisions.start(file, self._signer, job)
         elif duty is Duty.SIGN:
             decisions.sign(file, self._signer, job)
-            JobFolder.of(file.home, job.id).note_problem("")
+            JobFolder.of(file.home, job.id).note_problem(NO_PROBLEM)
         else:
             decisions.end(file, self._signer, job, End(job=job.id, outcome="left" if duty is Duty.LEAVE else "lapsed"))
 
     def prepare_run(self, job: JobEntries, participants: Participants) -> Callable[[], Awaitable[None]]:
         """Add a job to `runners`, and return the task that runs it and records its end."""
-        own = job_in_force(self._file, job)
-        gone = partial(departed, self._file.ledger, job)
+        own_job = job_in_force(self._file, job)  # the agreed terms, with this member's data set and folder
+        departed_members = partial(departed, self._file.ledger, job)
 
         def tell(text: str) -> None:
             self._say(job, text, logging.INFO)
 
-        runner = Runner(own, job, participants, self._signer, self._neighbors, tell, gone)
+        runner = Runner(own_job, job, participants, self._signer, self._neighbors, tell, departed_members)
         self.runners[job.id] = runner
-        return partial(self._run, job, own, runner)
+        return partial(self._run, job, own_job, runner)
 
-    async def _run(self, job: JobEntries, own: OwnJob[Any], runner: Runner) -> None:
-        self._board.add(own.charter)
+    async def _run(self, job: JobEntries, own_job: OwnJob[Any], runner: Runner) -> None:
+        self._board.add(own_job.charter)
         try:
             end = await runner.run()
             if end is not None:
                 decisions.end(self._file, self._signer, job, end)
         finally:
-            self._board.remove(own.charter)
+            self._board.remove(own_job.charter)
             del self.runners[job.id]
         # Do not leave this to the scheduler: another member may send a request as soon as it sees the job's end.
         self.offer_answers(job, job_status(self._file.ledger, job, self._file.me))
 
     def offer_answers(self, job: JobEntries, status: JobStatus) -> None:
-        """Accept other members' requests for a finished job of a kind that answers them, until this member refuses."""
+        """Start to accept requests for a job that is done, if its kind answers any. Stop if this member has withdrawn.
+
+        A member withdraws by a `Refuse` entry in the ledger.
+        """
         has_refused = job.first(Refuse, self._file.me) is not None
         if job.id in self._answering:
             if has_refused:
@@ -150,7 +155,7 @@ class JobSteps:
 
     async def answer(self, job: JobEntries) -> None:
         """Run the process that answers requests for a finished job. It ends when it is idle."""
-        JobFolder.of(self._file.home, job.id).note_problem("")
+        JobFolder.of(self._file.home, job.id).note_problem(NO_PROBLEM)
         exit_code = await self._run_child(Work.ANSWER, job)
         if exit_code:
             self._say(job, "its answerer has failed; `p2pfl jobs` says why", logging.WARNING)
@@ -159,4 +164,4 @@ class JobSteps:
     async def _run_child(self, work: Work, job: JobEntries) -> int:
         """Run a child process until it ends or the task is cancelled, and return its exit code."""
         never_set = trio.Event()  # Setting it would stop the process gently, which only a running job needs.
-        return await run_process(work, self._file.home, job.id, self._signer, never_set, 0.0)
+        return await run_process(work, self._file.home, job.id, self._signer, stop=never_set, patience=0.0)

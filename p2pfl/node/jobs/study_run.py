@@ -36,6 +36,9 @@ from p2pfl.studies.catalog import StudyCharter
 
 ENDINGS_FOLDER = "endings"
 CHAIN_FILE = "chain.txt"
+COST_FACTOR = 16
+"""A computation runs in a thread if its input is above a size that was chosen for training. A study takes longer for
+the same bytes, so its table counts as this many times its size."""
 
 
 def study_machine(job: OwnJob[StudyCharter], runtime: Runtime) -> StudyMachine | SharesMachine:
@@ -44,40 +47,38 @@ def study_machine(job: OwnJob[StudyCharter], runtime: Runtime) -> StudyMachine |
     verify_engine(job)
     study = charter.study
     # `rho` is the budget of differential privacy. Without one, the sums get no noise.
-    sums = _exact_sums(job) if charter.rho is None else noisy_sums(job, charter.rho)
+    attempt = _exact_sums(job) if charter.rho is None else noisy_sums(job, charter.rho)
 
-    def answer(member: StudyMember) -> Sums[bytes]:
+    def run_study(member: StudyMember) -> Sums[bytes]:
         """Run the study as a generator, which the machine drives from sum to sum; return the ending as JSON."""
         try:
-            ending: dict[str, Any] = (yield from sums.begin(member)).to_json(models=True)
+            ending: dict[str, Any] = (yield from attempt.begin(member)).to_json(models=True)
         except NoAnswer as error:  # All members reach the same refusal, and agree on it as on an answer.
             ending = {"no_answer": str(error)}
         return json.dumps(ending, allow_nan=False).encode()
 
     names = dict(zip(charter.roster(), charter.names(), strict=True))
     me = charter.roster()[charter.names().index(job.member)]
-    # Computations above some size run in a thread, and that size was chosen for training. A study takes longer for the
-    # same bytes, so it reports more.
-    size = 16 * sums.table_bytes
-    party = Party(charter.hash(), me, names, study.min_rows, start=sums.start, table_bytes=size)
+    size = COST_FACTOR * attempt.table_bytes
+    party = Party(charter.hash(), me, names, study.min_rows, start=attempt.start, table_bytes=size)
     cipher_suite = suite(charter.security.suite)
     earlier = endings_in(job.folder)
-    if sums.secret is None:  # Only a study on shares has a secret.
-        return StudyMachine(party, cipher_suite, answer, os.urandom, earlier, runtime.progress)
+    if attempt.secret is None:  # Only a study on shares has a secret.
+        return StudyMachine(party, cipher_suite, run_study, os.urandom, earlier, runtime.progress)
     return SharesMachine(
         party,
         cipher_suite,
-        answer,
+        run_study,
         os.urandom,
         colluders=study.colluders,
-        secret=sums.secret,
+        secret=attempt.secret,
         earlier=earlier,
         tell=runtime.progress,
     )
 
 
 def _exact_sums(job: OwnJob[StudyCharter]) -> OwnSums:
-    """Read this member's rows for a study without noise, and record the start."""
+    """Read this member's rows for a study without noise, record the start, and return what this attempt needs."""
     study = with_model_in(job.charter.study, job.files)
     prepared, _ = prepared_rows(job, job.charter.study, job.charter.columns)
     # A study on shares derives its random draws from a secret, so that a restart repeats them. The secret is written
@@ -85,7 +86,9 @@ def _exact_sums(job: OwnJob[StudyCharter]) -> OwnSums:
     secret = secret_of_draws(job.folder, prepared.rows) if study.on_shares else None
     table_bytes = sum(column.values.nbytes for column in prepared.rows.values())
     earlier_starts = count_start(job, prepared)
-    return OwnSums(partial(study.run, prepared=prepared), earlier_starts, table_bytes, secret)
+    return OwnSums(
+        begin=partial(study.run, prepared=prepared), start=earlier_starts, table_bytes=table_bytes, secret=secret
+    )
 
 
 def keep_agreed(folder: Path, answer: Answered) -> None:
@@ -100,7 +103,7 @@ def endings_in(folder: Path) -> list[Answered]:
 
 
 def keep_ending(folder: Path, record: Record) -> None:
-    """Write an ending durably. Of the records that the machine asks to persist, only `Answered` is one."""
+    """Write a record of the machine to disk if it is an ending (`Answered`), and ignore it otherwise."""
     if isinstance(record, Answered):
         (folder / ENDINGS_FOLDER).mkdir(exist_ok=True)
         write_atomic(folder / ENDINGS_FOLDER / record.chain.hex(), b"%d\n%s" % (record.round, record.answer), 0o600)

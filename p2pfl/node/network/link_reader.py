@@ -115,20 +115,21 @@ class LinkReader:
         """Pass on the messages of a lane until it is closed or the neighbor is banned."""
         if kind is LaneKind.CONTROL and not await self._read_hello(link, lane):
             return
-        max_header = MAX_HEADER_BYTES if kind is LaneKind.BULK else MAX_MESSAGE_BYTES
-        take = partial(self._take_small_messages, link, kind is LaneKind.BULK, max_header, reading)
+        is_bulk_lane = kind is LaneKind.BULK
+        max_header = MAX_HEADER_BYTES if is_bulk_lane else MAX_MESSAGE_BYTES
+        take = partial(self._take_small_messages, link, is_bulk_lane, max_header, reading)
         while not link.is_banned:
-            lane.divert(take)  # Small messages go to `take` for as long as the next line waits.
+            lane.divert(take)  # Small messages go to `take` while this task waits for the next header.
             header = await read_bulk_header(lane, max_header, link.allowance, self._versions)
             if header is None:
                 break
-            message, is_hashed = header
-            is_bulk = payload_length(message) > 0
-            if is_bulk != (kind is LaneKind.BULK):
+            message, is_hashed = header  # If `is_hashed`, a digest follows the payload.
+            has_payload = payload_length(message) > 0
+            if has_payload != is_bulk_lane:
                 raise Malformed(f"sent a message of the wrong kind on its {kind} lane", link.peer)
             if isinstance(message, Whereabouts):
                 self._pass_on_addresses(link, message)
-            elif not is_bulk:
+            elif not has_payload:
                 self._events.message(link.peer, message)
             elif self._events.offer(link.peer, message):
                 await self._read_payload(link, lane, message, reading, is_hashed=is_hashed)
@@ -161,7 +162,7 @@ class LinkReader:
         self._events.bulk(link.peer, message, payload)
 
     def _take_small_messages(
-        self, link: Link, is_bulk: bool, max_header: int, reading: trio.CancelScope, data: memoryview
+        self, link: Link, is_bulk_lane: bool, max_header: int, reading: trio.CancelScope, data: memoryview
     ) -> int:
         """Pass on the small, whole messages at the start of `data`, and return their length in bytes.
 
@@ -173,10 +174,10 @@ class LinkReader:
             if frame is None:
                 break
             message, payload, length = frame
-            if bool(payload) != is_bulk or isinstance(message, Whereabouts):
+            if bool(payload) != is_bulk_lane or isinstance(message, Whereabouts):
                 break
             taken += length
-            if not is_bulk:
+            if not is_bulk_lane:
                 self._events.message(link.peer, message)
             elif self._events.offer(link.peer, message):
                 self._events.bulk(link.peer, message, memoryview(bytearray(payload)))
@@ -190,10 +191,10 @@ class LinkReader:
         return taken
 
     def note_other_tasks_ran(self) -> None:
-        """Charge the readers that are near a pause now, so that they need not make it.
+        """Charge the allowances that are close to a `SLICE` now, which saves their lanes the next pause.
 
-        The event loop of the protocol calls this when other tasks have just had a turn, which is all that such a pause
-        is for. A neighbor that has overdrawn its allowance still has to wait.
+        That pause only serves to let other tasks run, and the protocol's event loop calls this when they just have. A
+        neighbor whose bucket is empty still has to wait.
         """
         while self._near_pause:
             self._near_pause.pop().charge_early(trio.current_time())
@@ -208,7 +209,8 @@ class LinkReader:
         if news is None:
             return
         for other in self._links.values():
-            # `news` differs from `record` if this peer has answered an old record of itself with a new one.
+            # Usually `news` is `record`. But if that was an outdated record of our own address, `news` replaces it, and
+            # the sender needs it, too.
             has_sent_it = other is link and news is record
             if other.up and not has_sent_it:
                 self._writer.send(other.peer, news)

@@ -1,6 +1,6 @@
-"""One turn: the label holder and one partner grow trees until the held-out loss no longer falls.
+"""Grows boosted trees between two members with different columns, until the held-out loss no longer falls.
 
-The label holder has the target, and takes such a turn of gradient boosting with each partner, one after the other. Both
+The *label holder* has the target. It takes one such *turn* with each *partner*, one after the other. In a turn, both
 members run the same code on additive secret shares. A `Circuit` is a generator that computes on shares, and
 `session.run` runs it within a `Script`, the generator that exchanges the messages. To *open* a shared value is to let a
 member see it. A *question* is a split of a tree, and a row's *joint sum* is the sum of its leaves so far.
@@ -45,9 +45,9 @@ class Inputs:
         sizes: the numbers of rows and of questions, which both members know.
         sample: its rows of the common people.
         candidates: the splits on its columns from which trees may choose.
-        targets: the label holder's; at a partner, only their shapes.
+        targets: what the trees predict. Only the label holder has the values; a partner knows just the shapes.
         joint_sums: its shares of each row's sum of leaves in the earlier turns, uint32 [rows]; zeros in the first.
-        earlier_turns: how many these are.
+        earlier_turns: the number of earlier turns.
     """
 
     sizes: Sizes
@@ -63,7 +63,7 @@ class Grown(NamedTuple):
 
     Attributes:
         turn: its part of the trees that stay.
-        joint_sums: as in `Inputs`, with these trees, and under new masks.
+        joint_sums: as in `Inputs`, but with these trees added.
         held_out_sums: each held-out row's sum of this turn's leaves, int32; None at the partner.
     """
 
@@ -77,16 +77,17 @@ def take_turn(side: Side, session: Session, inputs: Inputs) -> Script[Grown]:
     # `reshare` replaces shares by fresh random ones of the same values. In the first turn they are all zero, and only
     # random shares are rounded without bias.
     sums_before = yield from session.run(reshare(inputs.joint_sums))
-    turn, sums_after = Turn(), sums_before
-    if inputs.sizes.questions_of(PARTNER):  # Else the label holder would only go on with what it has done alone.
-        turn, sums_after = yield from _best_trees(side, session, inputs, sums_before)
+    trees, sums_after = Turn(), sums_before  # A `Turn` holds a member's part of the trees; this one is empty.
+    # If the partner has no split to offer, no tree is grown: the label holder has already boosted on its own columns.
+    if inputs.sizes.questions_of(PARTNER):
+        trees, sums_after = yield from _best_trees(side, session, inputs, sums_before)
 
     held_out = slice(inputs.sizes.training_rows, None)
     of_this_turn = sums_after[held_out] - sums_before[held_out]
     held_out_sums = yield from session.run(open_words("held-out scores", of_this_turn, (HOLDER,)))
-    # The partner hands its shares to the next one. Under new masks, they tell nothing of this turn's messages.
+    # The next partner gets this partner's shares. They are renewed, so that they tell nothing of this turn's messages.
     sums_after = yield from session.run(reshare(sums_after))
-    return Grown(turn, sums_after, held_out_sums)
+    return Grown(trees, sums_after, held_out_sums)
 
 
 def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array) -> Script[tuple[Turn, Array]]:
@@ -107,7 +108,7 @@ def _best_trees(side: Side, session: Session, inputs: Inputs, joint_sums: Array)
     leaves: list[tuple[int, ...]] = []
     for count in range(1, most_trees + 1):
         growing = _next_tree(side.terms, columns, targets, joint_sums, sum_bound)
-        tree = yield from session.run(growing, "growing trees", count - 1, most_trees)
+        tree = yield from session.run(growing, "growing trees", count - 1, most_trees)  # shows the progress
         questions.append(tree.questions)
         leaves.append(tuple(tree.leaves.tolist()))
         joint_sums = joint_sums + tree.values
