@@ -1,6 +1,7 @@
-"""Cuckoo hashing without a stash: puts each of the label holder's ids into a bin of its own.
+"""Cuckoo hashing without a stash: puts each id into a bin of its own, for a private set intersection.
 
-The bins form three *thirds*. An id has one possible bin in each; `transfer_tags.Coding` says which.
+The table of bins has three equal parts, its *thirds*. An id has one possible bin in each third, which the caller,
+`transfer_matching.py`, gets from hashing the id.
 """
 
 import math
@@ -12,13 +13,13 @@ from p2pfl.crypto.draws import Array
 
 THIRDS = 3
 BINS_FOR_AN_ID = 1.3
-"""Large tables need 1.09. With more, ids find their places sooner."""
+"""The bins for each id. A large table needs at least 1.09; with more, `placement` takes fewer rounds."""
 FEWEST_IDS = 20_000
-"""Fewer ids get the bins of so many, because in a small table some ids may well have all three bins in common."""
+"""A table is sized for at least so many ids. In a smaller one, too many ids could have the same three bins."""
 BINS_IN_A_STEP = 128
-"""A third is a multiple of this. Each bin takes one bit of a keystream, so a third takes whole blocks of the cipher."""
+"""A third's size is a multiple of this. The caller encrypts one bit for each bin, in blocks of 128 bits."""
 MAX_ROUNDS = 2000
-"""Of `placement`. 20,000 ids need about 80, and each 20 more are needed a tenth as often."""
+"""The limit of `placement`. 20,000 ids need about 80 rounds, and every 20 more make a failure ten times rarer."""
 EMPTY = -1
 
 
@@ -31,7 +32,7 @@ def third_size(ids: int) -> int:
 def placement(choices: Array, bins: int, random: np.random.Generator) -> Array:
     """Return the index of the id in each bin, or `EMPTY`: int32 [bins]. `choices` [3, ids] has each id's possible bins.
 
-    In each round, all ids without a bin take one at once, and put out who was there.
+    In each round, all ids without a bin take one at once. The ids that they evict try again in the next round.
 
     Raises:
         RoundFailed: some id finds no bin.
@@ -40,10 +41,11 @@ def placement(choices: Array, bins: int, random: np.random.Generator) -> Array:
     homeless = np.arange(choices.shape[1], dtype=np.int32)
     for _ in range(MAX_ROUNDS):
         wanted = _wanted_bins(choices[:, homeless], occupants, random)
-        put_out = occupants[wanted]
+        previous = occupants[wanted]
         occupants[wanted] = homeless  # Of several that want one bin, one gets it.
         has_won = occupants[wanted] == homeless
-        homeless = np.concatenate([homeless[~has_won], put_out[has_won & (put_out != EMPTY)]])
+        evicted = previous[has_won & (previous != EMPTY)]
+        homeless = np.concatenate([homeless[~has_won], evicted])
         if not len(homeless):
             return occupants
     raise RoundFailed("the ids have found no places in their table, by a rare chance; propose the job again")

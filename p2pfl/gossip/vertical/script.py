@@ -1,7 +1,13 @@
-"""A member's side of a protocol as a generator, which reads from top to bottom and does no I/O.
+"""A *script* is one member's side of a protocol, written as a generator that does no I/O itself.
 
-It yields steps, and gets their results. Between two members, bytes arrive once and in order. A script says how many it
-reads, so another member never decides how much memory is allocated. What takes time belongs into `Work`.
+Vertical jobs, in which members have different columns about the same people, are written so. A script yields steps.
+Whoever runs it carries out each step, and sends the result back into the generator:
+
+    yield Write("bank", question)
+    answer = yield Read("bank", 32)
+
+Between two members, bytes arrive once and in order. A script says how many it reads, so another member never decides
+how much memory is allocated. Long computations belong in a `Work` step.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -35,9 +41,10 @@ class Work:
     """Call functions, perhaps at the same time in threads. The result is the list of their results.
 
     Attributes:
-        text: what the member does, for people; empty to leave the last text standing.
-        done: how many of the `total` parts of that are made before these.
-        total: 0 if these are all.
+        tasks: the functions.
+        text: names the activity in the progress display; empty to keep the previous name.
+        done: for an activity that takes several `Work` steps, how many of its parts are finished already.
+        total: how many parts that activity has; 0 if progress is not counted.
     """
 
     tasks: Sequence[Callable[[], Any]]
@@ -56,10 +63,10 @@ class Keep:
 Step = Write | Read | Work | Keep
 Script = Generator[Step, Any, T]
 Progress = Callable[[str, int, int], None]
-"""Takes what a member does, how many parts of it are made, and their number or 0."""
+"""Shows progress. It takes `text`, `done` and `total`, as in `Work`."""
 
 
 def computed(function: Callable[..., T], *arguments: Any, text: str = "") -> Script[T]:
-    """Return the result of one call that takes time."""
+    """Run one long call as a `Work` step, and return its result. A script calls this with `yield from`."""
     results: list[T] = yield Work([partial(function, *arguments)], text)
     return results[0]

@@ -1,6 +1,11 @@
-"""Trees by the rules of `scores.py` and `steps.py`, but in the clear and only on the label holder's columns.
+"""Grows boosted trees of the same form as the joint trees, but without secret shares and without a partner.
 
-They show what a turn would have reached with a partner that knows nothing (`credit.py`). Only their margins are kept.
+The *label holder*, the member with the target, grows *joint trees* with a partner that has further columns. To measure
+what the partner adds, `credit.py` compares them with these trees, which see only the label holder's columns. Only their
+*margins*, the raw predictions, are kept.
+
+All nodes of a level ask the same *question*, a yes/no split on one column. A node's *step* is its Newton step. Both are
+chosen by the rules of `scores.py` and `steps.py`.
 """
 
 import numpy as np
@@ -19,21 +24,31 @@ from p2pfl.vertical.tree_models import Question, Trees
 
 
 class ClearTrees:
-    """Grows one tree after the other, from the `start` of the joint trees. The gains of `alone` choose the columns."""
+    """Grows one tree after the other.
+
+    Args:
+        terms: the job's settings, with the trees' depth and learning rate.
+        sample: the label holder's rows, for training and held out.
+        start: the model that the joint trees continue, and so these too.
+        alone: the label holder's ordinary trees. If not all columns fit, those most useful there are taken.
+    """
 
     def __init__(self, terms: VerticalTerms, sample: Sample, start: Trees, alone: Trees) -> None:
         self._terms = terms
         self._sample = sample
         self._candidates, _ = best_candidates(sample, OWN_BIN_ROWS, alone.gains())
         self._matrix = self._candidates.matrix().astype(np.float32)
-        self._factors = factors_of(self._candidates.yes_shares)
+        self._score_factors = factors_of(self._candidates.yes_shares)
+        """[questions]: lets a question that splits off few rows compete with an even split."""
         self._start_margins = start.of(sample.x)
         self._targets = Targets.of(sample, self._start_margins)
-        self._leaf_sums = np.zeros(len(sample.y))  # Of each row, in `Targets.unit`.
+        self._leaf_sums = np.zeros(len(sample.y))
+        """[rows]: the sum of each row's leaves in the trees so far. Times `Targets.unit`, it adds to the margin."""
 
     def held_out_margins(self) -> Array:
         """Return the margins of the held-out rows, under the start and the trees so far."""
-        return np.asarray((self._start_margins + self._targets.unit * self._leaf_sums)[self._sample.held_out])
+        margins = self._start_margins + self._targets.unit * self._leaf_sums
+        return np.asarray(margins[self._sample.held_out])
 
     def grow(self, count: int) -> Script[Array]:
         """Grow so many more trees, and return what they add to `held_out_margins`."""
@@ -54,18 +69,22 @@ class ClearTrees:
         for level in range(self._terms.depth):
             nodes = node_of_row[training]
             steps = _steps(nodes, gradients, hessians, 2**level)
-            question = self._best_question(nodes, gradients - steps[nodes] * hessians)
+            residuals = gradients - steps[nodes] * hessians  # what is left of the gradients after the nodes' steps
+            question = self._best_question(nodes, residuals)
+            # A node's number has one bit for each level: the answer to that level's question.
             node_of_row += question.of(self._sample.x).astype(int) << level
         steps = _steps(node_of_row[training], gradients, hessians, 2**self._terms.depth)
         self._leaf_sums += self._terms.rate * steps[node_of_row]
 
     def _best_question(self, nodes: Array, residuals: Array) -> Question:
-        """Return the question with the highest score, for each training row's node and G - step * H."""
+        """Return the question that best separates the residuals within the nodes. Both are [training rows]."""
         by_node = np.zeros((len(nodes), nodes.max() + 1), np.float32)
         by_node[np.arange(len(nodes)), nodes] = residuals
-        products = (self._matrix @ by_node).astype(float)  # [questions, nodes]
-        side_sums = sums_to_end_of_run(products, np.array(self._candidates.run_lengths))
-        scores = self._factors * np.abs(side_sums).sum(axis=1)
+        # To stay sparse, the matrix has only the differences between successive questions on a column. Adding them up
+        # gives the sum of the residuals on one side of each question, [questions, nodes].
+        differences = (self._matrix @ by_node).astype(float)
+        side_sums = sums_to_end_of_run(differences, np.array(self._candidates.run_lengths))
+        scores = self._score_factors * np.abs(side_sums).sum(axis=1)
         return self._candidates.questions[int(scores.argmax())]
 
 
