@@ -1,7 +1,8 @@
 """Standardized mean differences (SMD) between groups, as R's package tableone defines them.
 
-They follow from the numbers that an answer shows, and are hidden if one of these is. They have no sign, and for more
-than two groups are the mean over all pairs.
+The study "describe" computes them from the means, deviations and shares in its answer. If one of these is `HIDDEN`,
+because too few rows are behind it, so is the SMD. An SMD has no sign. For more than two groups it is the mean over all
+pairs of groups.
 """
 
 import itertools
@@ -17,29 +18,30 @@ from p2pfl.studies.table_one import ALL, CategorySummary, NumberSummary, Summary
 
 
 def differences_table(summaries: Mapping[str, Mapping[str, Summary]]) -> Table:
-    """Return a line for each column, without a level, and one for each level of a category against all its others.
+    """Return the table of SMDs. Each column has a line, and a category also has one for each of its levels.
 
     Args:
-        summaries: by column and group.
+        summaries: by the column's name and then by group. The group `ALL`, of all rows, is not compared.
     """
     lines: list[list[Cell]] = []
     for name, by_group in summaries.items():
         groups = [summary for group, summary in by_group.items() if group != ALL]
-        if numbers := [(each.mean, each.deviation) for each in groups if isinstance(each, NumberSummary)]:
-            lines.append([name, None, _mean_over_pairs(_of_numbers, numbers)])
+        moments = [(each.mean, each.deviation) for each in groups if isinstance(each, NumberSummary)]
+        if moments:
+            lines.append([name, None, _mean_over_pairs(_smd_of_means, moments)])
         else:
             lines += _category_lines(name, [each for each in groups if isinstance(each, CategorySummary)])
     return Table("differences", "Standardized differences", ["column", "level", "SMD"], lines, is_shown=False)
 
 
 def _category_lines(name: str, groups: Sequence[CategorySummary]) -> list[list[Cell]]:
+    """Return a line for all levels together, and then one for each level against all the others."""
     shares_by_group = [{level: share for level, _, share in group.levels} for group in groups]
     levels = list(dict.fromkeys(itertools.chain(*shares_by_group)))  # A group may lack the level "(other)".
 
     def difference_in(chosen: Sequence[str]) -> Cell:
-        return _mean_over_pairs(
-            _of_shares, [[shares.get(level, 0.0) for level in chosen] for shares in shares_by_group]
-        )
+        chosen_shares = [[shares.get(level, 0.0) for level in chosen] for shares in shares_by_group]
+        return _mean_over_pairs(_smd_of_shares, chosen_shares)
 
     lines: list[list[Cell]] = [[name, None, difference_in(levels)]]
     lines += [[name, level, difference_in([level])] for level in levels]
@@ -47,6 +49,7 @@ def _category_lines(name: str, groups: Sequence[CategorySummary]) -> list[list[C
 
 
 def _mean_over_pairs(difference: Callable[[Array, Array], float], groups: Sequence[Sequence[Any]]) -> Cell:
+    """Return the mean `difference` over all pairs of the groups that have all their numbers; None without a pair."""
     if any(has_hidden(cells) for cells in groups):
         return HIDDEN
     complete = [np.array(cells, float) for cells in groups if None not in cells]
@@ -54,7 +57,7 @@ def _mean_over_pairs(difference: Callable[[Array, Array], float], groups: Sequen
     return math.fsum(differences) / len(differences) if differences else None
 
 
-def _of_numbers(first: Array, second: Array) -> float:
+def _smd_of_means(first: Array, second: Array) -> float:
     """Return the distance of two means over the root of their mean variance. Each group is its mean and deviation."""
     first_mean, first_deviation = first
     second_mean, second_deviation = second
@@ -65,15 +68,21 @@ def _of_numbers(first: Array, second: Array) -> float:
     return float(distance / deviation)
 
 
-def _of_shares(first: Array, second: Array) -> float:
+def _smd_of_shares(first: Array, second: Array) -> float:
     """Return the Mahalanobis distance of two groups' shares of levels, by the mean of their multinomial covariances.
 
-    That is Yang and Dalton's (2012) measure. The covariance is a diagonal less two squares, which gives it a closed
-    form in h, the sum over the levels of (p - q)^2 / (p + q) / 2. Rows outside the given levels form one more.
+    That is Yang and Dalton's (2012) measure. For the shares p and q, it has the closed form 2 sqrt(h / (1 - h)), where
+    h is half the sum over the levels of (p - q)^2 / (p + q).
     """
-    first, second = (np.r_[shares, max(1 - shares.sum(), 0)] for shares in (first, second))
-    is_filled = first + second > 0
-    h = float(((first - second)[is_filled] ** 2 / (first + second)[is_filled]).sum() / 2)
+    p = _with_remainder(first)
+    q = _with_remainder(second)
+    occurs = p + q > 0
+    h = float(((p - q)[occurs] ** 2 / (p + q)[occurs]).sum() / 2)
     if math.isclose(h, 1):  # The groups have no level in common.
         return math.inf
     return 2 * math.sqrt(h / (1 - h))
+
+
+def _with_remainder(shares: Array) -> Array:
+    """Return the shares of some levels, followed by the share of all other rows."""
+    return np.append(shares, max(1 - shares.sum(), 0))

@@ -36,15 +36,22 @@ class Limits(NamedTuple):
 
 
 def limits_of_columns(gate: Gate, surveyed: Survey) -> dict[str, Limits]:
-    """Return round limits for each numeric column. They include every filled cell of its histogram."""
-    deviations = REACH * math.sqrt(max(surveyed.rows / gate.multiplier(1) / MANY_ROWS, 1))
+    """Return limits for each numeric column, as round numbers that include every filled cell of its histogram.
+
+    Args:
+        gate: adds the noise to the study's sums.
+        surveyed: the study's first noisy sums: the number of rows, and a histogram of each numeric column.
+    """
+    noise_in_count = gate.multiplier(share=1)  # its standard deviation, if one count had the whole privacy budget
+    widening = math.sqrt(max(surveyed.rows / noise_in_count / MANY_ROWS, 1))
+    deviations = REACH * widening
     limits = {}
     for name, histogram in surveyed.histograms.items():
         reach = deviations * histogram.spread
         lowest_edge, highest_edge = histogram.ends()
         limits[name] = Limits(
-            low=min(lowest_edge, rounded(histogram.center - reach, reach / 10)),
-            high=max(highest_edge, rounded(histogram.center + reach, reach / 10)),
+            low=min(lowest_edge, rounded(histogram.center - reach, precision=reach / 10)),
+            high=max(highest_edge, rounded(histogram.center + reach, precision=reach / 10)),
         )
     return limits
 
