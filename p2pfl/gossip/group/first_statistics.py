@@ -1,14 +1,14 @@
-"""Lets the statistics of a member's columns enter sums with one set of members only.
+"""Prevents a member's column statistics from entering several sums with different members, which would reveal them.
 
-A model of a table does not train in its first rounds. It *measures*: it computes the statistics of its columns, by
-which they are scaled. They are the same in every round. So two sums that differ by one member give its exact means, and
-so does one sum in which all others contribute statistics that are known. A liar can bring about both, by spoiling the
-first sum.
+A model of a table does not train in its first rounds. It *measures*: each member computes statistics of its columns,
+such as their means, and their masked sum says how to scale the columns. A member's statistics are the same in every
+round. So they follow from two sums that differ only by this member, or from one sum whose other terms are known. A liar
+can bring about either by spoiling the first sum.
 
 A member measures only while its *base*, the model that it trains from, is the initial model, bit for bit; see
-`p2pfl.learning.trainers.ranges`. Once it must not measure again, `guard` changes one value of that base a little. It
-then tells its group of another base, so that members who still measure do not count on it to hide them. If no average
-with statistics comes, it trains without scaling. `contributor.py` and `adopter.py` call this.
+`p2pfl.learning.trainers.ranges`. To stop it from measuring, `guard` *marks* the base: it changes one value a little.
+The other members then see that its base differs from theirs, and no longer rely on its statistics to hide their own. If
+no average with statistics ever arrives, the member trains without scaling. `contributor.py` and `adopter.py` call this.
 """
 
 from dataclasses import replace
@@ -25,7 +25,7 @@ from p2pfl.gossip.membership import NO_ROUND
 from p2pfl.gossip.round.rules import Terms
 
 MARK = 2.0**-20
-"""Too small to matter to a model, and large enough to change a float32."""
+"""The change that marks a base: too small to matter to a model, and large enough to change a float32."""
 
 
 class FirstStatistics:
@@ -51,7 +51,8 @@ class FirstStatistics:
     def guard(self, round: Round) -> list[Effect]:
         """Keep this peer from measuring in a round whose sum could reveal its statistics, by marking its base."""
         carried = self._state.carried
-        if round >= self._plan.rounds or not self.are_due(carried.base) or self._may_measure(self._plan.terms(round)):
+        would_measure = round < self._plan.rounds and self.are_due(carried.base)
+        if not would_measure or self._may_measure(self._plan.terms(round)):
             return []
         marked = carried.base.copy()
         marked[0] -= np.float32(MARK) * max(1.0, abs(marked[0]))
@@ -61,8 +62,11 @@ class FirstStatistics:
     def _may_measure(self, terms: Terms) -> bool:
         """Return whether the other members' statistics would hide this peer's in the sum of a round."""
         plan = self._plan
-        # Later, others may have an average. Only `AnonymitySets` make sure then that enough members measure.
-        do_enough_measure = terms.round < plan.all_member_rounds or (terms.may_stop and terms.guards.ends_together)
+        # In the first rounds, all members measure. Later, some may have an average already, and train instead. Then
+        # measuring is safe only if the round takes a vector into its sum just with enough others of the same base.
+        is_among_first_rounds = terms.round < plan.all_member_rounds
+        checks_bases = terms.may_stop and terms.guards.ends_together  # as in `AnonymitySets.of`
+        do_enough_measure = is_among_first_rounds or checks_bases
         # If every sum needs all members, a second sum has the same ones and shows nothing new.
         needs_all = len(plan.roster) <= plan.min_survivors
         return do_enough_measure and (needs_all or not self.is_spent)
@@ -70,6 +74,7 @@ class FirstStatistics:
 
 def _may_have_uploaded(resume: Resume) -> bool:
     """Return whether a peer may have sent a vector before its restart."""
-    took_part_after_checkpoint = resume.above >= resume.checkpoint.round
+    last_round_taken_part = resume.above
+    took_part_after_checkpoint = last_round_taken_part >= resume.checkpoint.round
     has_adopted_an_average = resume.checkpoint.released > NO_ROUND
     return took_part_after_checkpoint or has_adopted_an_average

@@ -1,4 +1,9 @@
-"""Rounds with several gossip steps, and rounds in which all peers get the average of all."""
+"""Two variants of simulated averaging: several gossip steps in a round, and rounds with the exact mean of all peers.
+
+An *exchange* is one step of averaging. It takes a `Request`, whose vectors and scalars have a row for each peer, and
+returns it averaged. Runs with several seeds are simulated at once, so the rows of their peers follow each other.
+`scenario_exchange.py` wraps an exchange in the classes here.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,7 +20,7 @@ from p2pfl.learning.space import Space
 class Repeated:
     """An exchange that consists of `steps` exchanges, each of which averages the results of the one before.
 
-    These are numbered from 0 over the whole run, and each uses the matrix of its number.
+    The inner exchange gets as its `round` the number of the step in the whole run, so each step has its own matrix.
     """
 
     def __init__(self, exchange: Exchange, steps: int) -> None:
@@ -39,7 +44,7 @@ class Global:
     Attributes:
         exchange: the exchange of the other rounds.
         every: after how many rounds there is a mean of all.
-        schedules: who is present in each seed.
+        schedules: for each seed, which peers are present in each round.
     """
 
     exchange: Exchange
@@ -48,18 +53,14 @@ class Global:
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
-        # With several gossip steps, `round` counts exchanges (see `Repeated`), and `number` is that of the true round.
-        number, step = divmod(round, self.schedules[0].steps)
-        is_global = (number + 1) % self.every == 0
+        # Inside `Repeated`, the argument `round` counts gossip steps, of which a training round has several.
+        training_round, step = divmod(round, self.schedules[0].steps)
+        is_global = (training_round + 1) % self.every == 0
         if not is_global:
             return self.exchange(round, request, space, spare)
         if step > 0:  # All have the mean since the round's first step.
             return request
-        groups = []
-        first = 0
-        for schedule in self.schedules:
-            groups += [torch.from_numpy(first + group).to(space.device) for group in schedule.presence.parts(number)]
-            first += schedule.presence.peers
+        groups = self._connected_rows(training_round, space)
         vectors = [vector.clone() for vector in request.vectors]
         scalars = [each.clone() for each in request.scalars]
         for group in groups:
@@ -68,3 +69,13 @@ class Global:
             for scalar in scalars:
                 scalar[group] = scalar[group].mean()
         return Request(tuple(vectors), tuple(scalars))
+
+    def _connected_rows(self, round: int, space: Space) -> list[Tensor]:
+        """Return the row indices of each group of peers that can reach each other in a round, over all seeds."""
+        groups = []
+        first_row_of_seed = 0
+        for schedule in self.schedules:
+            for peers in schedule.presence.parts(round):
+                groups.append(torch.from_numpy(first_row_of_seed + peers).to(space.device))
+            first_row_of_seed += schedule.presence.peers
+        return groups

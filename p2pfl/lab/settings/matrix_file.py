@@ -1,4 +1,4 @@
-"""The topology `matrix`: mixing matrices from a file."""
+"""The topology `matrix` of simulated scenarios: a user's file gives the weights with which peers average."""
 
 import io
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ class Matrices(Topology):
 
     Attributes:
         matrices: the matrices, [period, n, n].
-        sums: what sums to 1 in all of them.
+        sums: what sums to 1 in all of them: each "row", each "column", or both ("doubly").
         period: their number.
     """
 
@@ -38,7 +38,7 @@ class Matrices(Topology):
     period: int
 
     def matrix(self, peers: int, round: int, random: np.random.Generator) -> NDArray[np.float64]:
-        """Return the matrix of a round."""
+        """Return the matrix of a round, which the caller has taken modulo `period`."""
         del peers, random
         matrix: NDArray[np.float64] = self.matrices[round]
         return matrix
@@ -60,7 +60,13 @@ def read_matrices(path: Path) -> Matrices:
     if stored.ndim not in (2, 3) or stored.shape[-1] != stored.shape[-2] or stored.dtype.kind not in "fiu":
         raise InvalidConfig(f"{path} has the shape {list(stored.shape)}; it must be a square matrix, or several")
     matrices = stored[None] if stored.ndim == 2 else stored
-    rows, columns = (bool((np.abs(matrices.sum(axis) - 1) <= NEAR).all()) for axis in (2, 1))
-    if rows and columns:
-        return Matrices(matrices, "doubly", len(matrices))
-    return Matrices(matrices, "column" if columns else "row", len(matrices))
+    return Matrices(matrices, _what_sums_to_one(matrices), period=len(matrices))
+
+
+def _what_sums_to_one(matrices: NDArray[np.float64]) -> Stochastic:
+    """Return "row" also if nothing does. The rows are checked when a matrix is used, and the error names one."""
+    row_errors = np.abs(matrices.sum(axis=2) - 1)
+    column_errors = np.abs(matrices.sum(axis=1) - 1)
+    if not (column_errors <= NEAR).all():
+        return "row"
+    return "doubly" if (row_errors <= NEAR).all() else "column"

@@ -1,4 +1,4 @@
-"""Ends the wait for uploads, and signs whose have come. `agree.py` calls this as the first step of its agreement.
+"""Ends the wait for uploads, and signs a list of who has uploaded. `agree.py` calls this before the group's vote.
 
 Each member cuts its vector into chunks, and uploads each chunk to the member that sums it, its *aggregator*. An
 aggregator then signs the list of the members whose chunks it has, its *acknowledgement*. From these lists the group
@@ -21,7 +21,12 @@ from p2pfl.gossip.round.traffic import forwarding_seconds
 
 
 def acknowledge(holdings: Holdings, anonymity_sets: AnonymitySets) -> list[Effect]:
-    """Sign whose chunks have arrived, once all have, or once the slowest member should have sent them."""
+    """Close the uploads and acknowledge them, once all chunks have arrived or their deadline has passed.
+
+    Args:
+        holdings: the chunks that this peer has received. `enrolled` there has the members that began this sum.
+        anonymity_sets: says whose updates would be hidden among enough others in a sum.
+    """
     context = holdings.context
     enrolled = holdings.enrolled
     if holdings.is_closed:
@@ -39,26 +44,34 @@ def acknowledge(holdings: Holdings, anonymity_sets: AnonymitySets) -> list[Effec
     _set_deadlines(holdings)
     if context.terms.me not in enrolled.aggregators:
         return []
-    uploaders = set(enrolled.members) - missing
-    # Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum.
-    for who in context.suspended.for_losses:
-        would_survive = anonymity_sets.hidden(uploaders - {who})  # Only updates that hide among enough others survive.
-        if len(would_survive) >= enrolled.min_survivors:
-            uploaders = uploaders - {who}
+    uploaders = _without_suspended(holdings, anonymity_sets, set(enrolled.members) - missing)
     return [
         *_pass_on_commitments(context, enrolled.id, missing & context.suspects),
         *context.publish(Acknowledged(context.terms.round, enrolled.id, tuple(sorted(uploaders)))),
     ]
 
 
+def _without_suspended(holdings: Holdings, anonymity_sets: AnonymitySets, uploaders: set[int]) -> set[int]:
+    """Leave out the members that made earlier sums lose a chunk, as long as enough members remain for a sum."""
+    for who in holdings.context.suspended.for_losses:
+        would_survive = anonymity_sets.hidden(uploaders - {who})
+        if len(would_survive) >= holdings.enrolled.min_survivors:
+            uploaders = uploaders - {who}
+    return uploaders
+
+
 def _set_deadlines(holdings: Holdings) -> None:
-    """Set deadlines that leave even the slowest peer time to acknowledge. Giving up early would cost a vote."""
+    """Set when to propose survivors without further acknowledgements, and until when the vote may last.
+
+    Both deadlines leave even the slowest member time to acknowledge, since its vote may be needed.
+    """
     deadlines = holdings.context.deadlines
     forwards = holdings.context.terms.forwards
     others_done_in = deadlines.latest(Wait.COLLECT)
     deadlines.set(Wait.PROPOSE_ANYWAY, others_done_in + 2 * deadlines.longest_stage)
     if forwards:
-        others_done_in += forwarding_seconds(holdings.enrolled.format.size(0))
+        chunk_bytes = holdings.enrolled.format.size(chunk=0)
+        others_done_in += forwarding_seconds(chunk_bytes)
     deadlines.set(Wait.CERTIFY, others_done_in + voting_stages(holdings.enrolled) * deadlines.longest_stage)
     if forwards:
         # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
