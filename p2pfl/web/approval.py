@@ -1,6 +1,8 @@
-"""What an approver is asked beside the data set: the job's *options*, as in `Kind.options` of `node/jobs/kind.py`.
+"""The fields of the web form in which a member approves a job, apart from its choice of a data set.
 
-The fields follow from the job, so each consent that it needs is among them.
+They set the job's *options* (`Kind.options` in `node/jobs/kind.py`), such as id columns and consents. In a *vertical*
+job, members have different columns about the same people, and the *label holder* has the target. A *study* computes
+statistics from sums over all members' rows, with noise if it has an `epsilon`.
 """
 
 from dataclasses import replace
@@ -19,7 +21,7 @@ from p2pfl.web.fields import Field, Filled
 def option_fields(consortium: Consortium, job: Job[Any], dataset: str) -> tuple[Field, ...]:
     """Return the fields for this member's part in a job, with this data set."""
     if job.kind == "vertical":
-        return _of_vertical(job, is_holder=consortium.name == job.charter.vertical.holder)
+        return _vertical_fields(job, is_holder=consortium.name == job.charter.vertical.holder)
     if KINDS[job.kind] == "study" and job.charter.study.epsilon is None:
         return *_consents_of_study(consortium, job, dataset), forms.OWN_MIN_ROWS
     return ()
@@ -34,9 +36,9 @@ def earlier_options(job: Job[Any]) -> Filled:
     return filled
 
 
-def _of_vertical(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
+def _vertical_fields(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
     terms = job.charter.vertical
-    # An id's parts must be in the same order at all members, so each gets a list of its own.
+    # An id may consist of several columns, in the same order at all members. So each is chosen in a list of its own.
     hint = "" if terms.id_parts == 1 else forms.ORDER_OF_IDS
     fields = [replace(forms.IDS, kind="ordered", count=terms.id_parts, hint=hint)]
     if terms.has_target:
@@ -50,18 +52,21 @@ def _of_vertical(job: Job[Any], *, is_holder: bool) -> tuple[Field, ...]:
 
 
 def _consents_of_study(consortium: Consortium, job: Job[Any], dataset: str) -> list[Field]:
-    """Return the boxes for members whose sums follow from this study and earlier ones with other members.
+    """Return the check boxes by which this member consents that a study exposes the sums of single members.
 
-    This member decides for itself, and for those who are not in the job. The others decide for themselves.
+    A total over A, B and C, less an earlier study's total over A and B, *exposes* the sum of C. This member is asked
+    about itself, and about exposed members who are not in the job. Those who are in the job consent for themselves.
     """
     me = consortium.name
     own_job = with_own_part(consortium.file, job, dataset, {})
     exposed = exposed_members(own_job, job.charter.study.colluders)
     needed = {name for name in exposed if name == me or name not in job.charter.names()}
-    # Its own box is always there: the job may start with fewer members, and others may know of earlier studies.
-    optional = {me, *earlier_options(job).get(forms.EXPOSED.key, ())} - needed
+    # This member can always consent for itself, since it may be exposed after all: the job may start with fewer
+    # members, and others may know of further studies.
+    consented_earlier = earlier_options(job).get(forms.EXPOSED.key, ())
+    optional = {me, *consented_earlier} - needed
     fields = [
         replace(forms.EXPOSED, names=tuple(sorted(needed)), is_rare=False),
-        replace(forms.EXPOSED, names=tuple(sorted(optional))),
+        replace(forms.EXPOSED, names=tuple(sorted(optional))),  # folded away under "More settings"
     ]
     return [field for field in fields if field.names]

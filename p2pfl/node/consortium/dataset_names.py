@@ -20,17 +20,19 @@ DATASETS_FILE = "datasets.json"
 def names_of(file: LedgerFile, dataset: str) -> set[str]:
     """Return a data set's name, and all others that stand or have stood for one of its files.
 
-    A former name, which peer.toml no longer has, brings in its own former names. So renaming a data set and exporting
-    it anew, in turns, loses no spending.
+    A *former* name is one that peer.toml no longer has. The search goes on through the files of former names, so no
+    spending is lost if a data set is renamed and gets a new file, in turns. For example, if "a" stood for file 1, "b"
+    for the files 1 and 2, and now only "c" stands for file 2, then "c" has all three names.
     """
     files_of = _files_by_name(file)
-    its_files = files_of.get(dataset, set())
-    names = {dataset, *(name for name, files in files_of.items() if its_files & files)}
-    unvisited = files_of.keys() - set(file.home.dataset_names())
-    while former := {name for name in unvisited if its_files & files_of[name]}:
-        names |= former
-        unvisited -= former
-        its_files = its_files.union(*(files_of[name] for name in former))
+    linked_files = files_of.get(dataset, set())
+    names = {dataset, *(name for name, files in files_of.items() if linked_files & files)}
+    unvisited_former_names = files_of.keys() - set(file.home.dataset_names())
+    while linked_names := {name for name in unvisited_former_names if linked_files & files_of[name]}:
+        names |= linked_names
+        unvisited_former_names -= linked_names
+        for name in linked_names:
+            linked_files = linked_files | files_of[name]
     return names
 
 
@@ -54,7 +56,8 @@ def _files_by_name(file: LedgerFile) -> dict[str, set[str]]:
 
 
 def _digest_of(path: str, home: Home) -> str:
-    """Name a file by a hash, since a URL may hold a password; and from the member's folder, which may move."""
+    """Return a hash of a file's location, which unlike a URL cannot show a password."""
+    # A path is taken relative to the member's folder, so that it stays the same if that folder moves.
     place = path if "://" in path else os.path.relpath(os.path.realpath(path), os.path.realpath(home.path))
     return hashlib.sha256(os.fsencode(place)).hexdigest()
 

@@ -1,6 +1,8 @@
 """What `p2pfl.join` needs of a script's model, whatever its framework. Each framework has a file that implements it.
 
-A *key* is what the script's model calls one of its tensors; `matching` finds the charter's name for it.
+A *script* is a user's own training loop. In each round, `join` reads the model's tensors, has the member's *peer*
+process average them with other members, and writes the average back. A *key* is the model's name for one of its
+tensors. *Tied* tensors are one tensor under several keys.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -16,7 +18,7 @@ Parts = list[bytes | memoryview]
 
 
 class Weights(Protocol):
-    """The tensors of a script's model, and the states of the objects that the script gave as `keep`."""
+    """The tensors of a script's model, and the objects in `join(keep=...)`, whose states must survive a restart."""
 
     model: Any
     """The model, in the form in which the script gave it."""
@@ -28,16 +30,16 @@ class Weights(Protocol):
         """Return, for each further key of a tied tensor, its first key."""
 
     def write(self, tensors: Mapping[str, RawTensor]) -> None:
-        """Copy these values into the model, by key. Their memory is only lent, and their dtypes may be others."""
+        """Copy these values into the model, by key. Keep no reference to them, and convert their dtypes."""
 
     def read(self, keys: Collection[str]) -> dict[str, RawTensor]:
         """Return the present values of these tensors, by key. They may share the model's memory.
 
-        Of several ranks only the first gets them, and the others get none.
+        If the script runs as several processes, as with torch.distributed, all but the first get an empty result.
         """
 
     def watch_round(self, round: int) -> AbstractContextManager[None]:
-        """Return a context for a round's training. At its end it warns if the script has not kept the average."""
+        """Return a context for a round's training. It warns if the script discards the average that it was given."""
 
     @property
     def has_warned(self) -> bool:

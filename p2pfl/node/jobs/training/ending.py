@@ -1,6 +1,10 @@
-"""What a member is told about the model with which it ends a training, and what a later job takes over of that.
+"""Reads and writes the files with which a member ends a training: its final model, and the warnings about it.
 
-`best_average` judges, and needs torch. This file does not, so the standing peer can use it.
+After a training, `best_average.py` checks the last average on the member's held-out data. It writes its *verdict* into
+the metadata of the model's file: a `warning`, and `best_rounds` if it has chosen an earlier, better average. A member
+that has missed the end of a training *fetches* the last average from the others.
+
+Unlike `best_average.py`, this file needs no torch, so the long-running process of `p2pfl serve` can import it.
 """
 
 from pathlib import Path
@@ -18,42 +22,46 @@ _VERDICT_KEYS = ("warning", "best_rounds")
 
 
 def model_warning(run: Path) -> str:
-    """Return what the member was warned of about the model in a run folder; empty if of nothing."""
+    """Return the warning about the model in a run folder; empty if there is none."""
     return metadata_in(run / MODEL_FILE).get("warning", "")
 
 
 def result_warnings(run: Path) -> list[str]:
-    """Return all that stands beside a result: the warning about the model, and those about the data."""
+    """Return all warnings to show with a result: that about the model, and those about the data."""
     return [warning for warning in (model_warning(run), *read_warnings(run)) if warning]
 
 
 def take_fetched(home: Home, initial: Path) -> None:
-    """Make the fetched average this member's model, without the verdict on a model that it had before."""
-    model = home.run_path / MODEL_FILE  # from a stop, it has this member's personal tensors
+    """Make the fetched average this member's model, and drop the verdict on its previous model.
+
+    Tensors that are not averaged come from the model that the member saved when it stopped, or else from `initial`.
+    """
+    model = home.run_path / MODEL_FILE
     base = model if model.exists() else initial
-    about = {key: value for key, value in metadata_in(base).items() if key not in _VERDICT_KEYS}
-    write_over(base, home.run_path / AVERAGE_FILE, model, about)
+    metadata = {key: value for key, value in metadata_in(base).items() if key not in _VERDICT_KEYS}
+    write_over(base, update=home.run_path / AVERAGE_FILE, target=model, metadata=metadata)
 
 
 def mark_unjudged(home: Home, reason: str) -> str:
     """Write into this member's model that its own data has not checked it, and return that warning."""
     model = home.run_path / MODEL_FILE
     warning = NOT_JUDGED.format(reason=reason)
-    write_over(model, model, model, metadata_in(model) | {"warning": warning})
+    metadata = metadata_in(model) | {"warning": warning}
+    write_over(model, update=model, target=model, metadata=metadata)  # The tensors stay as they are.
     return warning
 
 
 def end_trace_of_fetched(home: Home, rounds: int) -> None:
     """End the trace of a member that has fetched a job's result, so that the commands for a run's model work."""
-    is_kept = "best_rounds" not in metadata_in(home.run_path / MODEL_FILE)
-    trace = TraceWriter(home.run_path / TRACE_FILE, lambda: (0, 0))
+    has_last_average = "best_rounds" not in metadata_in(home.run_path / MODEL_FILE)
+    trace = TraceWriter(home.run_path / TRACE_FILE, traffic=lambda: (0, 0))  # no bytes received or sent
     trace.write(Note("the others ended this training without this member, and it has fetched their last average"))
-    trace.write(PeerFinished("done", rounds, agreed=is_kept, reason=model_warning(home.run_path)))
+    trace.write(PeerFinished("done", rounds, agreed=has_last_average, reason=model_warning(home.run_path)))
     trace.close()
 
 
 def carry_best(earlier_run: Path, run: Path) -> None:
-    """Let the best average of a job count in the one that continues it, and keep the same rows held out."""
+    """Give a training the best average and the held-out rows of the earlier training that it continues."""
     for name in (BEST_FILE, HELD_OUT_FILE):
         if (earlier_run / name).exists() and not (run / name).exists():
             make_folder(run)
