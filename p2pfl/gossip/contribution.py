@@ -1,4 +1,8 @@
-"""What the charter says of one member's part in a sum: its weight, its noise, and how many others are in the sum."""
+"""What the charter says of one member's part in a sum: its weight, its noise, and how many others are in the sum.
+
+A weight is the member's number of samples divided by `averaging.samples_max`, but at least `averaging.alpha_min`. The
+charter may allow only a few weights, its *weight classes*, so that a weight does not reveal the exact number.
+"""
 
 import math
 
@@ -13,8 +17,7 @@ from p2pfl.gossip.round.rules import min_masked
 def weight_for(averaging: AveragingTerms, samples: int) -> int:
     """Return the weight of a member that trains on so many samples, in units of 1 / WEIGHT_ONE.
 
-    With K classes it is the nearest of alpha_min^(i / (K - 1)) for i = 0 to K - 1, by ratio. So it is off by a factor
-    of at most alpha_min^(-1 / (2K - 2)).
+    With weight classes it is the nearest of them, by ratio.
 
     Raises:
         InvalidConfig: the member has more samples than the charter allows.
@@ -28,11 +31,16 @@ def weight_for(averaging: AveragingTerms, samples: int) -> int:
         )
     exact = weight_of(samples, averaging.samples_max, averaging.alpha_min)
     classes = class_weights(averaging)
-    return min(classes, key=lambda weight: abs(math.log(weight / exact))) if classes else exact
+    if not classes:
+        return exact
+    return min(classes, key=lambda weight: abs(math.log(weight / exact)))
 
 
 def class_weights(averaging: AveragingTerms) -> tuple[int, ...]:
-    """Return the weights that members may have, largest first, in units of 1 / WEIGHT_ONE; none if they are exact."""
+    """Return the weight classes in units of 1 / WEIGHT_ONE; none if weights are exact.
+
+    They fall from 1 to `alpha_min` in equal ratios: three classes down to 0.01 are 1, 0.1 and 0.01.
+    """
     if averaging.weights == "equal" or averaging.weight_classes is None:
         return ()
     steps = averaging.weight_classes - 1
@@ -58,4 +66,5 @@ def noise_of(charter: Charter) -> Noise | None:
     privacy = charter.privacy
     if privacy is None or privacy.noise is None:
         return None
-    return Noise(charter.training.clip_norm, privacy.noise, min_survivors(charter) - charter.averaging.colluders)
+    honest = min_survivors(charter) - charter.averaging.colluders
+    return Noise(charter.training.clip_norm, privacy.noise, honest)

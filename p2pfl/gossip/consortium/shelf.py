@@ -1,7 +1,10 @@
-"""The entries of one version of the charter, sorted so that two members find quickly what one lacks (`exchange.py`).
+"""An index by which two members quickly find the ledger entries that one of them lacks. `exchange.py` uses it.
 
-An entry's *bucket* is the first byte of its id. Each bucket has a hash over its ids, and the *digest* is the hash over
-all of these.
+The *ledger* is a member's list of signed *entries* about jobs, such as proposals and signatures. Each entry belongs to
+one version of the charter, and each version has a `Shelf`.
+
+A shelf sorts entries into *buckets* by the first byte of their ids. Each bucket has a hash over its ids, and the
+*digest* is the hash over all of these. So equal digests mean equal entries, and else the hashes show where to look.
 """
 
 import hashlib
@@ -16,13 +19,19 @@ BUCKET_BYTES = 16
 
 
 def is_exchanged(kind: type[Content], *, is_present: bool) -> bool:
-    """Return whether members exchange entries of a type, under the present version or under an earlier one."""
-    # So a member that has been removed cannot go on proposing under the version that it was in.
+    """Return whether members exchange entries of a type. `is_present` says whether their version is the latest.
+
+    Under an earlier version, only signatures and ends of jobs still travel. Otherwise a member that has been removed
+    could go on proposing jobs under the version that it was in.
+    """
     return is_present or kind in (Sign, End)
 
 
 class Shelf:
-    """The entries of one version that are exchanged. `ids` has the id of the entry at each place of the ledger.
+    """The index of one version's exchanged entries. It names an entry by its *place*, its position in the ledger.
+
+    Args:
+        ids: the ids of all entries of the ledger, by place. The ledger appends to this sequence.
 
     Attributes:
         buckets: for each first byte, the places of the entries.

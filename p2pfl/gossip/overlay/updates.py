@@ -55,8 +55,9 @@ def answer_offer(state: PeerState, peer: PeerId, header: Update, *, is_wait_over
     `is_wait_over` says whether this peer is already averaging the updates of its round, and takes no further one.
     """
     neighbor = state.neighborhood.members[peer]
-    neighbor.claim = max(neighbor.claim, header.round)
-    if peer not in state.neighborhood.weights:
+    neighbor.claim = max(neighbor.claim, header.round)  # the round that the sender says it is in
+    is_neighbor = peer in state.neighborhood.weights
+    if not is_neighbor:
         return RefuseBulk("this peer does not average with the sender now")
     neighbor.offered_round = max(neighbor.offered_round, header.round)
     has_just_missed = header.round == state.round and is_wait_over
@@ -84,6 +85,6 @@ def keep_update(state: PeerState, peer: PeerId, header: Update, payload: Block) 
     agreement = Claim(header.spread, header.complete)  # the sender's view of how far apart the models are
     neighbor.updates[header.round] = NeighborUpdate(vector, agreement, header.weight)
     if header.round == state.round:
-        neighbor.misses = 0
-    neighbor.in_step = True
+        neighbor.misses = 0  # It has met this round's deadline.
+    neighbor.in_step = True  # Rounds wait for its updates again.
     return True

@@ -1,8 +1,9 @@
 """Answers a member of the group that asks for a payload of this peer's session, with a `Want`.
 
-Members *upload* their vectors in chunks, and the signed sum of a chunk is its *result*. A member may want a result,
-this peer's own upload, or all uploads of a chunk (the *summands*), to check its result. A small request gets a large
-answer, so each says who may have it, and `Pull.may_answer_want` limits how often.
+A *session* is one sum of the group's vectors. Members *upload* them in chunks, and the signed sum of a chunk is its
+*result*. A member may want a result, this peer's own upload, or all uploads of a chunk (the *summands*), to check its
+result. A small request gets a large answer, which could be abused to flood this peer's link. So each method says who
+may have its payload, and `Pull.may_answer_want` limits how often.
 """
 
 from collections.abc import Sequence
@@ -20,7 +21,14 @@ from p2pfl.gossip.round.stages.upload import Upload
 
 @dataclass(frozen=True)
 class Resend:
-    """The parts of a session that an answer needs. `Session.answer_want` has checked the sender and the session."""
+    """Answers a `Want`, after `Session.answer_want` has checked its sender and its session.
+
+    Attributes:
+        holdings: the uploads and results that this peer has.
+        upload: the stage that sends this peer's own vector.
+        rulings: what this peer has found out about the results.
+        pull: the stage that asks for missing payloads, and counts the others' requests.
+    """
 
     holdings: Holdings
     upload: Upload
@@ -41,24 +49,30 @@ class Resend:
 
     def _summands(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send the uploads of a chunk, one after the other."""
-        uploads = self._to_show(want.chunk)
+        if self.holdings.context.are_uploads_shown:
+            uploads = self._upload_in_star(position=want.chunk)
+        else:
+            uploads = self._uploads_of_chunk(want.chunk)
         if not uploads or not self.pull.may_answer_want(sender, want, self.holdings, now):
             return []
         joined: Payload = uploads[0] if len(uploads) == 1 else np.concatenate(uploads, dtype=np.float32)
         return self.holdings.context.send_chunk(sender, want.session, Part.SUMMANDS, want.chunk, joined)
 
-    def _to_show(self, number: int) -> Sequence[Payload]:
-        """Return the uploads that a member has asked for; nothing unless all of them are here.
+    def _uploads_of_chunk(self, chunk: int) -> Sequence[Payload]:
+        """Return the survivors' uploads of a chunk; nothing unless all of them are here."""
+        holdings = self.holdings
+        return holdings.uploads.plain(chunk, holdings.survivors) if chunk in holdings.chunks else []
 
-        Usually `number` is a chunk, and all its uploads are shown. But the center of a star, which sums alone, shows
-        one upload at a time, and `number` is the uploader's position among the session's members.
+    def _upload_in_star(self, position: int) -> Sequence[Payload]:
+        """Return the upload of the member at a position in the session; nothing unless it is a survivor's, and here.
+
+        In a *star*, one center sums whole vectors, as a single chunk. It shows them one at a time, so a `Want` has the
+        uploader's position in place of a chunk's number.
         """
         holdings = self.holdings
-        if not holdings.context.are_uploads_shown:
-            return holdings.uploads.plain(number, holdings.survivors) if number in holdings.chunks else []
-        if not holdings.summing or number >= len(holdings.enrolled.members):
+        if not holdings.summing or position >= len(holdings.enrolled.members):
             return []
-        who = holdings.enrolled.members[number]
+        who = holdings.enrolled.members[position]
         upload = holdings.uploads.hashed.get((STAR_CHUNK, who))
         return [upload.payload] if upload is not None and who in holdings.survivors else []
 
@@ -69,15 +83,13 @@ class Resend:
         is_doubted = chunk in self.rulings.doubts and chunk not in holdings.summing
         if not holdings.results.has(chunk) or is_doubted or not self.pull.may_answer_want(sender, want, holdings, now):
             return []
-        result = (
-            holdings.results.decoded[chunk] if chunk in holdings.results.decoded else holdings.results.unchecked[chunk]
-        )
+        results = holdings.results
+        result = results.decoded[chunk] if chunk in results.decoded else results.unchecked[chunk]
         return holdings.context.send_chunk(sender, want.session, Part.RESULT, chunk, result)
 
     def _own_upload(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send a chunk of this peer's vector again."""
         holdings = self.holdings
-        # Amplification: only members that sum or check a chunk may ask for its upload.
         if not self._needs_upload(sender, want.chunk) or not self.upload.can_send_again(holdings, want.chunk):
             return []
         if not self.pull.may_answer_want(sender, want, holdings, now):
@@ -88,9 +100,10 @@ class Resend:
         """Return whether a member may have to sum a chunk, to check its result, or to forward it."""
         holdings = self.holdings
         context = holdings.context
-        if who == holdings.own_witness:
+        if who == holdings.own_witness:  # It checks the result that this peer signs.
             return True
-        is_compared = context.is_recounted and holdings.certificate is not None
-        if is_compared or context.terms.forwards:
+        # Once a certificate has fixed the survivors, any member may have to sum the uploads again as a check.
+        may_recount = context.is_recounted and holdings.certificate is not None
+        if may_recount or context.terms.forwards:
             return who in holdings.enrolled.members
         return who in holdings.enrolled.holders(chunk)

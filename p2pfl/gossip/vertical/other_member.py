@@ -1,8 +1,9 @@
-"""What a member that runs a script knows of one other member, and the messages that it sends to it.
+"""The state of this member's exchange with one other member in a vertical job. `machine.py` keeps one for each.
 
-`machine.py` keeps an `OtherMember` for each. Between the two, bytes travel in two *streams*, one for each direction,
-cut into *pieces* (`stream.py`). Each also sends a `Status`, which confirms pieces and says whether its script still
-runs. An *attempt* is one run of all members' scripts, and an *incarnation* is the random name of a member's process.
+Each member runs a *script*, its side of the job's protocol, which writes bytes to the others and reads theirs. Between
+two members, bytes travel in two *streams*, one for each direction, cut into *pieces* (`stream.py`). Each member also
+sends a `Status`, which confirms pieces and says whether its script still runs. An *attempt* is one run of all members'
+scripts, and an *incarnation* is the random name of a member's process, which changes with each restart.
 """
 
 from dataclasses import dataclass, field
@@ -19,12 +20,12 @@ class OtherMember:
     """What this member knows of another one.
 
     Attributes:
-        incarnations: all that it has shown, the present one last.
-        attempt, state: as in its last `Status`.
-        written: how many bytes its script has written for this member in all. It says so only when that has ended.
-        heard_at: when that status came.
-        progressed_at: when a piece was last sent to it, or confirmed by it.
-        sent_status: the last status that it was sent; None if the next one is to be sent even if it is the same.
+        incarnations: the other member's incarnations so far, the present one last.
+        attempt, state: as in the last `Status` from the other member.
+        written: how many bytes the other's script has written for this member in all; 0 until that script has ended.
+        heard_at: when the last status came.
+        progressed_at: when this member last sent a piece, or got one confirmed.
+        sent_status: the last status that this member sent; None if the next one is to be sent even if it is the same.
     """
 
     name: str
@@ -40,11 +41,11 @@ class OtherMember:
     incoming: Incoming = field(default_factory=Incoming)
 
     def has_ended(self, attempt: bytes) -> bool:
-        """Return whether its script is done or has failed, in this attempt."""
+        """Return whether the other's script is done or has failed, in this attempt."""
         return self.attempt == attempt and self.state != State.RUNNING
 
     def can_send_more(self) -> bool:
-        """Return whether bytes may still come from it, after its script has ended."""
+        """Return whether bytes may still come from the other member, after its script has ended."""
         has_all_arrived = self.incoming.received >= self.written
         is_gone = self.state == State.FAILED and not self.is_linked
         return not has_all_arrived and not is_gone
@@ -56,7 +57,7 @@ class OtherMember:
         self.outgoing.rewind()
 
     def note_status(self, status: Status, attempt: bytes, now: float) -> None:
-        """Take its status. Its confirmation of pieces counts only if it is in this member's `attempt`."""
+        """Record the other's status. Its confirmation of pieces counts only if both are in the same `attempt`."""
         self.attempt = status.attempt
         self.state = status.state
         self.written = status.written
@@ -87,7 +88,7 @@ class OtherMember:
         return status
 
     def due_pieces(self, attempt: bytes, now: float) -> list[Piece]:
-        """Return the pieces to send now, and count them as sent. There are none while it is in another attempt."""
+        """Return the pieces to send now, and count them as sent. None are sent to a member in another attempt."""
         pieces = self.outgoing.due() if self.attempt == attempt else []
         if pieces:
             self.progressed_at = now

@@ -5,7 +5,7 @@ One of them signs the chunk's sum, the *result*. The members whose uploads are i
 linear, so those of the survivors' uploads must add up to that of the result; `p2pfl.gossip.round.audit` has the method.
 
 There are up to three checksums: of the chunk's result, of this peer's own upload, and of the upload of the result's
-signer. That last one is published by the chunk's *other holder*: of its aggregator and its deputy, the one that did not
+signer. That last one is published by the *witness* (`other_holder`): of aggregator and deputy, the one that did not
 sign. So the signer cannot hide a false sum in its own checksum.
 """
 
@@ -47,8 +47,8 @@ def checksum_work(
     own_upload = None
     signers_upload = None
     if masked is not None and secrets is not None:
-        own_upload = _own_part(holdings, chunk, signer, masked, secrets)
-        signers_upload = _signers_part(holdings, chunk, signer, secrets)
+        own_upload = _own_upload(holdings, chunk, signer, masked, secrets)
+        signers_upload = _signers_upload(holdings, chunk, signer, secrets)
     return partial(multiply, masks.suite, layout, chunk, key, result, own_upload, signers_upload)
 
 
@@ -56,7 +56,8 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
     """Return that computation for a sum in the clear."""
     terms = holdings.context.terms
     if terms.takes_median:
-        return Checksums  # All are empty. A median is not linear, so members compute it again instead.
+        # A median is not linear, so members compute it again instead. Calling this class gives empty checksums.
+        return Checksums
     signers_upload = None
     if holdings.other_holder(chunk, signer) == terms.me and holdings.uploads.is_whole(chunk, signer):
         signers_upload = holdings.uploads.hashed[chunk, signer].payload
@@ -66,11 +67,19 @@ def _plain_work(holdings: Holdings, chunk: int, key: bytes, signer: int) -> Call
     return partial(plain_sum.multiply, form, chunk, len(holdings.survivors), key, result, own_upload, signers_upload)
 
 
-def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets) -> OwnUpload | None:
-    """Return this peer's part in a chunk; None if it signed the result and the other holder publishes its checksum."""
+def _own_upload(
+    holdings: Holdings, chunk: int, signer: int, masked: MaskedVector, secrets: Secrets
+) -> OwnUpload | None:
+    """Return the inputs for the checksum of this peer's upload; None if the witness publishes that in its place.
+
+    Each pair of survivors shares a mask. This peer hides its checksum with *pads* from those masks, which cancel in the
+    sum of all checksums. But the witness cannot take the signer's pairwise masks off. To cancel these, each other
+    survivor *keeps* its mask with the signer on its chunk, in place of a pad.
+    """
     survivors = holdings.survivors
-    if not is_bound(survivors, signer, holdings.other_holder(chunk, signer)):
-        # The signer or the other holder is no survivor. So each survivor publishes its own checksum.
+    witness = holdings.other_holder(chunk, signer)
+    if not is_bound(survivors, signer, witness):
+        # The signer or the witness is no survivor. So each survivor publishes its own checksum.
         return OwnUpload(masked, kept_masks=(), pad_masks=secrets.shared(survivors))
     if holdings.context.terms.me == signer:
         return None
@@ -78,14 +87,13 @@ def _own_part(holdings: Holdings, chunk: int, signer: int, masked: MaskedVector,
     return OwnUpload(masked, kept_masks=secrets.shared([signer]), pad_masks=secrets.shared(others))
 
 
-def _signers_part(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
-    """Return the upload of a result's signer, if this peer is the other holder and can compute its checksum."""
-    certificate = holdings.certificate
+def _signers_upload(holdings: Holdings, chunk: int, signer: int, secrets: Secrets) -> SignersUpload | None:
+    """Return the upload of a result's signer, if this peer is the witness and can compute its checksum."""
+    certificate = holdings.certificate  # the members' votes on who the survivors are
     if certificate is None or signer not in certificate.survivors:
         return None
-    if holdings.other_holder(chunk, signer) != holdings.context.terms.me or not holdings.uploads.is_whole(
-        chunk, signer
-    ):
+    is_witness = holdings.other_holder(chunk, signer) == holdings.context.terms.me
+    if not is_witness or not holdings.uploads.is_whole(chunk, signer):
         return None
     # From the secrets that members revealed for unmasking, get the masks to take off the signer's upload.
     reveals, returned = unmasking_statements(holdings.context.statements, certificate)

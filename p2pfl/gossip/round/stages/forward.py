@@ -1,13 +1,15 @@
-"""Forward: get an upload that does not come through the other members, or let them see that it is withheld.
+"""Forward: relay a missing upload through the other members, or let them see that its sender withholds it.
 
-Each member uploads one chunk of its vector to each *aggregator*, which sums that chunk, and signs an *acknowledgement*
-of whose uploads it has. A *third member* is any other than this uploader and this aggregator.
+Each member uploads one chunk of its vector to each *aggregator*, and signs a *commitment*, a hash of that chunk. The
+aggregator sums its chunk, and signs an *acknowledgement* of whose uploads it has. If one is missing, the others cannot
+tell whether the uploader or the aggregator is at fault. So before it acknowledges, the aggregator turns to them:
 
-If two aggregators lack each other's uploads, nothing that they sign shows which one lies. So an aggregator that lacks
-an upload does not acknowledge yet. It asks all third members, and each requests the chunk from its uploader, compares
-it with the commitment, sends it on and forgets it. A member that does not get it notes that the uploader withholds, and
-only then says so. So by the time of an honest acknowledgement, either it names the uploader, or all honest members know
-first-hand who is at fault. `p2pfl.gossip.round.survivors` uses that knowledge. A broken link is bridged the same way.
+1. It asks each *third member*, which is anybody but itself and the uploader, to fetch the upload.
+2. The third member requests the chunk from the uploader, compares it with the commitment, and sends it on.
+3. If the third member does not get it either, it notes that the uploader withholds it, and tells the aggregator.
+
+In the end, either the aggregator has the upload, or all honest members know first-hand that the uploader is at fault.
+`p2pfl.gossip.round.survivors` uses that knowledge. A broken link is bridged the same way.
 
 Nobody learns anything by this: a masked upload may be shown to anybody, and one in the clear is no secret in its group.
 
@@ -36,10 +38,21 @@ class Forward:
         self.enrolled = holdings.enrolled
         self._asking = Asking(holdings)
         self._fetching = Fetching(holdings)
-        deadlines = context.deadlines
-        # Two longest stages until every member's wait for uploads is over, one to fetch, and one to ask and answer.
-        seconds = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage + 4 * deadlines.longest_stage
-        holdings.forwarding.answered_at = deadlines.now + seconds + forwarding_seconds(self.enrolled.format.size(0))
+        holdings.forwarding.answered_at = self._answer_deadline()
+
+    def _answer_deadline(self) -> float:
+        """Return the time by which every honest third member has forwarded an upload, or said that it cannot.
+
+        A *stage* is the time for one step of the protocol, as this peer has measured it. No member's is longer than
+        `longest_stage`.
+        """
+        deadlines = self.context.deadlines
+        # This peer's wait for uploads includes two of its own stages. Another member's may have two longest ones.
+        without_own_stages = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage
+        # Besides these two, it takes one stage to fetch the upload, and one to ask and answer.
+        seconds = without_own_stages + 4 * deadlines.longest_stage
+        chunk_bytes = self.enrolled.format.size(0)
+        return deadlines.now + seconds + forwarding_seconds(chunk_bytes)
 
     def advance(self) -> list[Effect]:
         """Ask for what this peer lacks, and fetch what others lack. This must come before `Pull.advance`."""
@@ -68,7 +81,9 @@ class Forward:
         uploader = sender if offered.uploader is None else offered.uploader
         data = self.enrolled.format.read(payload)
         commit = self.holdings.uploads.commitment_to
-        if sender == uploader:
+        # The role notes that this copy is being hashed, so that it does not ask for it again meanwhile.
+        is_third_member = sender == uploader
+        if is_third_member:
             self._fetching.hashing.add((offered.chunk, uploader))
         else:
             self._asking.hashing.add((sender, offered.chunk, uploader))
@@ -76,11 +91,12 @@ class Forward:
         return [Compute(key, lambda: (uploader, data, commit(data)), data.nbytes)]
 
     def hashed(self, sender: int, chunk: int, uploader: int, data: Payload, commitment: bytes | None) -> list[Effect]:
-        """Send an uploader's copy on, or keep that of a third member, if it is what the uploader has committed to."""
+        """Pass a hashed copy to the role that waits for it. That gets None if the copy fails its commitment."""
         copy = None
         if commitment is not None and self.holdings.uploads.is_committed(chunk, uploader, data, commitment):
             copy = Hashed(data, commitment)
-        if sender == uploader:
+        is_third_member = sender == uploader
+        if is_third_member:
             return self._fetching.forward(chunk, uploader, copy)
         self._asking.take_copy(sender, chunk, uploader, copy)
         return []
