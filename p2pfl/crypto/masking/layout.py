@@ -1,4 +1,8 @@
-"""How a vector is cut into chunks, one for each member of a session."""
+"""How a vector is cut into chunks for a masked sum, in which each member adds up one chunk of everybody's vector.
+
+A chunk is sent as a header (`sum_header.py`) followed by its values, each an integer *word*. It is hidden by adding
+*mask streams*, which are keystreams of a block cipher. Each chunk uses a range of these streams of its own.
+"""
 
 from dataclasses import dataclass
 
@@ -68,5 +72,8 @@ class Layout:
 
     @property
     def _stride(self) -> int:
-        longest = HEADER_BYTES + -(-self.values // self.chunks) * self.bits // 8
-        return -(-longest // _ALIGNMENT) * _ALIGNMENT
+        """The bytes between the starts of two chunks in a mask stream: the longest chunk, in whole cipher blocks."""
+        most_values = (self.values + self.chunks - 1) // self.chunks
+        most_bytes = HEADER_BYTES + most_values * self.bits // 8
+        blocks = (most_bytes + _ALIGNMENT - 1) // _ALIGNMENT
+        return blocks * _ALIGNMENT

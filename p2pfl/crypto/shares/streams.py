@@ -1,7 +1,8 @@
-"""Keystreams: the suite's block cipher in counter mode, under keys from the suite's HKDF (RFC 5869).
+"""The randomness that two members have in common when they compute on secret shares.
 
-All randomness that two members share comes from their `Pair`. It gives each key once, and a `Stream` gives each byte
-once. So no mask can serve twice, whatever a circuit asks for.
+Both derive the same keys from an agreed secret (HKDF, RFC 5869), and expand each into a keystream with a block cipher
+in counter mode. Their `Pair` gives each key once, and a `Stream` gives each byte once. So no mask can be used twice,
+whatever the computation asks for.
 """
 
 import numpy as np
@@ -24,17 +25,18 @@ class Stream:
         values = np.empty(shape, dtype)
         if values.size:
             self._keystream.expand_into(self._offset, values.reshape(-1).view(np.uint8).data)
-        self._offset += values.nbytes + -values.nbytes % BLOCK_BYTES
+        blocks = (values.nbytes + BLOCK_BYTES - 1) // BLOCK_BYTES
+        self._offset += blocks * BLOCK_BYTES
         return values
 
 
 class Pair:
-    """What this member shares with one other in one attempt.
+    """The source of keystreams for this member and one other, during one attempt to run a computation.
 
     Args:
-        suite: the charter's.
-        place: this member's.
-        peer: the other member's place.
+        suite: the ciphers and hashes that the members have agreed on.
+        place: this member's index among the members.
+        peer: the other member's index.
         secret: from a key agreement whose keys are new in this attempt.
         salt: the hash of the charter and of all members' public keys.
     """
@@ -52,7 +54,7 @@ class Pair:
 
         Args:
             use: what it is for.
-            sender: the place of one of the two, which names the direction.
+            sender: the index of one of the two, which names the direction.
             salt: replaces the pair's.
 
         Raises:

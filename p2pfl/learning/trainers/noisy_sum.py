@@ -1,4 +1,4 @@
-"""The sum of clipped gradients in integers, and its noise.
+"""Adds the noise of DP-SGD to a sum of gradients, in integers. The *clip* is the largest L2 norm of one gradient.
 
 The rounding errors of a sum in floating point depend on all its terms, and the low bits of noise in floating point can
 show what it was added to (Mironov 2012, "On significance of the least significant bits for differential privacy"). So
@@ -16,9 +16,9 @@ from p2pfl.core.terms import ExampleTerms
 from p2pfl.crypto.masking.gaussian import Gaussian, Integers
 
 CLIP_UNITS = 2**36
-"""The clip, in the units of a sum: no example adds a longer vector. The sum of 2^27 examples fits into int64."""
+"""Gradients are scaled so that the clip becomes this integer. Then the sum of 2^27 examples fits into int64."""
 SAFE_LENGTH = CLIP_UNITS * (1 - 1e-6)
-"""What a computed length may be. The margin is far above the relative error of a norm in float64."""
+"""The limit that callers put on a scaled gradient's norm. Its margin covers the error of computing that in float64."""
 DEVIATION = 2.0**24
 """The standard deviation of the noise, in its own, coarser units."""
 
@@ -35,8 +35,9 @@ def with_noise(total: Integers, terms: ExampleTerms, gaussian: Gaussian) -> NDAr
         terms: the terms of the noise; `verify_rounding` must accept them.
         gaussian: draws noise of the deviation `DEVIATION`.
     """
-    sensitivity = DEVIATION / terms.noise
-    divisor = math.floor(CLIP_UNITS / (sensitivity - math.sqrt(len(total)))) + 1
+    allowed_move = DEVIATION / terms.noise
+    rounding_move = math.sqrt(len(total))
+    divisor = math.floor(CLIP_UNITS / (allowed_move - rounding_move)) + 1  # m
     noisy = total // divisor + gaussian.take(len(total))
     return noisy.astype(np.float64) * (divisor * terms.clip / CLIP_UNITS)
 
@@ -47,6 +48,7 @@ def verify_rounding(noise: float, clip: float, size: int) -> None:
     Raises:
         InvalidConfig: rounding would take too much of the clip.
     """
+    # In the units of the noise, the clip is DEVIATION / noise, and rounding to the nearest moves by sqrt(size) / 2.
     share = noise / DEVIATION * math.sqrt(size) / 2
     if share > MAX_ROUNDING:
         raise InvalidConfig(
