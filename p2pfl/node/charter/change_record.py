@@ -69,7 +69,10 @@ class Change:
 
     @property
     def owners(self) -> tuple[str, ...]:
-        """Whom it counts against, since each member has one open draft: its proposers, or else who has sent it."""
+        """The names under which the limit of one open draft for each member applies to this draft.
+
+        These are its proposers. A draft without any is charged to the member that sent it, as "via NAME".
+        """
         return self.proposers or (f"via {self.record.source}",)
 
     @property

@@ -4,7 +4,9 @@ A data set's *budget* is the epsilon that bounds all jobs that the member signs 
 *cost* in the *ledger*, the members' record of jobs. So spending outlives a deleted job, and comes back after a restore.
 
 A *version* of the consortium's charter may have a training of its own, which is no job. That is charged to the data set
-`default`. Policies have a further limit; see `policy_total.py`.
+`default`. Rules that approve jobs automatically have a further limit; see `policy_total.py`.
+
+`file.derived(function, ...)` returns `function(ledger, ...)`, cached until the ledger changes.
 """
 
 from collections.abc import Mapping
@@ -47,12 +49,14 @@ def _costs_of_versions(file: LedgerFile, except_version: str = "") -> list[Cost]
 def jobs_without_noise(file: LedgerFile, dataset: str) -> int:
     """Return how many jobs without noise have run on a data set, or may have. One that surely has not is left out."""
     names = names_of(file, dataset)
-    exposures = [file.derived(exposure, file.me, name) for name in names]
-    jobs = sum(each.maybe_run for each in exposures)
-    if file.is_restored:  # The missing signatures may have come after the backup.
-        jobs += sum(each.not_in_force for each in exposures)
-    if DEFAULT_DATASET in names:  # The ledger has no record of whether a version has trained.
-        jobs += sum(not cost for cost in _costs_of_versions(file))
+    counts_by_name = [file.derived(exposure, file.me, name) for name in names]
+    jobs = sum(counts.maybe_run for counts in counts_by_name)
+    # A job cannot run while it lacks a signature. But a ledger from a backup may lack signatures that came later.
+    if file.is_restored:
+        jobs += sum(counts.not_in_force for counts in counts_by_name)
+    if DEFAULT_DATASET in names:  # The ledger has no record of whether a version has trained, so each one counts.
+        trainings_without_noise = [cost for cost in _costs_of_versions(file) if not cost]
+        jobs += len(trainings_without_noise)
     return jobs
 
 

@@ -1,11 +1,11 @@
-"""Chooses the cause that the other members learn when a job has failed here.
+"""Chooses the `Cause`, one word such as `disk` or `table`, that other members learn when a job has failed here.
 
-They see that it has failed in any case. A cause must add nothing about the rows:
+The cause helps them to decide what to do, but must not reveal anything about this member's rows:
 
-* Without noise, all that rows can bring about while they are read has the one cause `table`. So a guard that has
-  stopped the job looks like a broken export.
-* With noise, no cause depends on a row. `table` then means only that the file or a column is missing, which a policy
-  tells too. What rows might bring about, also a lack of memory, is `other`.
+* In a job without noise, every error in reading the rows has the cause `table`. So the others cannot tell a privacy
+  check that has stopped the job from a damaged file.
+* In a job with noise (differential privacy), the cause may not depend on any row. There `table` only means that the
+  file or a column is missing. Every error that rows might provoke, even a lack of memory, is `other`.
 """
 
 import errno
@@ -27,7 +27,7 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 def cause_of_error(job: OwnJob[Any], error: BaseException) -> Cause:
     """Return the cause to share of an error that has ended a job's process. May read the table's header."""
     errors = list(_chain(error))
-    if any(map(_is_of_disk, errors)):
+    if any(map(_is_disk_error, errors)):
         return Cause.DISK
     if any(map(missing_extra, errors)):
         return Cause.VERSION
@@ -37,12 +37,13 @@ def cause_of_error(job: OwnJob[Any], error: BaseException) -> Cause:
         return Cause.TABLE if _lacks_table_or_column(job) else Cause.OTHER
     if any(isinstance(each, MemoryError) for each in errors):
         return Cause.MEMORY
-    marked = (each.shared_cause for each in errors if isinstance(each, P2pflError) and each.shared_cause)
-    return Cause(next(marked, Cause.OTHER))
+    # The code that raises an error may have named the cause to share.
+    named_causes = (each.shared_cause for each in errors if isinstance(each, P2pflError) and each.shared_cause)
+    return Cause(next(named_causes, Cause.OTHER))
 
 
 def has_noise(job: OwnJob[Any]) -> bool:
-    """Return whether a job promises a bound on what it shows, which its cause must keep."""
+    """Return whether a job promises differential privacy: it costs privacy budget, or is judged to have a bound."""
     return bool(kind_named(job.kind).cost(job.charter)) or judgment_of(job).verdict is Verdict.BOUNDED
 
 
@@ -56,7 +57,7 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
         yield from _chain(error.__cause__)
 
 
-def _is_of_disk(error: BaseException) -> bool:
+def _is_disk_error(error: BaseException) -> bool:
     return isinstance(error, StoreFailed) or (isinstance(error, OSError) and error.errno in _DISK_ERRORS)
 
 

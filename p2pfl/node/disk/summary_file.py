@@ -1,4 +1,7 @@
-"""The file of a table's summary, in TOML, so that its owner can read it before it leaves."""
+"""Reads and writes the summary of a table: its columns with their ranges and values, for drafting a charter.
+
+The file is TOML, so that the table's owner can read it before sending it to another member.
+"""
 
 from pathlib import Path
 
@@ -44,7 +47,7 @@ def save_summary(path: Path, summary: TableSummary) -> None:
         document.add(tomlkit.comment(line))
     document.add("summary", tomlkit.item(summary.summary))
     columns = {
-        name: {key: value for key, value in column.model_dump(mode="json").items() if _tells(value)}
+        name: {key: value for key, value in column.model_dump(mode="json").items() if not _is_unset(value)}
         for name, column in summary.columns.items()
     }
     document.add("columns", tomlkit.item(columns))
@@ -52,6 +55,6 @@ def save_summary(path: Path, summary: TableSummary) -> None:
     write_atomic(path, tomlkit.dumps(document).encode())
 
 
-def _tells(value: object) -> bool:
-    """Return whether a value is worth writing. A 0 is, so its truth would not do."""
-    return value is not None and value is not False and value != []
+def _is_unset(value: object) -> bool:
+    """Return whether a value is left out of the file. The number 0 is written, although it is falsy."""
+    return value is None or value is False or value == []

@@ -3,6 +3,9 @@
 A stream's *window* is how many bytes the other end may send before this peer has read them. Large windows make long
 distances fast, and bound the memory that a peer can fill. Data travels in *frames*: large ones take less processor
 time, but delay the other streams.
+
+Two members that run a job have a *link* of two streams: one for small messages, and the *bulk lane* for models. A
+*circuit* is a stream that carries a whole other connection through a relay.
 """
 
 from dataclasses import dataclass
@@ -16,7 +19,7 @@ class Limits:
 
     # Windows
     window: int = 32 * 1024 * 1024
-    """Window of a stream that the peer opened. Measured with a round trip of 20 ms: 860 MB/s of the link's 1240, but
+    """Window of a stream that the peer opened. Measured with a round trip of 20 ms: 860 MB/s of a possible 1240, but
     only 330 with 8 MiB. Our readers always read, so this much data is on its way, and not in memory. Streams that we
     opened keep the initial window, because only short answers come back on them."""
     buffered: int = 80 * 1024 * 1024
@@ -24,17 +27,17 @@ class Limits:
     two full windows; further streams keep the initial one. A link needs one full window, for its bulk lane, and a
     second one while an old lane ends."""
     is_shared: bool = False
-    """Whether the connection carries several jobs. Then no stream gets `window` when it opens, and those that ask for
-    it get `share`, or half of what is left."""
+    """Whether the connection carries several jobs. Then `window` does not apply: each stream begins with the initial
+    window, and can ask for `share`."""
     share: int = 16 * 1024 * 1024
-    """Window of a job's stream on a shared connection.
+    """Window of a job's stream on a shared connection; it never takes more than half of what is left of `spare`.
     Enough for 1 Gbit/s with a round trip of 60 ms, and for the bulk lanes of three jobs."""
     circuit: int = 16 * 1024 * 1024
-    """Window of a stream that carries a connection through a relay: at least 40 MiB/s with a round trip of 200 ms,
-    because read bytes are credited once they are half of the window."""
+    """Window of a circuit. It allows at least 40 MiB/s with a round trip of 200 ms, although the sender may only go on
+    each time that half of the window has been read."""
     circuits: int = 256 * 1024 * 1024
-    """All windows of such streams together, besides `buffered`; further streams keep the initial one. The ends of
-    circuits keep no data in them, and the relay has a limit of its own (`relay.MAX_WIDE`)."""
+    """The windows of all circuits together, in addition to `buffered`; further circuits keep the initial window. This
+    costs no memory at a circuit's ends, and the relay has a limit of its own (`relay.MAX_WIDE`)."""
 
     # Frames
     frame: int = 256 * 1024

@@ -3,6 +3,8 @@
 In a vertical job, members have different columns about the same people. The proposer is the *label holder*, which has
 the column to predict. Members find their common people by *tags*, which hide the ids. Tags are computed either on an
 elliptic `curve`, or by oblivious `transfers`, which is faster for large tables.
+
+Release 0.2 of p2pfl lacks some features. `request.maybe_0_2` names the invited members that may still run it.
 """
 
 # ruff: noqa: PLC0415
@@ -24,24 +26,28 @@ def draft_vertical(request: Request) -> tuple[str, Values]:
     """Return the title and the terms. The proposer's table is read only if a term depends on it."""
     from p2pfl.vertical.persons import with_person
 
+    # `id_parts` is the number of columns that make up an id. `most_ids` is provisional until the table is read.
     defaults = {"holder": request.home.config.name, "id_parts": max(1, len(request.options.id))}
     terms = validate(VerticalTerms, {"most_ids": MAX_IDS, **defaults, **request.values}, "the job")
-    read_once = cache(partial(people_in, request.dataset, terms, request.options, is_holder=True))
+    own_people = cache(partial(people_in, request.dataset, terms, request.options, is_holder=True))
     if "most_ids" not in request.values:
-        terms = terms.model_copy(update={"most_ids": _most_ids_for(len(read_once().ids))})
-    tags = terms.tags or _usual_tags(request, terms, len(read_once().ids))
+        terms = terms.model_copy(update={"most_ids": _most_ids_for(len(own_people().ids))})
+    tags = terms.tags or _usual_tags(request, terms, len(own_people().ids))
     # The curve is left unsaid, so that release 0.2 can read the terms.
     terms = terms.model_copy(update={"tags": None if tags == "curve" else tags})
     if terms.has_transfer_tags:
-        for member in request.maybe_0_2:
-            request.tell(f"{member} may run p2pfl 0.2, and must upgrade before it can approve --tags transfers")
+        _warn_of_old_releases(request, "--tags transfers")
     if terms.has_trees:
         terms = terms.model_copy(update={"needs_p2pfl_0_3": True})
-        for member in request.maybe_0_2:
-            request.tell(f"{member} may run p2pfl 0.2, and must upgrade before it can approve trees")
-    if terms.id_parts > 1 or request.options.person:
-        terms = with_person(terms, read_once(), request.options.person)
+        _warn_of_old_releases(request, "trees")
+    if terms.id_parts > 1 or request.options.person:  # Settle which columns of the id name a person.
+        terms = with_person(terms, own_people(), request.options.person)
     return summary.title(terms), {"vertical": terms.model_dump(mode="json", exclude_none=True)}
+
+
+def _warn_of_old_releases(request: Request, feature: str) -> None:
+    for member in request.maybe_0_2:
+        request.tell(f"{member} may run p2pfl 0.2, and must upgrade before it can approve {feature}")
 
 
 def _most_ids_for(ids: int) -> int:
@@ -55,7 +61,7 @@ def _most_ids_for(ids: int) -> int:
 
 
 def _usual_tags(request: Request, terms: VerticalTerms, ids: int) -> str:
-    """Return the kind of tags for a proposer with so many ids that names none."""
+    """Return the default kind of tags for a table of so many ids."""
     tags = usual_tags(terms, ids)
     if tags == "transfers" and request.maybe_0_2:
         request.tell(
