@@ -1,6 +1,7 @@
 """The contract between a study and whatever adds up its numbers.
 
-A study is a generator. It yields this member's numbers as a `SumRequest`, and receives their sum over all members.
+A *study* is a statistical analysis of all members' rows, such as a regression, that needs only sums over members.
+It is a generator: it yields this member's numbers as a `SumRequest`, and receives their sum over all members.
 Studies call each other with `yield from`. Two rules keep the members in step:
 
 * Label, shape and type of a request follow from the terms and from earlier totals, never from a member's own rows.
@@ -24,7 +25,7 @@ MAX_SUM_BYTES = 1 << 28
 
 
 class NoAnswer(InvalidConfig):
-    """The study has no answer. The reason follows from totals, so all members find it, and may know it."""
+    """The study has no answer. The reason follows from totals alone, so all members raise the same error."""
 
 
 class SumRequest(NamedTuple):
@@ -50,12 +51,12 @@ class StudyMember:
     Attributes:
         name: the member's.
         place: its place among the `members`, from 0.
-        min_rows: the fewest rows of other members that may stand behind a number.
+        min_rows: the fewest rows of other members from which a number may be computed, for their privacy.
         entropy: returns so many secret random bytes.
         expand: returns so many pseudo-random bytes from a secret of 32 bytes.
         tell: shows progress: what the study does now, how many steps are done, and of how many.
-        secret: 32 bytes that only this member knows, and that are the same in each start of a study on shares. What it
-            draws from them, it draws again after a crash. A rehearsal has zeros.
+        secret: 32 private bytes that stay the same when a study on secret shares is restarted, so that it can repeat
+            its random draws after a crash. They are zeros in a rehearsal.
     """
 
     name: str

@@ -1,4 +1,7 @@
-"""What a table's common model has to beat: a linear model on all rows in one place, and an answer without inputs."""
+"""Two baselines for the report of a training on tables: a linear model on all members' rows, and a constant answer.
+
+In this file, `shares` has each member's data. `classes` is the number of classes, or 0 if the target is a number.
+"""
 
 import warnings
 from collections.abc import Callable, Sequence
@@ -16,8 +19,8 @@ Model = Callable[[Tensor], Tensor]
 PENALTIES = (1000.0, 100.0, 10.0, 1.0, 0.1)
 """The weights of the L2 penalty on standardized inputs, from which the held-out examples choose."""
 MAX_CELLS = 20_000_000
-"""Of larger tables, a linear model is fitted to evenly spaced rows with so many inputs in all, to stay quick."""
-ABSENT = -30.0
+"""The most cells (rows times inputs) to which the linear model is fitted. Larger tables are thinned, to stay quick."""
+UNSEEN_LOGIT = -30.0
 """The logit of a class that no training row has."""
 
 
@@ -30,16 +33,16 @@ def simple_metrics(task: Task, shares: Sequence[Data]) -> dict[str, dict[str, fl
 
 
 def constant_model(shares: Sequence[Data], classes: int) -> Model:
-    """Return the model that answers with the classes' shares in all training rows; for 0 classes with the mean."""
+    """Return the model that always predicts the frequencies of the classes in all training rows, or the mean."""
     targets = torch.cat([share.train.targets for share in shares])
     if not classes:
         return lambda inputs: targets.mean().expand(len(inputs))
-    logits = (targets.bincount(minlength=classes) / len(targets)).log().clamp(min=ABSENT)
+    logits = (targets.bincount(minlength=classes) / len(targets)).log().clamp(min=UNSEEN_LOGIT)
     return lambda inputs: logits.expand(len(inputs), classes)
 
 
 def linear_model(shares: Sequence[Data], classes: int) -> Model:
-    """Fit scikit-learn's logistic regression to all members' training rows; for 0 classes its ridge regression."""
+    """Fit a logistic or ridge regression to all members' training rows, with the penalty of least held-out loss."""
     train = _pooled([share.train for share in shares])
     held_out = _pooled([share.test for share in shares])
     if len(train.targets.unique()) < 2:
@@ -58,19 +61,28 @@ def linear_model(shares: Sequence[Data], classes: int) -> Model:
     def fit_logistic(penalty: float) -> Model:
         with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):  # if classes can be separated
             logistic.set_params(C=1 / penalty).fit(rows, targets)
-        # scikit-learn knows only the classes that occur, and of two, only the second has weights.
-        weights = torch.zeros(classes, len(mean))
-        biases = torch.full((classes,), ABSENT)
-        biases[logistic.classes_] = 0.0
-        with_weights = logistic.classes_[1:] if len(logistic.classes_) == 2 else logistic.classes_
-        weights[with_weights] = torch.tensor(logistic.coef_).float()
-        biases[with_weights] = torch.tensor(logistic.intercept_).float()
+        weights, biases = _for_all_classes(logistic, classes, width=len(mean))
         return lambda inputs: (inputs - mean) / deviation @ weights.T + biases
 
     fit = fit_logistic if classes else fit_ridge
     loss = functional.cross_entropy if classes else functional.mse_loss
     candidates = [fit(penalty) for penalty in PENALTIES]
     return min(candidates, key=lambda model: float(loss(model(held_out.inputs), held_out.targets)))
+
+
+def _for_all_classes(logistic: LogisticRegression, classes: int, width: int) -> tuple[Tensor, Tensor]:
+    """Return a fitted model's weights [classes, width] and biases [classes].
+
+    scikit-learn knows only the classes that occur. If these are two, it has weights only for the second.
+    """
+    seen = logistic.classes_
+    with_weights = seen[1:] if len(seen) == 2 else seen
+    weights = torch.zeros(classes, width)
+    weights[with_weights] = torch.tensor(logistic.coef_).float()
+    biases = torch.full((classes,), UNSEEN_LOGIT)
+    biases[seen] = 0.0
+    biases[with_weights] = torch.tensor(logistic.intercept_).float()
+    return weights, biases
 
 
 def _pooled(parts: Sequence[Examples]) -> Examples:

@@ -1,4 +1,8 @@
-"""Turns cells that are Python objects, from workbooks and databases, into columns of Arrow."""
+"""Turns cells that are Python objects, from workbooks and databases, into columns of Arrow.
+
+A reader converts a column batch by batch with `column_part`, and puts these *parts* together with `joined`. A column
+holds floats if all its cells are numbers, and else texts, which are later parsed like those of a CSV file.
+"""
 
 import datetime
 import decimal
@@ -8,9 +12,12 @@ from typing import Any
 from p2pfl.tables.arrow import text_array
 
 STORED = "e+0000"
-"""Follows a fraction that was stored as a number, in a column with text. So 1.234 is never taken for 1234."""
-_NUMBERS = {int, float, decimal.Decimal, type(None)}
-_EXACT = 2**53
+"""The suffix that marks a number with a decimal point when it is turned into text: 1.234 becomes "1.234e+0000".
+
+The value stays the same, but the parser can no longer take the point for a separator of thousands.
+"""
+_NUMERIC_TYPES = {int, float, decimal.Decimal, type(None)}
+_MAX_EXACT_FLOAT = 2**53
 """Up to here, a float holds each whole number."""
 
 
@@ -36,26 +43,31 @@ def _bytes_text(cell: bytes) -> str:
 
 
 def column_part(cells: Sequence[Any]) -> Any:
-    """Return cells as an Arrow array of numbers, or of text if any cell is none; an empty one is "" or None."""
+    """Return cells as an Arrow array of floats if floats can hold them all, else of texts.
+
+    An empty cell is given as "" or None.
+    """
     import pyarrow as pa  # noqa: PLC0415 - takes a while to load, and few commands read tables
 
-    if {type(cell) for cell in cells if cell != ""} <= _NUMBERS and not any(map(_is_long, cells)):
+    types = {type(cell) for cell in cells if cell != ""}
+    if types <= _NUMERIC_TYPES and not any(map(_exceeds_float, cells)):
         return pa.array([None if cell is None or cell == "" else float(cell) for cell in cells], pa.float64())
-    return text_array([_among_texts(cell) for cell in cells])
+    return text_array([_marked_text(cell) for cell in cells])
 
 
-def _is_long(cell: Any) -> bool:
+def _exceeds_float(cell: Any) -> bool:
     """Return whether a whole number would lose digits as a float, as the keys of databases do."""
     is_exact = type(cell) is int or (type(cell) is decimal.Decimal and cell.is_finite())
-    return is_exact and abs(cell) > _EXACT
+    return is_exact and abs(cell) > _MAX_EXACT_FLOAT
 
 
-def _among_texts(cell: Any) -> str:
-    """Return a cell for a column of text."""
-    if type(cell) not in {float, decimal.Decimal} or _is_long(cell):
+def _marked_text(cell: Any) -> str:
+    """Return `cell_text`, with the suffix `STORED` if the cell is a number such as 1.234."""
+    if type(cell) not in {float, decimal.Decimal} or _exceeds_float(cell):
         return cell_text(cell)
     text = cell_text(float(cell))
-    return text + STORED if "." in text and "e" not in text else text
+    is_ambiguous = "." in text and "e" not in text
+    return text + STORED if is_ambiguous else text
 
 
 def joined(parts: list[Any]) -> Any:
@@ -63,6 +75,6 @@ def joined(parts: list[Any]) -> Any:
     import pyarrow as pa  # noqa: PLC0415
 
     if len({part.type for part in parts}) > 1:
-        texts = ([_among_texts(cell) for cell in part.to_pylist()] for part in parts)
+        texts = ([_marked_text(cell) for cell in part.to_pylist()] for part in parts)
         return pa.chunked_array([pa.array(cells, pa.string()) for cells in texts])
     return pa.chunked_array(parts, None if parts else pa.string())

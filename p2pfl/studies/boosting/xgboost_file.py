@@ -1,4 +1,6 @@
-"""What XGBoost needs beyond `Forest.to_xgboost` to read users' data rightly: names that it accepts, and the levels.
+"""Completes a model in XGBoost's JSON format, the *document* of `Forest.to_xgboost`, for export to users.
+
+It gets column names that XGBoost accepts, and the *levels* of each category: its values, in the order of their codes.
 
 Since 3.1, XGBoost recodes the categories of a data frame by the levels in a model's file. Without them it takes the
 frame's own codes, which are wrong as soon as the frame lacks a level. Earlier versions ignore the levels.
@@ -36,17 +38,13 @@ def feature_names(names: Sequence[str]) -> list[str]:
 
 
 def exported(document: Mapping[str, Any], columns: Mapping[str, ColumnTerms]) -> dict[str, Any]:
-    """Return a document of `Forest.to_xgboost` with `feature_names`, and with the levels of those `columns` it has."""
+    """Return a copy of a document with names that XGBoost accepts, and with the levels that `columns` lists."""
     learner = document["learner"]
     names = learner["feature_names"]
     levels = [_levels_of(columns[name]) if name in columns else [] for name in names]
     model = dict(learner["gradient_booster"]["model"])
     if any(levels):
-        model["cats"] = {
-            "enc": [_encoded(of_column) for of_column in levels],
-            "feature_segments": [0, *np.cumsum([len(of_column) for of_column in levels]).tolist()],
-            "sorted_idx": [place for of_column in levels for place in _sorted_places(of_column)],
-        }
+        model["cats"] = _categories_section(levels)
     booster = learner["gradient_booster"] | {"model": model}
     return {**document, "learner": learner | {"feature_names": feature_names(names), "gradient_booster": booster}}
 
@@ -65,7 +63,7 @@ def file_content(document: Mapping[str, Any]) -> bytes:
 
 
 def _levels_of(terms: ColumnTerms) -> list[int] | list[str]:
-    """Return a column's levels in the order of their positions, and in the type that a data frame gives them."""
+    """Return a column's levels in the order of their codes, and in the type that a data frame gives them."""
     if not terms.values:
         return []
     if all(_WHOLE_NUMBER.fullmatch(level) for level in terms.values):
@@ -73,12 +71,25 @@ def _levels_of(terms: ColumnTerms) -> list[int] | list[str]:
     if all(level.isascii() for level in terms.values):
         return [*terms.values, OTHER]
     # XGBoost 3.2 cuts a frame's texts outside ASCII at the wrong bytes, and silently takes them for other levels.
-    # With positions in their place it refuses texts, and recodes a frame of positions rightly.
+    # So the codes 0, 1, ... serve as levels, the last for `OTHER`. Then it refuses texts, and reads codes rightly.
     return list(range(len(terms.values) + 1))
 
 
-def _sorted_places(levels: Sequence[Any]) -> list[int]:
-    """Return the places of levels in ascending order."""
+def _categories_section(levels: Sequence[Sequence[Any]]) -> dict[str, Any]:
+    """Return XGBoost's record of the `levels` of each column.
+
+    `sorted_idx` has the sort orders of all columns one after the other, and `feature_segments` their borders.
+    """
+    ends = np.cumsum([len(of_column) for of_column in levels]).tolist()
+    return {
+        "enc": [_encoded(of_column) for of_column in levels],
+        "feature_segments": [0, *ends],
+        "sorted_idx": [code for of_column in levels for code in _sort_order(of_column)],
+    }
+
+
+def _sort_order(levels: Sequence[Any]) -> list[int]:
+    """Return the indices that would sort the levels."""
     return sorted(range(len(levels)), key=levels.__getitem__)
 
 

@@ -1,17 +1,17 @@
-"""What a partner's turn is compared with, so that it gets no credit for the label holder's own columns.
+"""Computes the baseline against which a partner's gain is measured, in boosted trees over several members' columns.
 
-Joint trees also ask about these columns. So even with a partner that has only noise, they can beat the trees that were
-grown alone: they go on where `--trees` has cut those short, and their form suits small tables better. The label holder
-therefore repeats each turn by itself, with as many trees, in two ways:
+The *label holder* has the target and some columns, and *partners* have further columns. The label holder first grows
+trees *alone*. Joint boosting then begins with a *start* model, either those trees or a constant, and each partner has a
+*turn* that adds trees. A *margin* is a row's prediction before the logistic function.
 
-* it goes on with its ordinary trees, if the joint ones continue them;
-* it grows trees of the joint form in the clear (`clear_trees.py`).
+Joint trees also split on the label holder's columns, so they can gain even from a partner that has only noise. To give
+no credit for that, a turn is compared with a *rival*: the held-out margins before the turn, plus the best *change* that
+the label holder can make by itself, if any helps. These changes compete:
 
-Each way gives a *change* of the held-out margins. A turn's *rival* is the margins before it, plus the best change, or
-none if all do harm.
-
-A later turn can also gain by taking back what the start has guessed from the label holder's columns, once an earlier
-partner has told it better. So after the first turn, changes that take back a part of the start compete too.
+* as many further ordinary trees as the turn has; or, if the start is a constant, the trees that were grown alone;
+* as many trees of the joint form, which suits small tables better, grown in the clear (`clear_trees.py`);
+* those two for each earlier turn, whose trees may have left the label holder's columns to a later turn;
+* after the first turn, shrinking the start towards its mean, which helps once an earlier partner predicts better.
 """
 
 from functools import partial
@@ -30,8 +30,8 @@ from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import Trees
 from p2pfl.vertical.trees import OwnTrees, constant_model
 
-PARTS_TAKEN_BACK = (0.25, 0.5, 0.75, 1.0)
-"""Of the start's margins, less their mean. They are few, since each try on the held-out rows errs against a partner."""
+SHRINKAGES = (0.25, 0.5, 0.75, 1.0)
+"""The fractions by which the start may be shrunk. They are few, since each one may win by chance against a partner."""
 
 
 class Rivals(NamedTuple):
@@ -39,7 +39,7 @@ class Rivals(NamedTuple):
 
     Attributes:
         alone: its ordinary trees after the last turn.
-        without: the rival of each partner's turn, as `Joint.without` takes it.
+        without: by partner, the margins of its turn's rival, [held-out rows].
     """
 
     alone: Trees
@@ -47,34 +47,40 @@ class Rivals(NamedTuple):
 
 
 def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: Sample) -> Script[Rivals]:
-    """Repeat the turns of `joint`, whose `without` has the margins before each. It needs no message."""
+    """Return the rival of each turn of `joint`, whose `without` has the held-out margins before each turn.
+
+    This sends no message. It is a generator only to hand long computations to its runner, with `computed`.
+    """
     x = sample.x[:, sample.held_out]
     alone = own_trees.best_model()
     start = constant_model(sample, own_trees.names) if joint.starts_anew else alone
     clear_trees = yield from computed(ClearTrees, terms, sample, start, alone)
-    # Earlier turns may have asked only their partners, and left their work on the own columns to a later one. The label
-    # holder cannot tell, since the margins in training are shared. So the changes of earlier turns compete too.
-    changes = []
+    changes = []  # They accumulate over the turns.
     margins = clear_trees.held_out_margins()
     start_deviations = margins - np.average(margins, weights=sample.weights[sample.held_out])
     without = {}
-    for place, (partner, count) in enumerate(joint.kept_trees.items()):
+    for turn, (partner, tree_count) in enumerate(joint.kept_trees.items()):
         before = joint.without[partner]
-        if place == 1:
-            changes += [-part * start_deviations for part in PARTS_TAKEN_BACK]
+        if turn == 1:
+            changes += [-shrinkage * start_deviations for shrinkage in SHRINKAGES]
         if not joint.starts_anew:
-            alone = yield from own_trees.grow(count)
+            alone = yield from own_trees.grow(tree_count)
         earlier_margins = margins
         margins = yield from computed(alone.of, x)
-        changes.append(margins - earlier_margins)
-        changes.append((yield from clear_trees.grow(count)))
+        ordinary_change = margins - earlier_margins
+        joint_form_change = yield from clear_trees.grow(tree_count)
+        changes += [ordinary_change, joint_form_change]
 
-        has_changed_nothing = count == 0 and not joint.starts_anew
+        is_empty_turn = tree_count == 0 and not joint.starts_anew
         candidates = [before]  # Each change does harm if an earlier partner's columns have told the same already.
-        if not has_changed_nothing:
+        if not is_empty_turn:
             candidates += [before + change for change in changes]
-        without[partner] = yield from computed(partial(max, candidates, key=partial(_main_metric, sample)))
+        without[partner] = yield from computed(_best_margins, sample, candidates)
     return Rivals(alone, without)
+
+
+def _best_margins(sample: Sample, candidates: list[Array]) -> Array:
+    return max(candidates, key=partial(_main_metric, sample))
 
 
 def _main_metric(sample: Sample, margins: Array) -> float:
