@@ -52,7 +52,8 @@ def plans_of(case: Case) -> Plans:
 def _plans(case: Case) -> Plans:
     charter = charter_of(case)
     settling = () if case.topology == "groups" else tuple(Plan.for_peer(charter, peer) for peer in charter.roster())
-    weights = tuple(weight_for(charter.averaging, place + 1) for place in range(case.peers))
+    # The peers are taken to have 1, 2, ..., n examples.
+    weights = tuple(weight_for(charter.averaging, examples) for examples in range(1, case.peers + 1))
     plans = (GroupPlan.for_peer(charter, peer) for peer in charter.roster())
     limit = NormBound.of(charter, case.clip_norm, case.words)
     changed = (
@@ -66,7 +67,7 @@ def charter_of(case: Case) -> Charter:
     """Return the charter of a simulated consortium, without salts and signatures."""
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
-    protection: Any = case.protection if case.protection > 1 else None
+    protection: Any = case.protection if case.protection > 1 else None  # A charter leaves out level 1.
     digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
     members = tuple(
         Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
@@ -78,7 +79,7 @@ def charter_of(case: Case) -> Charter:
         model=ModelTerms(file="m.safetensors", sha256="0" * 64, parameters=case.words),
         training=TrainingTerms(
             rounds=case.rounds, local_steps=LOCAL_STEPS, window=2.0, clip_norm=case.clip_norm,
-            patience=case.rounds if case.together else None,
+            patience=case.rounds if case.together else None,  # With patience, all members need the same average.
         ),
         averaging=AveragingTerms(
             topology=topology,

@@ -1,4 +1,7 @@
-"""What the ledger says about the members for whom a job has ended without a result."""
+"""Writes and reads why a member's part in a job has ended without a result.
+
+The *ledger* is the members' signed record of all jobs. When its part in a job is over, a member adds an `End` entry.
+"""
 
 from p2pfl.core.causes import Cause
 from p2pfl.core.ledger import Approve, End, Entry
@@ -7,7 +10,8 @@ from p2pfl.gossip.consortium.limits import APPROVAL_SECONDS, DAY
 from p2pfl.gossip.consortium.status import has_other_key
 
 _PREFIX = "cause."
-"""A cause travels as the name of a figure, because release 0.2 drops the link to whoever sends a key that it lacks."""
+"""An `End` has no field for the cause, because peers of release 0.2 disconnect from whoever sends an unknown field. So
+the cause is a key in its dictionary `figures`, such as {"cause.clock": 1.0}."""
 
 
 def failed_end(job: str, outcome: str, cause: Cause) -> End:
@@ -21,7 +25,7 @@ def named_cause(end: End) -> Cause | None:
 
 
 def departed(ledger: Ledger, job: JobEntries) -> set[str]:
-    """Return the members of a job's version that have since left the consortium, or replaced their keys."""
+    """Return the members of the job's charter that have since left the consortium, or replaced their keys."""
     present = ledger.versions[ledger.present].charter.names()
     names = ledger.versions[job.version].charter.names()
     return {name for name in names if name not in present or has_other_key(ledger, job.version, name)}
@@ -35,10 +39,14 @@ def without_result(job: JobEntries) -> set[str]:
 def causes_of(job: JobEntries, now: float) -> dict[str, Cause]:
     """Return the cause of each member whose part in a job has ended without a result.
 
-    This reads other members' times, and compares them with the reader's own, `now`. So it is for people, not for rules.
+    The answer depends on this member's clock, `now`, so members may disagree. Use it only for display.
     """
-    ends = {name: next(job.of(End, name)) for name in job.firsts(End)}
-    return {name: _cause_of(job, entry, end, now) for name, (entry, end) in ends.items() if end.outcome != "done"}
+    causes = {}
+    for name in job.firsts(End):
+        entry, end = next(job.of(End, name))
+        if end.outcome != "done":
+            causes[name] = _cause_of(job, entry, end, now)
+    return causes
 
 
 def _cause_of(job: JobEntries, entry: Entry, end: End, now: float) -> Cause:
@@ -46,11 +54,17 @@ def _cause_of(job: JobEntries, entry: Entry, end: End, now: float) -> Cause:
         return named_cause(end) or Cause.OTHER
     if end.outcome == "left":
         return Cause.LEFT
+    return _why_never_begun(job, entry, now)
+
+
+def _why_never_begun(job: JobEntries, entry: Entry, now: float) -> Cause:
+    """Return why the author of an `End` never ran the job: others were missing, or its approval had expired."""
     ended_at = entry.body.at
     approved_at = max((approval.body.at for approval, _ in job.of(Approve, entry.author)), default=ended_at)
     if ended_at - approved_at <= APPROVAL_SECONDS:
         return Cause.MEMBERS
+    # The approval is too old by its author's clock. That clock is wrong if it gave one of these impossible times.
     proposed_at = next(each.body.at for each in job.entries if each.id == job.id)
-    is_ahead = ended_at > now + DAY
-    was_behind = approved_at < proposed_at - DAY
-    return Cause.CLOCK if is_ahead or was_behind else Cause.EXPIRED
+    ended_in_future = ended_at > now + DAY
+    approved_before_proposal = approved_at < proposed_at - DAY
+    return Cause.CLOCK if ended_in_future or approved_before_proposal else Cause.EXPIRED

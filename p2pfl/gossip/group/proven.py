@@ -1,9 +1,11 @@
-"""An average with the proof of its release, as bytes that can be stored and checked after the training.
+"""Packs an average with its proof into bytes, so that a member that missed the end of a training can check it later.
 
-    the frame of a `Proof` in version 5 of the wire | what `Output.released` returns
+A group *releases* an average when its *session*, the sum of one round, succeeds. The *proof* is the signed statements
+of the members that computed it. The bytes are an encoded `Proof` message, followed by the average's data. They are
+returned as separate *pieces*, which saves a copy of the model.
 
-A proof shows that a group released the average. It does not show that members adopted it as it was: a liar can prove
-the far average that it has caused. So the receiver applies its norm bound, as in catching up.
+A proof does not show that the average is harmless: a liar in the group may have sent a huge update. So the receiver
+must still apply its bound on the norm of an update.
 """
 
 import numpy as np
@@ -20,11 +22,11 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 
 _VERSION = 5
-"""Fixed, so that stored proofs stay readable."""
+"""The version of the message's encoding. It is fixed, so that stored proofs stay readable."""
 
 
 def _is_provable(plan: GroupPlan, round: Round) -> bool:
-    """Return whether a group's average is the whole model of its members: neither a part, nor one input of a median."""
+    """Return whether a round's average is the next model. Some rounds average only a part, or take a median next."""
     return plan.part(round).is_whole and not plan.takes_median(round)
 
 
@@ -38,7 +40,7 @@ def proven_average(plan: GroupPlan, session: Session) -> tuple[bytes | Payload, 
 
 
 def proven_last(plan: GroupPlan, released: Released, data: Payload) -> tuple[bytes | Payload, ...]:
-    """Return the pieces of the last average with its proof, if a committee without this peer has settled it."""
+    """Return the pieces of a final average that another group has computed, and has sent here with its proof."""
     return encode_header(Proof(plan.charter, released.round, released.proof), _VERSION), data
 
 
@@ -48,11 +50,11 @@ def verify_average(plan: GroupPlan, keyring: Keyring, masks: MaskTerms | None, c
     Args:
         plan: any member's plan under that charter.
         keyring: checks the signatures of its members.
-        masks: how it masks updates.
+        masks: how that charter masks updates.
         content: the pieces of `proven_average`, joined.
 
     Raises:
-        RemoteError: they prove no average of this charter.
+        RemoteError: the bytes prove no average of this charter.
     """
     end = LENGTH_BYTES + header_length(content[:LENGTH_BYTES])
     proof = decode_header(content[LENGTH_BYTES:end], Versions(_VERSION, _VERSION))

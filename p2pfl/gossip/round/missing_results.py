@@ -44,7 +44,8 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     # Members in a later round still send the results that they have signed, but sum nothing any more.
     reachable = context.reached
     in_this_round = frozenset(who for who in reachable if who == context.terms.me or not context.is_ahead(who))
-    may_come = any(can_sum(chunk, reachable if chunk in signed_chunks else in_this_round) for chunk in missing)
+    could_send = {chunk: reachable if chunk in signed_chunks else in_this_round for chunk in missing}
+    may_come = any(can_sum(chunk, members) for chunk, members in could_send.items())
     is_impossible = not may_come or _do_masks_stay_on(context, certificate, in_this_round)
 
     stages = _STAGES_FOR_LOST_LINKS

@@ -1,10 +1,17 @@
-"""The two messages between members that run scripts. `machine.py` sends them, and defines the terms."""
+"""The encoding of the two messages that members exchange in a vertical job. `machine.py` sends them.
+
+Each member runs its side of the job, its *script*, which writes a stream of bytes to each other member. A `DATA`
+message carries a piece of a stream. A `STATUS` message confirms pieces, and says whether the sender's script runs.
+
+An *attempt* is one run of all scripts. Its id is the hash of all members' *incarnations*, the random names of their
+processes. So when a member restarts, a new attempt begins.
+"""
 
 import struct
 from enum import IntEnum
 from typing import NamedTuple
 
-# The topics of a `JobMessage`
+# Both travel as a `JobMessage`, which has a short body, may have a payload, and has one of these topics:
 STATUS = 0
 """The body is a `Status`."""
 DATA = 1

@@ -10,9 +10,9 @@ from typing import NamedTuple
 PIECE = 1 << 20
 """Most bytes in one message."""
 IN_FLIGHT = 3
-"""Most pieces without a confirmation. A link's queue drops the fifth."""
+"""Most pieces without a confirmation. A link queues only four messages, and drops further ones."""
 AHEAD = 8 * PIECE
-"""Most bytes that a member takes beyond those for which its script waits."""
+"""Most bytes that the receiver buffers beyond those that `Incoming.read` has been asked for."""
 
 
 class Piece(NamedTuple):
@@ -48,7 +48,7 @@ class Outgoing:
                 pieces.popleft()
 
     def rewind(self) -> None:
-        """Take all that is not confirmed for lost."""
+        """Treat all unconfirmed pieces as lost, so that they are sent again."""
         self._unsent.extendleft(reversed(self._unconfirmed))
         self._unconfirmed.clear()
 
@@ -77,7 +77,7 @@ class Incoming:
 
     def takes(self, offset: int, size: int) -> bool:
         """Return whether this piece is the next one, and there is room for it."""
-        return offset == self.received < self.limit and size <= PIECE
+        return offset == self.received and offset < self.limit and size <= PIECE
 
     def add(self, piece: bytearray | memoryview) -> None:
         """Add a piece that `takes` allows."""
@@ -85,7 +85,7 @@ class Incoming:
         self.received += len(piece)
 
     def read(self, size: int) -> bytes | None:
-        """Return the next `size` bytes; None if they are not all there yet."""
+        """Return the next `size` bytes; None if they are not all there yet. Either way, make room for them."""
         already_read = self.received - len(self._unread)
         limit = already_read + size + AHEAD
         self.limit = limit - limit % PIECE  # Each new limit costs a message, so small reads leave it as it is.

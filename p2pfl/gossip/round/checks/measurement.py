@@ -1,4 +1,4 @@
-"""Has the random projections computed by which `lengths.py` estimates how long the updates in a masked sum are.
+"""Computes the random projections from which `lengths.py` estimates how long the updates in a masked sum are.
 
 An *update* is a member's model less the *base*, the model from which all began the round. The *survivors* are the
 members in the sum, and a *result* is the sum of one chunk of their vectors. A peer projects its own update and each
@@ -62,7 +62,8 @@ class Measurement:
         """Start to project this peer's update, of `size` bytes. The answer has a projection for each chunk."""
 
         def project() -> tuple[list[Words], bytes]:
-            return self._projector.of_update(masked, self.holdings.chunks), b""
+            no_digest = b""  # Every answer is a pair of projections and a digest, but only results have digests.
+            return self._projector.of_update(masked, self.holdings.chunks), no_digest
 
         return Compute(self.context.key(Step.PROJECT), project, size)
 
