@@ -1,4 +1,4 @@
-"""What a member's peer does beside its work, under `p2pfl peer` and `p2pfl serve` alike."""
+"""The background services of a member's peer, which both `p2pfl peer` and `p2pfl serve` run."""
 
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -16,12 +16,19 @@ from p2pfl.node.network.transport import PeerTransport
 
 
 class Attendant:
-    """Answers doctors, stays reachable at relays and on the local network, and takes part in changes of the charter.
+    """Answers other members' `p2pfl doctor`, keeps the peer reachable, and takes part in changes of the charter.
 
-    The arguments are those of `p2pfl.node.charter.change_watcher.NextCharterWatcher`.
+    Args:
+        home: the member's folder and settings.
+        charter: the terms that all members have signed, under which the peer runs.
+        signer: the member's keys.
+        transport: the peer's connections.
+        sought: the members with whom the peer keeps a connection.
+        stop: lets the peer leave at the end of its round, once the charter's next version is in force.
+        note: writes a line into the trace.
 
     Attributes:
-        watcher: says in the end whether a next charter is in force.
+        watcher: handles changes of the charter. It tells the caller whether the peer was stopped for one.
     """
 
     def __init__(
@@ -37,7 +44,7 @@ class Attendant:
         from p2pfl.node.charter.change_watcher import NextCharterWatcher  # noqa: PLC0415 - a job's process needs no libp2p
 
         self._home = home
-        self._charter = charter.hash()
+        self._charter_hash = charter.hash()
         self._transport = transport
         self._note = note
         others = (member for member in charter.members if member.peer_id != signer.identity.peer_id)
@@ -45,7 +52,10 @@ class Attendant:
         self.watcher = NextCharterWatcher(home, charter, signer, transport, sought, stop, note)
 
     def start(self, nursery: trio.Nursery, bound: Sequence[str], hint: Callable[[PeerId, str], None]) -> None:
-        """Begin, once the transport listens at `bound`. `hint` takes members' addresses from the local network."""
+        """Start the services, once the transport listens at the addresses `bound`.
+
+        `hint` is called with a member and its address whenever mDNS finds one on the local network.
+        """
         doctor = DoctorServer(self._info, self._addresses, self._transport.probe)
         self._transport.set_stream_handler(PROTOCOL, doctor.serve)
         nursery.start_soon(self._transport.keep_reachable, self._home.config.announce)
@@ -54,7 +64,7 @@ class Attendant:
             nursery.start_soon(self._meet_on_lan, bound, hint)
 
     def _info(self) -> MemberInfo:
-        return MemberInfo(RELEASE, SPOKEN, time.time(), self._charter, serves="peer")
+        return MemberInfo(RELEASE, SPOKEN, time.time(), self._charter_hash, serves="peer")
 
     async def _meet_on_lan(self, bound: Sequence[str], hint: Callable[[PeerId, str], None]) -> None:
         from p2pfl.node.network.lan import meet_on_lan  # noqa: PLC0415 - most peers never need zeroconf

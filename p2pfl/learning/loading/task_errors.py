@@ -12,8 +12,8 @@ from p2pfl.learning.task_contract import Task
 MAX_REASON = 300
 """Characters of the original error message that are quoted, so that the line stays readable."""
 
-_USERS = "p2pfl.learning.loading.task_files."
-"""How the names of modules begin that are users' files."""
+_USER_MODULE_PREFIX = "p2pfl.learning.loading.task_files."
+"""Users' files are imported as modules whose names begin like this."""
 
 
 @contextmanager
@@ -22,7 +22,7 @@ def blame(
 ) -> Iterator[None]:
     """Replace whatever a user's method raises by one line with the file, the line number, the class and the method.
 
-    Errors of p2pfl itself pass unchanged, and so does everything from its own classes, except tasks.
+    A `P2pflError` passes unchanged. So does any error if `owner` is neither a task nor of a user's class.
 
     Args:
         owner: the task, or another object of a user's class, whose method is called within the context.
@@ -38,16 +38,27 @@ def blame(
     except P2pflError:
         raise
     except (Exception, SystemExit) as error:
-        module = type(owner).__module__
-        if module.startswith("p2pfl.") and not module.startswith(_USERS) and not isinstance(owner, Task):
+        if not _is_task_or_user_code(owner):
             raise
         if (install := missing_extra(error)) is not None:
             raise failure(f"{context}{install}") from error
-        place = place_of(Path(getattr(sys.modules.get(type(owner).__module__), "__file__", None) or "?"), error)
+        place = place_of(_source_file(owner), error)
         advice = "correct the task or its data" if isinstance(owner, Task) else "correct the file"
         raise failure(
             f"{context}{place}: {type(owner).__name__}.{method} raised {reason_of(error)}; {advice}"
         ) from error
+
+
+def _is_task_or_user_code(owner: object) -> bool:
+    module = type(owner).__module__
+    is_built_in = module.startswith("p2pfl.") and not module.startswith(_USER_MODULE_PREFIX)
+    return not is_built_in or isinstance(owner, Task)
+
+
+def _source_file(owner: object) -> Path:
+    """Return the file that defines an object's class; "?" if it is unknown."""
+    module = sys.modules.get(type(owner).__module__)
+    return Path(getattr(module, "__file__", None) or "?")
 
 
 def place_of(path: Path, error: BaseException) -> str:

@@ -1,6 +1,8 @@
-"""Which of its data sets a member gives to a job.
+"""Chooses which of its data sets a member uses for a job.
 
-Each member names its own data sets. If it has one of the name that the proposer has given, that one is meant.
+A member's settings have a default data set, the table `[data]`, and may have further ones by name. The member's
+approval of a job names one. Unless the operator chooses it, that is the one with the same name as the proposer's
+(`meant_dataset`), or else the member's default (`usual_dataset`).
 """
 
 from p2pfl.core.config import DEFAULT_DATASET
@@ -37,7 +39,7 @@ def meant_dataset(home: Home, job: JobEntries) -> str | None:
 
 
 def dataset_for(home: Home, job: JobEntries) -> str:
-    """Return the data set that a job gets unless its approver names one.
+    """Return the data set that this member has approved a job with; before that, the one that it would use.
 
     Raises:
         InvalidConfig: see `usual_dataset`.
@@ -48,7 +50,7 @@ def dataset_for(home: Home, job: JobEntries) -> str:
 
 
 def other_name(job: JobEntries, dataset: str) -> str:
-    """Return a line that says so if a data set has another name than the proposer's; else an empty one."""
+    """Return a warning if this member's `dataset` has another name than the proposer's; else an empty text."""
     proposed = proposed_dataset(job)
     if proposed in (None, dataset):
         return ""

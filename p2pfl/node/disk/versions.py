@@ -1,4 +1,8 @@
-"""The earlier versions of a member's charter, and the runs under them."""
+"""Finds the earlier versions of a member's charter, and the trainings that ran under them.
+
+The *charter* is the terms that all members have signed. Under each version, a peer writes into a new *run* folder, and
+`owner_of(run)` gives the hash of that version. A `Home` is a member's folder with its settings.
+"""
 
 import shutil
 from contextlib import suppress
@@ -15,7 +19,7 @@ from p2pfl.node.disk.store import make_folder
 
 
 def keep_charter(home: Home) -> None:
-    """Copy the present charter with its files into the member's folder, if it is elsewhere: its run still needs it.
+    """Copy the present charter with its files into the member's folder, if it is elsewhere, for `home_of_run`.
 
     Raises:
         P2pflError: the charter cannot be read, or its copy cannot be written.
@@ -27,7 +31,7 @@ def keep_charter(home: Home) -> None:
         folder = home.path / f"charter-{charter.version}-{charter.hash().hex()[:8]}"
         make_folder(folder)
         for name in files_of(charter):
-            with suppress(OSError):  # the run of this charter reports it
+            with suppress(OSError):  # Whoever needs a missing file later reports it.
                 shutil.copy(source / name, folder / name)
         shutil.copy(home.charter_path, folder / CHARTER_FILE)
 
@@ -35,27 +39,29 @@ def keep_charter(home: Home) -> None:
 def earlier_runs(home: Home) -> list[Path]:
     """Return this member's run folders under other charters than the present one, the oldest first."""
     base = home.path / home.config.run
-    runs = [base, *sorted(base.parent.glob(f"{base.name}-[0-9]*"), key=lambda run: (len(run.name), run.name))]
+    numbered = base.parent.glob(f"{base.name}-[0-9]*")
+    runs = [base, *sorted(numbered, key=lambda run: (len(run.name), run.name))]  # run-9 comes before run-10.
     return [run for run in runs if run != home.run_path and owner_of(run)]
 
 
 def home_of_run(home: Home, run: Path) -> Home | None:
-    """Return the member as it was when its peer ran in this folder; None if the charter of that time is not found."""
-    digest = owner_of(run)
-    # Release 0.1 kept no copy of a charter that lay beside the member's folder.
+    """Return `home` with its settings pointing to an earlier run and that run's charter; None if that is lost."""
+    charter_hash = owner_of(run)
+    # The parent folder is searched too, because release 0.1 did not copy charters into the member's folder.
     for pattern in (f"*/{CHARTER_FILE}", CHARTER_FILE, f"../{CHARTER_FILE}", f"../*/{CHARTER_FILE}"):
         for path in home.path.glob(pattern):
             with suppress(InvalidConfig):
                 charter = load_any_charter(path)
-                if charter.hash().hex() == digest and len(charter.signatures) == len(charter.members):
+                is_signed_by_all = len(charter.signatures) == len(charter.members)
+                if charter.hash().hex() == charter_hash and is_signed_by_all:
                     settings = {"charter": str(path.relative_to(home.path)), "next": ""}
                     return replace(home, config=home.config.model_copy(update=settings), run=run)
     return None
 
 
 def runs_before(home: Home, charter: Charter) -> list[tuple[Path, Home | None]]:
-    """Return the runs whose model a charter goes on with, the oldest first, each with its `home_of_run`."""
-    # A charter goes on with a model if it says so, or if its initial model has been trained for some rounds.
+    """Return the earlier runs whose training a charter continues, the oldest first, each with its `home_of_run`."""
+    # A charter continues a training if it says so, or if its initial model's metadata records trained rounds.
     if charter.continues is None and "rounds" not in metadata_in(home.charter_path.parent / charter.model.file):
         return []
     runs = []

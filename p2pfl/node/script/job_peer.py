@@ -1,4 +1,8 @@
-"""The peer of a job, which `p2pfl serve` runs. It waits for a script if the job's task is `script`."""
+"""Connects a user's training script, which has called `p2pfl.join`, to a job that `p2pfl serve` runs.
+
+If a job's task is `script`, its process does not train by itself, but waits for a script to connect. A job is *open*
+until it has ended, and *in force* once all its members have signed it.
+"""
 
 import time
 from pathlib import Path
@@ -15,7 +19,7 @@ POLL_SECONDS = 0.2
 
 
 class JobPeer:
-    """Has the methods of `p2pfl.node.script.peer_process.PeerProcess`. Making it waits until all members have signed.
+    """A script's handle on the job's process, used like a `PeerProcess`. The constructor waits for all signatures.
 
     Args:
         folder: the member's folder.
@@ -37,10 +41,11 @@ class JobPeer:
                 raise InvalidConfig(f"this member has not approved job {job}; run p2pfl approve {job} first")
             self._verify_serving()
             time.sleep(POLL_SECONDS)
-        self._home = home_of(handle.in_force() if handle.state.is_open else handle.finished())
+        own_job = handle.in_force() if handle.state.is_open else handle.finished()  # The latter raises if it failed.
+        self._home = home_of(own_job)
 
     def home(self) -> Home:
-        """Return the job's folder as that of a member."""
+        """Return the job's folder and settings, in the form that a member's own folder has."""
         return self._home
 
     def connect(self) -> Channel | None:
@@ -55,7 +60,7 @@ class JobPeer:
             if (channel := connect(self._home.run_path)) is not None:
                 return channel
             time.sleep(POLL_SECONDS)
-        self._job.finished()
+        self._job.finished()  # This raises if the job has ended without a result.
         return None
 
     def close(self) -> None:

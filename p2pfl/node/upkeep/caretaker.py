@@ -1,4 +1,9 @@
-"""The standing peer's task that sends notices and applies the retention time. No fault in it ends the peer."""
+"""A background task of `p2pfl serve` that sends notices and cleans up old jobs. No error in it ends the peer.
+
+A *notice* tells the member's operator that something needs a person, such as a job that waits for approval. `Lookout`
+finds notices, and `Outbox` delivers them. The *leftovers* of an ended job are its files. When the operator's *retention
+time* is about to end for them, they are marked and announced, and a day later they are removed.
+"""
 
 import logging
 import time
@@ -27,13 +32,13 @@ RETENTION_SECONDS = 3600.0
 
 
 class Caretaker:
-    """Tells the operator what needs a person, and cleans old jobs. It takes changed settings without a restart."""
+    """Runs two loops, for notices and for retention. It rereads the member's settings, so they need no restart."""
 
     def __init__(self, file: LedgerFile, tell: Tell) -> None:
         self._file = file
         self._tell = tell
         self._home = file.home
-        """The member with its last good settings."""
+        """The member's folder, with the last settings that were valid."""
         self._lookout = Lookout(file)
         self._outbox = Outbox(file.folder, tell)
         self._last_fault = ""
@@ -43,11 +48,11 @@ class Caretaker:
         async with trio.open_nursery() as senders:
             senders.start_soon(self._keep_retention, senders)
             while True:
-                with suppress(InvalidConfig):  # the scheduler reports it
+                with suppress(InvalidConfig):  # The scheduler reports invalid settings.
                     self._home = open_home(self._home.path / self._home.file)
                 try:
                     news = self._lookout.news(self._home, read_peer_state(self._file), time.time())
-                except Exception as error:  # noqa: BLE001 - others write what it reads, and must not end this peer
+                except Exception as error:  # noqa: BLE001 - other members' entries must not end this peer
                     self._report(f"cannot look for notices: {error}")
                     news = []
                 self._post(self._home, news, senders)

@@ -1,6 +1,6 @@
-"""What the proposer of a training asks for, in a job's file or by options: the keys, and which go together.
+"""The settings that a member gives when it proposes a training, in a TOML file or as options, and checks on them.
 
-`draft` makes the job's terms from it.
+`draft.py` turns them into the job's *charter*, the complete terms that all members sign.
 """
 
 from typing import Annotated, Any
@@ -25,18 +25,18 @@ class _Task(Settings):
 
 
 class JobFile(Settings):
-    """A training's own keys. The sections are those of a charter, and are checked as part of it.
+    """The proposer's settings. The tables in `SECTIONS` are checked later, as part of the charter.
 
     Attributes:
         target: the column to predict. The table's terms are then drafted from the proposer's data set.
         columns: the columns to predict it from; None for all that are usable.
-        epsilon: the budget of noise for each row, or `none`. By default only the task `tabular` has noise.
+        epsilon: the differential privacy budget of each row, or `none`. By default only the task `tabular` has noise.
         name: a title.
-        contributions: true, or the keys of `p2pfl.core.contribution_terms.ContributionTerms`.
+        contributions: true, or the keys of `ContributionTerms`, to estimate what each member has contributed.
         seed: of the initial model.
         start: a checkpoint to start from: a safetensors file, or a folder from `save_pretrained`.
-        model: `file` names the initial model. Its other keys, if given, must be true of it.
-        security, version: may stand in a charter that serves as a job's file, if they change nothing.
+        model: `file` names the initial model. Other keys, such as `sha256`, must match that file.
+        security, version: accepted so that a charter can serve as a job's file. A job cannot change them.
     """
 
     target: str | None = None
@@ -66,7 +66,7 @@ class JobFile(Settings):
 
 
 def job_file_of(request: Request) -> JobFile:
-    """Return what the proposer asks for, if its keys go together."""
+    """Return the proposer's settings. Raises `InvalidConfig` if they are invalid or contradict each other."""
     values = dict(request.values)
     if isinstance(values.get("task"), str):
         values["task"] = {"source": values["task"]}

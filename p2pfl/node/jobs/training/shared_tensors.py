@@ -1,4 +1,4 @@
-"""Memory that a peer and its script both map, and in which a model passes from one to the other.
+"""Shared memory in which a model passes between two processes: a peer, and the user's training script.
 
 A socket would copy the model into the kernel and out again, in small pieces, and into new memory each time. Here the
 sender copies it once, and the receiver copies it to where it belongs. The memory has no name: only a process that gets
@@ -28,7 +28,8 @@ def layout_of(tensors: Mapping[str, RawTensor]) -> tuple[Layout, int]:
     size = 0
     for name, tensor in tensors.items():
         layout[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "start": size, "end": size + tensor.data.size}
-        size += tensor.data.size + -tensor.data.size % _ALIGNMENT
+        padding = -tensor.data.size % _ALIGNMENT
+        size += tensor.data.size + padding
     return layout, size
 
 
@@ -50,7 +51,7 @@ class SharedTensors:
         self._memory = np.empty(0, np.uint8)
 
     def suits(self, size: int) -> bool:
-        """Return whether so many bytes fit without much waste, as after a first message with a large frozen model."""
+        """Return whether the memory can be reused for `size` bytes: they fit, and fill at least half of it."""
         return size == 0 or size <= self._memory.size <= 2 * size
 
     def map(self, descriptor: int) -> None:

@@ -1,9 +1,12 @@
-"""What a member keeps of a training's contributions, in `contributions/` of the job's folder.
+"""Stores a member's progress in estimating how much it has contributed to a training, so that it survives a restart.
 
-alone.safetensors   the model that it has trained alone
-basis.json          the hashes of all members' such models, and the pooled sums; the same at all members
-record.json         `Record`
-endings/            the answers of the masked sum, as a study keeps them
+For that estimate (`estimate.py`), each member trains a model on its data alone. The members then pool some statistics
+in a masked sum, from which each computes the *value* of its contribution. The job's folder has, in `contributions/`:
+
+    alone.safetensors   the model that this member has trained alone
+    basis.json          the hashes of all members' such models, and the pooled sums; the same at all members
+    record.json         the `Record`
+    endings/            the stored results of the masked sum
 """
 
 import json
@@ -22,15 +25,15 @@ RECORD_FILE = "record.json"
 
 
 class Record(Settings):
-    """A member's own figures.
+    """A member's figures so far.
 
     Attributes:
-        alone: the metrics of its own model on its held-out rows.
+        alone: the metrics of the model that it has trained alone, on its held-out rows.
         rows: the digest of these rows.
         starts: how often it has begun the masked sum.
-        value: None until it is known.
-        problem: why it has none for good.
-        absent: for each other member, the rounds in which this member saw a sum without it.
+        value: the value of its contribution; None until it is computed.
+        problem: the error that has ended the estimate without a value; empty if there is none.
+        absent: for each other member, the number of training rounds whose sum lacked that member.
     """
 
     alone: dict[str, float] = Field(default_factory=dict)
@@ -51,6 +54,6 @@ def read_record(job: Path) -> Record:
 
 
 def note(job: Path, **values: object) -> None:
-    """Change the record durably."""
+    """Set these fields of the record in a job's folder, and write it to disk."""
     record = read_record(job).model_copy(update=values)
     write_atomic(job / FOLDER / RECORD_FILE, record.model_dump_json().encode(), KEY_MODE)
