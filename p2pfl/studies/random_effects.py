@@ -1,7 +1,8 @@
-"""Pools the members' own estimates of several coefficients, each by itself, as metafor's `rma` does.
+"""Random-effects meta-analysis of the coefficients that members have fitted separately, as in R's `metafor::rma`.
 
-`estimates` and `variances` are float64 [fits, coefficients]. Where a fit has no estimate, it has 0 with an infinite
-variance, and so the weight 0.
+`estimates` (b) and `variances` are float64 [fits, coefficients], and each coefficient is pooled by itself. Where a fit
+has no estimate, it has 0 with an infinite variance, and so the weight (w) 0. A function that returns `Sums` runs at
+every member, with the fits that this member passes. Each `yield from` in it is a sum over all members.
 """
 
 from typing import NamedTuple
@@ -12,9 +13,9 @@ from p2pfl.core.study import Array, Sums
 from p2pfl.studies.sums import add_up, total_of
 
 SUMS_OF_A_COEFFICIENT = 6
-"""What `heterogeneity` and `weighted_mean` add up: w, w b, w² and Q, and then w and w b with other weights."""
+"""How many sums members learn for a coefficient: four in `heterogeneity`, and two in `weighted_mean`."""
 SAFE_OTHERS = SUMS_OF_A_COEFFICIENT // 2 + 1
-"""The fewest fits whose estimates and variances, two unknowns each, do not follow from these sums."""
+"""The fewest fits that these sums hide. Each has two unknowns, b and w, and there must be more unknowns than sums."""
 
 
 class Heterogeneity(NamedTuple):
@@ -36,15 +37,19 @@ class Heterogeneity(NamedTuple):
 
 
 def heterogeneity(estimates: Array, variances: Array, fits: Array) -> Sums[Heterogeneity]:
-    """Return the estimate of DerSimonian and Laird (1986). `fits` counts each coefficient's estimates; at least 2."""
+    """Return the heterogeneity by the method of DerSimonian and Laird (1986).
+
+    `fits` is the number of estimates of each coefficient over all members, [coefficients]; at least 2.
+    """
     weights = 1 / variances
     own_sums = weights.sum(0), (weights * estimates).sum(0), (weights**2).sum(0)
-    total, weighted, squares = yield from add_up("fixed effect", *own_sums)
-    q = yield from total_of("heterogeneity", (weights * (estimates - weighted / total) ** 2).sum(0))
-    # If one fit has all the weight but for rounding, the difference must not become 0.
-    spread = np.maximum(total - squares / total, total * np.finfo(float).eps)
+    total_weight, weighted_sum, squared_weights = yield from add_up("fixed effect", *own_sums)
+    mean = weighted_sum / total_weight
+    q = yield from total_of("heterogeneity", (weights * (estimates - mean) ** 2).sum(0))
+    # Q is expected to be df + scale * tau². The floor keeps `scale` above 0 if one fit has nearly all the weight.
+    scale = np.maximum(total_weight - squared_weights / total_weight, total_weight * np.finfo(float).eps)
     df = fits - 1
-    return Heterogeneity(q, np.maximum(q - df, 0) / spread, df / spread)
+    return Heterogeneity(q, tau_squared=np.maximum(q - df, 0) / scale, typical_variance=df / scale)
 
 
 def weighted_mean(estimates: Array, variances: Array, tau_squared: Array) -> Sums[tuple[Array, Array]]:
@@ -57,7 +62,7 @@ def weighted_mean(estimates: Array, variances: Array, tau_squared: Array) -> Sum
 def reml_tau_squared(estimates: Array, variances: Array) -> float:
     """Return the tau² of greatest restricted likelihood (Viechtbauer 2005), for all estimates of one coefficient.
 
-    It is never computed from sums: those of its many steps would determine each member's estimate.
+    The caller must have all members' estimates, [fits]. Sums would not hide them, since the search needs so many.
     """
     from scipy.optimize import brentq  # noqa: PLC0415 - a standing peer reads the terms of studies
 

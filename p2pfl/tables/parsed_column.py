@@ -1,4 +1,4 @@
-"""What is known of a column of texts while `number_column.py` reads it as numbers, and the result.
+"""The input (`ParsedColumn`) and the result (`Numbers`) of `number_column.py`, which reads a column as numbers.
 
 The members' charter may give a column a range, its *span*, and a *notation*: "plain", "percent", "fraction" or "date".
 Rows that are read *for scoring*, that is, for the predictions of a finished model, should not depend on each other.
@@ -20,7 +20,7 @@ Flags = NDArray[np.bool_]
 
 @dataclass(frozen=True)
 class FileHints:
-    """What is known of a file's numbers, beside the cells of one column.
+    """Facts about the whole file that help to read one of its columns.
 
     Attributes:
         declared_mark: the decimal mark that the member gives for the whole file.
@@ -35,7 +35,7 @@ class FileHints:
 
 @dataclass(frozen=True)
 class ParsedColumn:
-    """A column's distinct texts, each parsed by itself, and all that may decide what a text leaves open."""
+    """A column's distinct texts, parsed (`numerals`), and the hints that may resolve an ambiguous one such as 1.234."""
 
     name: str
     numerals: Numerals
@@ -45,9 +45,10 @@ class ParsedColumn:
 
     @property
     def span_without_unit(self) -> Span | None:
-        """The span, if a model is to score these rows and nothing says in which unit it was trained; else None.
+        """The span, if the rows are read for scoring and the column's notation is unknown; else None.
 
-        Then a percent sign or a date is accepted only if the span leaves no doubt about the unit.
+        The model may then have been trained with 12% as 12 or as 0.12. So a percent sign or a date is accepted only if
+        the span shows which unit is meant.
         """
         return self.span if self.file.is_for_scoring and self.options.notation is None else None
 
@@ -58,8 +59,8 @@ class Numbers:
 
     Attributes:
         values: float64 [texts]; nan if a text is no number.
-        notes: how they were read, where that is not plain.
-        doubt: the texts that may be two numbers, such as 1.234, if nothing decides.
+        notes: remarks for the user on how unusual texts were read.
+        doubt: the texts that remain ambiguous, such as 1.234, whose point may also separate thousands.
         notation: `date`, `fraction` or `percent`, if texts were read so.
     """
 

@@ -1,4 +1,8 @@
-"""Rows that are scored after the training. Each is judged by itself, so that a bad row costs only that row."""
+"""Checks the rows that a trained model is to score, such as applicants for a loan.
+
+In a vertical job, members hold different columns about the same people, and find a person's row by its *id*. A bad row
+must not keep the others from being scored. So it is only noted in `Table.problems`, which has a message by row.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -15,7 +19,9 @@ from p2pfl.vertical.terms import VerticalTerms
 
 
 def ids_to_score(path: Path, table: Table, terms: VerticalTerms, options: ReadOptions) -> tuple[list[bytes], Table]:
-    """Return each row's id, empty if it has none; and the table, in which a damaged id is a problem and an empty cell.
+    """Return each row's id, and the table with a problem noted for each row whose id is invalid, or *damaged*.
+
+    `table.texts` holds the columns of the id. A row whose id is missing or damaged gets an empty one.
 
     Raises:
         InvalidConfig: all ids are damaged, or a column of ids looks rounded as a whole.
@@ -26,6 +32,7 @@ def ids_to_score(path: Path, table: Table, terms: VerticalTerms, options: ReadOp
         damaged = _damaged_ids(table, terms)
         if len(damaged) == len(table):
             raise
+    # Only some ids are damaged. Blank their cells, and read the ids again.
     texts = {}
     for name, cells in table.texts.items():
         texts[name] = ["" if row in damaged else cell for row, cell in enumerate(cells)]
@@ -50,7 +57,7 @@ def _damaged_ids(table: Table, terms: VerticalTerms) -> dict[int, str]:
 
 
 def value_notes(table: Table, columns: Mapping[str, ColumnTerms]) -> dict[int, list[str]]:
-    """Return, by row, the values that the model takes for others: clipped numbers, and levels that it does not know."""
+    """Return, by row, a note on each value that the model replaces: a number out of range, or an unknown category."""
     notes: dict[int, list[str]] = {}
     for name, terms in columns.items():
         values = table[name].values
@@ -58,7 +65,8 @@ def value_notes(table: Table, columns: Mapping[str, ColumnTerms]) -> dict[int, l
             is_changed = (values != table[name].clipped()) & ~table[name].missing
             note = f"{name}: outside {terms.low:.15g} to {terms.high:.15g}, read as the nearer end"
         else:
-            is_changed = values == len(terms.values or ())  # The level after the named ones is "(other)".
+            other_index = len(terms.values or ())  # Values are indices into `terms.values`; unknown ones get the next.
+            is_changed = values == other_index
             note = f"{name}: a value that the model does not know, read as other"
         for row in np.flatnonzero(is_changed).tolist():
             if row not in table.problems:

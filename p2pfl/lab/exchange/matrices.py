@@ -1,7 +1,8 @@
-"""Mixing matrices of several seeds side by side, which are block-diagonal: their blocks, groups and senders.
+"""Helpers for the *mixing matrices* of simulated gossip, whose row i has the weights with which peer i averages.
 
 `Rows` is the protocol of a sparse mixing matrix: for each peer, the `indices` of the peers whose vectors it sums and
-their `weights`, both [n, k]. `Blocks` is a `Rows` that simply holds these two arrays.
+their `weights`, both [n, k]. `Blocks` is a `Rows` that simply holds these two arrays. A `Schedule` gives each round's
+matrix. Several random seeds are simulated at once as separate sets of peers, so a matrix has one block for each seed.
 """
 
 from collections.abc import Iterator
@@ -60,12 +61,14 @@ def diagonal(matrix: Rows, n: int) -> Iterator[tuple[slice, NDArray[np.float64]]
 
 def groups_of(weights: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return the first member of each peer's group, given the mixing matrix, [n, n]; -1 for peers in no group."""
-    used = weights != 0
-    return np.where(used.sum(1) > 1, used.argmax(1), -1)
+    averages_with = weights != 0
+    is_in_group = averages_with.sum(1) > 1
+    first_member = averages_with.argmax(1)
+    return np.where(is_in_group, first_member, -1)
 
 
 def senders(matrix: Rows) -> NDArray[np.bool_]:
     """Return which peers send their vectors to another peer, bool [n]."""
-    own = np.arange(len(matrix.indices))
-    taken = matrix.indices[(matrix.weights != 0) & (matrix.indices != own[:, None])]
-    return np.bincount(taken, minlength=len(own)) > 0
+    peers = np.arange(len(matrix.indices))
+    is_from_other_peer = (matrix.weights != 0) & (matrix.indices != peers[:, None])  # [n, k]
+    return np.bincount(matrix.indices[is_from_other_peer], minlength=len(peers)) > 0

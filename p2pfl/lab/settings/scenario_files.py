@@ -1,4 +1,7 @@
-"""Reads scenario files, and applies what `--set` changes in them."""
+"""Reads a *scenario*, the TOML file that describes a simulated experiment, and applies the changes of `--set` to it.
+
+Its table `[sweep]` gives a list of values for some keys, and the experiment is repeated with each of them.
+"""
 
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -43,7 +46,7 @@ def load(source: str, changes: Sequence[str] = ()) -> Scenario:
     for former, current in FORMER_TABLES.items():
         if former in values and current in values:
             raise InvalidConfig(f"{path}: [{former}] is the former name of [{current}]; put both tables into one")
-    values = located(with_current_names(values), path.parent)
+    values = located(with_current_names(values), path.parent)  # `located` resolves relative paths against a folder.
     for change in changes:
         key, value = parse_change(change)
         key = current_key(key)
@@ -65,7 +68,7 @@ def parse_change(change: str) -> tuple[str, Any]:
 
 
 def parse_value(text: str) -> Any:
-    """Parse a TOML value. Text that is none is taken as a string without its quotes."""
+    """Parse a TOML value. Text that is no valid TOML is returned as it is, so strings need no quotes."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
@@ -73,11 +76,12 @@ def parse_value(text: str) -> Any:
 
 
 def _without_sweep_of(values: dict[str, Any], key: str) -> dict[str, Any]:
-    """Return the tables without the swept lists that would overwrite a key: of it, of a table in it or around it."""
+    """Return the scenario's values without the entries of `[sweep]` that would overwrite `key`."""
     if not isinstance(sweep := values.get("sweep"), Mapping):
         return values
     return {**values, "sweep": {swept: each for swept, each in sweep.items() if not _overlap(swept, key)}}
 
 
 def _overlap(one: str, other: str) -> bool:
+    """Return whether two dotted keys are equal, or one contains the other, as `data` contains `data.task`."""
     return f"{one}.".startswith(f"{other}.") or f"{other}.".startswith(f"{one}.")

@@ -21,7 +21,8 @@ MAX_WIDTH = 500
 def verify_one_reading(formula: Formula, rows: Rows) -> None:
     """Check that no category is also used as a number, which the saved model could not express."""
     for factor in formula.inputs():
-        is_used_as_number = factor.function not in ("", "C") or factor == formula.offset
+        has_numeric_function = factor.function not in ("", "C")  # "" is a bare column, and C(x) makes a category.
+        is_used_as_number = has_numeric_function or factor == formula.offset
         if is_used_as_number and rows[factor.column].levels:
             rows[factor.column].numbers()  # This raises a more helpful error if the levels are not numerals.
             raise InvalidConfig(f"{factor.column!r} is a category here, and so no number; use it in only one way")
@@ -45,7 +46,7 @@ def verify_width(formula: Formula, levels: dict[Factor, int]) -> None:
         if not levels[factor]:
             return 1
         if factor.function == "cut":
-            return levels[factor]
+            return levels[factor]  # one for each interval
         return levels[factor] - 1  # A category has an extra level, "(other)", which is not counted.
 
     widths = {term: math.prod(width_of(factor) for factor in term) for term in formula.terms}

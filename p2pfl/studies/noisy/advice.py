@@ -1,7 +1,11 @@
-"""What to change in a noisy regression whose numbers spoil its fit. It is decided from the terms and noisy totals.
+"""Tells the user what to change if a regression with differential privacy fails, or may be distorted by outliers.
 
-Each function takes the survey's histograms by name, and `plain`: the names of the numbers that the formula takes as
-they are. Only these can become a category, or be logged.
+The advice must not reveal rows, so it rests only on the noisy histogram of each numeric column (`survey.py`). In it,
+only the cells that *stand out* of the noise count, and `ends()` gives their range. The value 0 has a cell of its own,
+which begins at `BELOW_ZERO`. *Far rows* are outliers, and a *rare flag* is a column of 0 and 1 with few ones.
+
+Each function takes the histograms by name, and `plain`: the names of the columns that the formula uses without a
+function. Only for these can the advice be `--levels`, which makes a column a category, or a logarithm.
 """
 
 from collections.abc import Collection, Mapping
@@ -17,7 +21,7 @@ _MOSTLY = 0.8
 
 
 def advice_on_failed_fit(histograms: Mapping[str, Histogram], plain: Collection[str]) -> str:
-    """Return which column to list or to leave out if there is no fit."""
+    """Return which columns to make categories or to leave out, after a fit has failed."""
     if flags := _rare_flags(histograms, plain):
         names = ", ".join(flags)
         return f"add {_levels_of(flags)} if the only values are 0 and 1, or else leave out {names}"
@@ -32,7 +36,8 @@ def advice_on_far_rows(histograms: Mapping[str, Histogram], plain: Collection[st
     flags = _rare_flags(histograms, plain)
     if flags:
         steps.append(f"Add {_levels_of(flags)} if the only values are 0 and 1")
-    if skewed := [name for name in histograms if name in plain and name not in flags and _log_helps(histograms[name])]:
+    other_numbers = [name for name in histograms if name in plain and name not in flags]
+    if skewed := [name for name in other_numbers if _log_helps(histograms[name])]:
         steps.append(f"Take log1p() of {', '.join(skewed)}")
     if len(flags) < len(histograms):
         steps.append("Leave out far values, or a code such as 9999, with --where")
@@ -53,9 +58,10 @@ def _rare_flags(histograms: Mapping[str, Histogram], plain: Collection[str]) -> 
     flags = []
     for name, histogram in histograms.items():
         low, high = histogram.ends()
-        zeros = histogram.rows[histogram.edges[:-1] == BELOW_ZERO].sum()
-        # Noise can make the cell beside that of 0 or 1 stand out, too.
-        if name in plain and low > -0.5 and high <= 2 and zeros > _MOSTLY * histogram.rows.sum():
+        lower_edges = histogram.edges[:-1]
+        zeros = histogram.rows[lower_edges == BELOW_ZERO].sum()
+        is_near_0_to_1 = low > -0.5 and high <= 2  # Noise can make the cell beside that of 0 or 1 stand out, too.
+        if name in plain and is_near_0_to_1 and zeros > _MOSTLY * histogram.rows.sum():
             flags.append(name)
     return flags
 

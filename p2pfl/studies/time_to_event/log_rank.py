@@ -1,4 +1,8 @@
-"""The log-rank test (Mantel 1966), with each member as a stratum. A competing event counts as censoring."""
+"""The log-rank test (Mantel 1966) of whether groups differ in survival, with each member's rows as a stratum.
+
+A group's *excess* is its observed less its expected number of events. Each member computes the excesses of its own
+rows, and `yield from add_up` sums them over all members. A competing event counts as censoring.
+"""
 
 import math
 from collections.abc import Sequence
@@ -14,7 +18,7 @@ from p2pfl.studies.sums import add_up
 from p2pfl.studies.time_to_event.follow_up import EVENT, FollowUp
 
 LEAST_VARIANCE = 1e-9
-"""A group whose excess of events has less is compared with no other. The rest is rounding."""
+"""A lower variance of an excess is a rounding error of 0: that group is never at risk together with another."""
 
 
 class LogRank(NamedTuple):
@@ -29,7 +33,7 @@ def log_rank_test(member: StudyMember, groups: Sequence[FollowUp], colluders: in
     """Return the test of whether groups differ. Each member compares its own rows, so no time of an event leaves it.
 
     Raises:
-        NoAnswer: few members can compare groups, and `open_sums` does not allow that.
+        NoAnswer: so few members can compare groups that they would learn each other's sums. `open_sums` allows that.
     """
     own_excess, own_covariance = _excess_events(groups)
     if not open_sums:
@@ -38,14 +42,15 @@ def log_rank_test(member: StudyMember, groups: Sequence[FollowUp], colluders: in
             member, colluders, is_active=is_active, needs="events with two groups at risk", advice="take more rows"
         )
     excess, covariance = yield from add_up("log-rank", own_excess, own_covariance)
-    # The excesses add up to 0, so one group follows from the others. It is left out, as is a group that no member can
-    # compare. Both leave only rounding errors, far below these tolerances.
+    # The statistic is excess' covariance^-1 excess. The covariance is singular, because the excesses add up to 0, so
+    # `whitening_basis` leaves out the redundant groups. It returns W, for which W W' is the inverse over the others.
     is_compared = np.diag(covariance) > LEAST_VARIANCE
-    root, is_used = whitening_basis(covariance * is_compared, tolerance=1e-10)
+    whitening, is_used = whitening_basis(covariance * is_compared, tolerance=1e-10)
     df = int(is_used.sum())
     if not df:
         return LogRank(None, 0, None)
-    statistic = math.fsum(times(excess, root) ** 2)
+    whitened_excess = times(excess, whitening)  # a matrix product
+    statistic = math.fsum(whitened_excess**2)
     return LogRank(statistic, df, chi_squared_p(statistic, df))
 
 
@@ -53,6 +58,7 @@ def _excess_events(groups: Sequence[FollowUp]) -> tuple[Array, Array]:
     """Return observed less expected events [groups] in one stratum, and their hypergeometric covariance."""
     event_times = np.unique(np.concatenate([group.time[group.status == EVENT] for group in groups]))
     at_risk = np.array([group.at_risk(event_times) for group in groups])  # [groups, times]
+    # `endings` counts rows by status and time. Its last column, for rows after the last time, is dropped.
     events = np.array([group.endings(event_times)[EVENT, :-1] for group in groups], float)
     all_events = events.sum(0)
     all_at_risk = at_risk.sum(0)

@@ -1,4 +1,12 @@
-"""The two messages that members exchange in the clear before joint trees, and the checks on them."""
+"""The two messages that members exchange in the clear before they train trees together, and the checks on them.
+
+The members have different columns about the same people, matched by id. The *label holder* has the target. Each
+*partner* sends it an `Offer`, and gets a `Plan`. Both describe the sender's candidate splits, or *questions*, only by
+their `run_lengths`: a *run* is, for example, the rising cuts of one number (`questions.py`).
+
+The trees' leaves stay in secret shares, unless all partners consent to *open* them. After the training, the label
+holder may have `terms.lookups` people scored in a day. Each such *look-up* shows something of a partner's columns.
+"""
 
 from typing import Annotated
 
@@ -24,7 +32,7 @@ Rows = Annotated[int, Field(ge=1, le=MAX_ROWS)]
 
 
 class Offer(Settings):
-    """A partner's message: its `Candidates.run_lengths`, and whether it consents to open leaves."""
+    """A partner's message: the number of questions in each of its runs, and whether it consents to open leaves."""
 
     run_lengths: RunLengths
     consents: bool
@@ -34,11 +42,11 @@ class Plan(Settings):
     """The label holder's message to each partner.
 
     Attributes:
-        run_lengths: its `Candidates.run_lengths`.
-        rows: how many it has of the common ids, with duplicates.
+        run_lengths: the number of questions in each of its runs.
+        rows: the number of its rows whose id all members have. An id may have several rows.
         training_rows: how many of these are in training.
         is_logistic: whether its target has two classes.
-        opens_leaves: whether all partners have consented to that.
+        opens_leaves: whether all partners have consented to open leaves.
     """
 
     run_lengths: RunLengths
@@ -48,12 +56,12 @@ class Plan(Settings):
     opens_leaves: bool
 
     def sizes_with(self, offer: Offer) -> Sizes:
-        """Return the sizes of the turn with the partner that has made this offer."""
+        """Return the array sizes for the computation between the label holder and the partner with this offer."""
         return Sizes(self.rows, self.training_rows, (self.run_lengths, offer.run_lengths))
 
 
 def verify_plan(plan: Plan, offer: Offer, sample: Sample, terms: VerticalTerms) -> None:
-    """Check a plan against one partner's offer. That partner and the label holder both do, so each can say why.
+    """Check a plan against one partner's offer. Both members call this, so that both can report the error.
 
     Raises:
         Malformed: no label holder that follows the protocol makes this plan.
@@ -62,7 +70,8 @@ def verify_plan(plan: Plan, offer: Offer, sample: Sample, terms: VerticalTerms) 
     if plan.opens_leaves and not offer.consents:
         raise Malformed("it wants to open leaves without this member's consent")
     held_out_ids = sample.ids - sample.training_ids
-    repeated_rows = plan.rows - plan.training_rows - held_out_ids
+    held_out_rows = plan.rows - plan.training_rows
+    repeated_rows = held_out_rows - held_out_ids
     if plan.training_rows < sample.training_ids or repeated_rows < 0:
         raise Malformed("it has fewer rows than common ids")
     # The label holder gets a score for each held-out row, and chooses its own values in it. So a row that repeats an id
