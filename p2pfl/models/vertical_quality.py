@@ -23,10 +23,10 @@ from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import read_table
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.interval import gain_interval
+from p2pfl.vertical.metrics import Metrics, gain
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.partner_scores import column_effects
 from p2pfl.vertical.people import numbers_of, without_charter
-from p2pfl.vertical.report import Metrics, gain
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.scale import Scale
 from p2pfl.vertical.tree_models import SharedTrees

@@ -11,7 +11,7 @@ from scipy.special import stdtrit
 
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.label_limits import rarer_count
-from p2pfl.vertical.report import r_squared, ranking_of, ranks_of
+from p2pfl.vertical.metrics import r_squared, ranking_of, ranks_of
 from p2pfl.vertical.sample import Sample
 
 DRAWS = 300

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.interval import gain_interval
 from p2pfl.vertical.joint import Joint
+from p2pfl.vertical.metrics import Metrics, gain, metrics_of
 from p2pfl.vertical.models import Model, joint_margins
-from p2pfl.vertical.report import Metrics, gain, metrics_of
 from p2pfl.vertical.sample import Sample
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms

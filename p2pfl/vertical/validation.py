@@ -18,9 +18,9 @@ import numpy as np
 
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import Linear
+from p2pfl.vertical.metrics import Metrics, metrics_of
 from p2pfl.vertical.models import Model, joint_margins
 from p2pfl.vertical.partner_scores import column_effects
-from p2pfl.vertical.report import Metrics, metrics_of
 from p2pfl.vertical.tree_models import SharedTrees, Trees
 
 MAX_KEPT_CELLS = 20_000_000

@@ -27,9 +27,9 @@ from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from p2pfl.node.jobs.vertical.score_limits import STEPS, _count_steps, before_scores
 from p2pfl.vertical import scoring
 from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.protocol import script
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
 from tests.vertical.members import made_up, terms_of, write_csv

@@ -11,8 +11,8 @@ from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.homomorphic import ring_lwe
 from p2pfl.vertical import label_limits, partner_regression, regression, transfer
 from p2pfl.vertical.inputs import inputs_of, matrix_of
+from p2pfl.vertical.metrics import gain, metrics_of
 from p2pfl.vertical.models import joint_margins
-from p2pfl.vertical.report import gain, metrics_of
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 
 

@@ -16,10 +16,10 @@ from p2pfl.vertical.inputs import inputs_of
 from p2pfl.vertical.interval import gain_interval
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.label_limits import rarer_count
+from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.models import joint_margins
 from p2pfl.vertical.persons import persons_of, with_person
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.sample import sample_of
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium

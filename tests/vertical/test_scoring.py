@@ -9,9 +9,9 @@ import pytest
 from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
 from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.points import points_of
-from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.scoring import answers_in, score, scoring_table
 from tests.vertical.members import consenting, made_up, people_of, run, terms_of
 

@@ -12,8 +12,8 @@ from p2pfl.crypto.suite import suite
 from p2pfl.crypto.tag_table import read_table
 from p2pfl.vertical import scoring, shared_scoring
 from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.models import Part
-from p2pfl.vertical.report import metrics_of
 from p2pfl.vertical.scoring import TOGETHER, Answers, score, scoring_table
 from p2pfl.vertical.shared_scoring import holder_sums, partner_sums
 from tests.vertical.members import made_up, people_of, run, terms_of

@@ -12,7 +12,7 @@ from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.jobs.vertical.score_limits import STARTS
 from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.report import metrics_of
+from p2pfl.vertical.metrics import metrics_of
 from tests.living import Living, make_consortium
 from tests.vertical.test_jobs import write_tables
 

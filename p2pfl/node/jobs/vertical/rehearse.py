@@ -30,12 +30,13 @@ from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.reader import read_columns
 from p2pfl.vertical.card import card_of
 from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.persons import persons_of, with_person
 from p2pfl.vertical.protocol import Outcome, unknown_count_note
 from p2pfl.vertical.rehearsal import rehearse
-from p2pfl.vertical.report import Report, metrics_of
+from p2pfl.vertical.report import Report
 from p2pfl.vertical.terms import MAX_IDS, MAX_MEMBERS, Choices, VerticalTerms, usual_tags, with_picked_columns
 from p2pfl.vertical.value import unknown_values_note
 
