@@ -37,16 +37,9 @@ def decimal_marks(column: ParsedColumn) -> tuple[NDArray[np.str_], list[Note]]:
         3. the usual mark of the file's other columns;
         4. the span, if exactly one mark puts all ambiguous texts within it.
 
-    For scoring, text by text:
-        1. the mark that the member declares for the file;
-        2. the span, if exactly one mark puts this text within it;
-        3. the column's other cells, or else the file's other columns.
-
-    In scoring, a text gets `NO_MARK` if source 3 contradicts the source that has decided. The file's other columns
-    cannot contradict a declared mark. A text that no source decides gets `NO_MARK` too.
+    For scoring, see `_marks_to_score`. A text that nothing decides gets `NO_MARK`.
     """
     numerals = column.numerals
-    file = column.file
     is_ambiguous = numerals.is_ambiguous
     marks = np.full(len(is_ambiguous), NO_MARK, "U1")
     proven = [mark for mark, texts in numerals.proves.items() if texts.any()]  # "2,5" proves the comma.
@@ -54,22 +47,27 @@ def decimal_marks(column: ParsedColumn) -> tuple[NDArray[np.str_], list[Note]]:
     if not is_ambiguous.any():
         return marks, notes
 
-    # What the other cells of the column prove; or else what holds for the file.
-    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark
-    low, high = column.span or (-math.inf, math.inf)
-    fits = {}  # by mark, whether each ambiguous text is within the span if it is read with that mark
-    for mark, values in numerals.values.items():
-        fits[mark] = (low <= values[is_ambiguous]) & (values[is_ambiguous] <= high)
+    file = column.file
+    mark_of_others = proven[0] if len(proven) == 1 else file.declared_mark or file.usual_mark  # sources 1 to 3
     if column.options.decimal:
         marks[is_ambiguous] = column.options.decimal
     elif file.is_for_scoring:
-        marks_alone = np.full(is_ambiguous.sum(), file.declared_mark) if file.declared_mark else mark_that_fits(fits)
-        marks[is_ambiguous], scoring_notes = _marks_to_score(marks_alone, mark_of_others)
+        marks[is_ambiguous], scoring_notes = _marks_to_score(column, mark_of_others)
         notes += scoring_notes
     else:
-        all_fit = {mark: each.all() for mark, each in fits.items()}
+        all_fit = {mark: fits.all() for mark, fits in _fits_by_mark(column).items()}
         marks[is_ambiguous] = mark_of_others or mark_that_fits(all_fit)
     return marks, list(dict.fromkeys([*notes, *mark_notes(numerals, marks)]))
+
+
+def _fits_by_mark(column: ParsedColumn) -> dict[str, Flags]:
+    """Return for each mark whether each ambiguous text, read with that mark, is within the span."""
+    low, high = column.span or (-math.inf, math.inf)
+    fits = {}
+    for mark, values in column.numerals.values.items():
+        ambiguous_values = values[column.numerals.is_ambiguous]
+        fits[mark] = (low <= ambiguous_values) & (ambiguous_values <= high)
+    return fits
 
 
 def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
@@ -80,12 +78,16 @@ def mark_that_fits(fits: Mapping[str, Any]) -> NDArray[np.str_]:
     return np.where(fits["."] == fits[","], NO_MARK, np.where(fits["."], ".", ","))
 
 
-def _marks_to_score(marks_alone: NDArray[np.str_], mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
-    """Return the decimal mark of each text like 1.234 in rows to score, and notes.
+def _marks_to_score(column: ParsedColumn, mark_of_others: str | None) -> tuple[NDArray[np.str_], list[Note]]:
+    """Return the decimal mark of each ambiguous text in rows to score, and notes.
 
-    `marks_alone` are what the member or the span says of each text alone. Other cells never overrule that: if they
-    disagree, the text gets `NO_MARK`.
+    Each text is first judged alone: by the mark that the member declares for the file, or else by the span. If that
+    does not decide, it gets `mark_of_others`, which the other cells suggest. If the two disagree, it gets `NO_MARK`.
     """
+    if column.file.declared_mark:
+        marks_alone = np.full(column.numerals.is_ambiguous.sum(), column.file.declared_mark)
+    else:
+        marks_alone = mark_that_fits(_fits_by_mark(column))
     is_undecided = marks_alone == NO_MARK
     notes = []
     if mark_of_others is None:
@@ -95,11 +97,12 @@ def _marks_to_score(marks_alone: NDArray[np.str_], mark_of_others: str | None) -
     if is_undecided.any():
         decision = f'"{mark_of_others}" is the decimal mark in 1.234 and 1,234'
         notes.append(Note("decimal", decided_by_others(decision, f"decimal={mark_of_others}")))
-    return np.where(is_undecided | (marks_alone == mark_of_others), mark_of_others, NO_MARK), notes
+    is_contradicted = ~is_undecided & (marks_alone != mark_of_others)
+    return np.where(is_contradicted, NO_MARK, mark_of_others), notes
 
 
 def mark_notes(numerals: Numerals, marks: NDArray[np.str_]) -> list[Note]:
-    """Return how texts like 1.234 were read with these decimal marks, [texts], where that is not plain."""
+    """Return a note for each unusual way in which ambiguous texts were read. `marks` has each text's decimal mark."""
     has_point = numerals.is_ambiguous & matches(numerals.bare, r"\.")
     has_comma = numerals.is_ambiguous & ~has_point
     notes = []

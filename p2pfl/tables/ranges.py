@@ -1,4 +1,8 @@
-"""Compares a column of numbers with its terms: its range, and whether cells may be empty."""
+"""Compares a column of numbers with its agreed *terms*: its range, and whether cells may be empty.
+
+A `Fault` says what is wrong, in which rows, and what to do about it. A `Note` only informs. If the terms have
+`outside = "clip"`, a few numbers beyond the range are no fault, and are read as its nearer end.
+"""
 
 from dataclasses import replace
 
@@ -15,8 +19,8 @@ from p2pfl.tables.units import other_unit
 
 WIDEN = "widen the charter's range"
 MAX_CLIPPED = 0.01
-"""The share of numbers that `outside = "clip"` accepts beyond the range. A guess: more have another cause. In small
-tables it accepts as many as a summary leaves out at both ends, but never half."""
+"""The share of a column that may be clipped. A guess: more outliers than that suggest an error, such as another unit.
+In a small table, `MIN_COUNT` numbers for each end of the range may be clipped, but never half of all."""
 
 
 def number_faults(
@@ -24,48 +28,69 @@ def number_faults(
 ) -> tuple[tuple[Fault, ...], tuple[Note, ...]]:
     """Return what is wrong with a column of numbers, and what its owner should know."""
     what = subject(name, is_target=is_target)
-    low, high = terms.low or 0.0, terms.high or 0.0
+    low, high = _range_of(terms)
     values = column.values
     faults: list[Fault] = []
     if (doubt := column.doubt) is not None:
         reason = f"{what}: {doubt.problem}; {doubt.advice}"
-        # If the unit of every number is in doubt, the whole file is at fault. Only 0 is the same in all units.
+        # Some cells can be read in two ways. If the unit of every number is unclear, the whole file is at fault.
+        # Only 0 is the same in all units.
         is_of_file = doubt.is_of_unit and (doubt.cells | np.isnan(values) | (values == 0)).all()
         rows = None if is_of_file else doubt.cells
         faults.append(Fault(f"{what}: {columns.problem_of(doubt)}", doubt.advice, rows, reason, doubt.setting))
         values = np.where(doubt.cells, low, values)  # so that they have no other fault
-
-    def fault(rows: NDArray[np.bool_], problem: str, advice: str) -> Fault:
-        return Fault(f"{what}: {problem} in {columns.where(rows)}", advice, rows, f"{what}: {problem}")
 
     is_no_number = np.isnan(values)
     if terms.outside:  # Terms that do not clip refuse an infinite number below, as outside the range.
         is_no_number |= np.isinf(values)
     is_no_number &= ~column.empty
     if is_no_number.any():
-        no_number = fault(is_no_number, "not a number", "write numbers with a decimal point, or leave the cell empty")
-        is_only_first_row = is_no_number[0] and not is_no_number[1:].any()
-        if is_only_first_row and not columns.every_row and len(is_no_number) > MIN_COUNT:
-            advice = f"{no_number.advice}; if that row has units, set reading.skip = [1]"
-            no_number = replace(no_number, advice=advice, setting="skip")
-        faults.append(no_number)
+        faults.append(_no_number_fault(columns, what, is_no_number))
     if terms.missing == "refuse" and column.empty.any():
-        faults.append(fault(column.empty, "missing", missing_advice(is_target=is_target)))
+        faults.append(_fault(columns, what, column.empty, "missing", missing_advice(is_target=is_target)))
 
     outside = ((values < low) | (values > high)) & ~is_no_number
     if not outside.any():
         return tuple(faults), ()
+    outcome = _judge_outside(columns, what, values, outside, terms)
+    if isinstance(outcome, Note):
+        return tuple(faults), (outcome,)
+    return (*faults, outcome), ()
+
+
+def _fault(columns: Columns, what: str, rows: NDArray[np.bool_], problem: str, advice: str) -> Fault:
+    """Return the fault of some rows. `what` names the column in messages."""
+    return Fault(f"{what}: {problem} in {columns.where(rows)}", advice, rows, f"{what}: {problem}")
+
+
+def _no_number_fault(columns: Columns, what: str, rows: NDArray[np.bool_]) -> Fault:
+    """Return the fault of cells that are no numbers. If that is only the first row of many, it may hold the units."""
+    fault = _fault(columns, what, rows, "not a number", "write numbers with a decimal point, or leave the cell empty")
+    is_only_first_row = rows[0] and not rows[1:].any()
+    is_for_scoring = columns.every_row
+    if is_only_first_row and not is_for_scoring and len(rows) > MIN_COUNT:
+        return replace(fault, advice=f"{fault.advice}; if that row has units, set reading.skip = [1]", setting="skip")
+    return fault
+
+
+def _judge_outside(
+    columns: Columns, what: str, values: NDArray[np.float64], outside: NDArray[np.bool_], terms: ColumnTerms
+) -> Note | Fault:
+    """Return a note if the values `outside` the range are clipped, and else their fault."""
+    low, high = _range_of(terms)
     present = values[~np.isnan(values)]
     are_most = 2 * outside.sum() >= len(present)
     are_few = outside.sum() <= max(2 * MIN_COUNT, MAX_CLIPPED * len(outside)) and not are_most
     problem = f"outside {low:.15g} to {high:.15g}"
-    if terms.outside == "clip" and (are_few or columns.every_row):  # Rows to score are clipped however many they are.
+    is_for_scoring = columns.every_row  # Rows that only get predictions are clipped however many they are.
+    if terms.outside == "clip" and (are_few or is_for_scoring):
         text = f"{problem} in {columns.where(outside)}, read as the nearer end"
-        note = Note("clipped", text) if are_few else Note("unit", f"{text}; is the unit the same?")
-        return tuple(faults), (note,)
+        return Note("clipped", text) if are_few else Note("unit", f"{text}; is the unit the same?")
     if are_most and (factor := other_unit(present, (low, high))):
-        faults.append(fault(outside, problem, f"they would fit if they were {factor}; is the unit the same?"))
-    else:
-        too_narrow = fault(outside, problem, f"correct them, or {WIDEN}")
-        faults.append(replace(too_narrow, needs_wider_range=True))
-    return tuple(faults), ()
+        return _fault(columns, what, outside, problem, f"they would fit if they were {factor}; is the unit the same?")
+    too_narrow = _fault(columns, what, outside, problem, f"correct them, or {WIDEN}")
+    return replace(too_narrow, needs_wider_range=True)
+
+
+def _range_of(terms: ColumnTerms) -> tuple[float, float]:
+    return terms.low or 0.0, terms.high or 0.0

@@ -1,6 +1,8 @@
-"""Tells an operator what the strict reader loses of a file.
+"""Lists the lines and cells of a file that the strict reader (`strict.py`) would skip or garble.
 
-No job can tell this: an operator who refuses a study after a warning about rows would tell the others of these rows.
+Studies with differential privacy use that reader. They do not warn about bad rows: if a member refused a study after
+such a warning, the others would learn that it has those rows. So the member gets this list in advance, when it has its
+table described (`commands/data.py`).
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,18 +38,19 @@ def strict_losses(path: Path, columns: Mapping[str, ColumnSummary], options: Rea
 
 
 def _column_losses(table: StrictTable, name: str, *, is_number_column: bool) -> Iterator[str]:
-    text = table.text(name)
+    """Yield a line if letters of a column cannot be decoded, and a line if numbers in it cannot be read."""
+    text = table.text(name)  # `values` has the distinct texts, and `codes` each row's index among them.
 
-    def rows_with(is_marked: list[bool]) -> np.ndarray:
-        return np.array([*is_marked, False])[text.codes]  # A null's code selects the last.
+    def rows_with(is_value_chosen: list[bool]) -> np.ndarray:
+        return np.array([*is_value_chosen, False])[text.codes]  # A null cell's code selects the added False.
 
-    garbled = rows_with([NO_TEXT in value for value in text.values])
+    garbled = rows_with([NO_TEXT in value for value in text.values])  # `NO_TEXT` replaces undecodable bytes.
     if garbled.any():
         yield f"{name}: letters would be lost in {counted(int(garbled.sum()), 'cell')}; set reading.encoding"
     if not is_number_column:
         return
-    marks = {*ALL_MISSING, *table.options.of(name).missing}
-    unread = rows_with([value not in marks for value in text.values]) & np.isnan(table.numbers(name))
+    missing_marks = {*ALL_MISSING, *table.options.of(name).missing}
+    unread = rows_with([value not in missing_marks for value in text.values]) & np.isnan(table.numbers(name))
     if unread.any():
         example = text.values[text.codes[unread.argmax()]]
         advice = (
