@@ -1,7 +1,8 @@
-"""The slow part of tags on a curve (`matching.py`): many points times one secret scalar.
+"""Multiplies many points of an elliptic curve by one secret scalar: the slow part of private set intersection.
 
-A `Multiplication` is plain data, and this file loads no arrays. So a member can hand parts of one to other processes
-(`node/jobs/vertical/curve_workers.py`).
+`matching.py` hashes each id, such as a customer number, to a point, and compares hashes of such products. A
+`Multiplication` is plain data, and this file does not import numpy. So a member can cheaply hand parts of one to other
+processes (`node/jobs/vertical/curve_workers.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -12,7 +13,9 @@ from p2pfl.crypto.curves import Times, curve_of
 from p2pfl.crypto.suite import Suite, suite
 
 ATTEMPTS = 256
-"""Hashes of an id that are tried as the x of a point. Each second one is that of a point."""
+"""How many hashes of an id are tried as the x coordinate of a point. About half of all numbers are one."""
+_COMPRESSED_POINT = b"\x02"
+"""The byte before x in the encoding of a point with an even y."""
 
 
 class Multiplication(NamedTuple):
@@ -21,8 +24,8 @@ class Multiplication(NamedTuple):
     Attributes:
         suite: the name of the suite, which gives the curve and the hash.
         scalar: the secret factor, as a big-endian number.
-        factors: ids if there is an `id_prefix`, and else points as on the wire.
-        id_prefix: with which an id is hashed to its point; None for points.
+        factors: ids if there is an `id_prefix`, and else encoded points.
+        id_prefix: is put before each id when it is hashed to a point; None if the factors are points.
         hashes: how many hashes of each product are returned in its place; 0 for the product itself.
     """
 
@@ -65,6 +68,7 @@ def _product_of_point(times: Times, point: bytes) -> bytes:
 def _product_of_id(ciphers: Suite, times: Times, prefix: bytes, name: bytes) -> bytes:
     """Return the product of an id's point, whose x is the first of the id's hashes that lies on the curve."""
     for attempt in range(ATTEMPTS):
-        if product := times(b"\x02" + ciphers.hash(b"%b%c%b" % (prefix, attempt, name))):
+        x = ciphers.hash(b"%b%c%b" % (prefix, attempt, name))
+        if product := times(_COMPRESSED_POINT + x):  # None if no point has this x
             return product
     raise AssertionError("happens once in 2^256")

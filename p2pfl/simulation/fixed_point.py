@@ -1,4 +1,4 @@
-"""The integers in which masked sums are made, for the check in `results.py`.
+"""The fixed-point arithmetic of secure sums, with which `results.py` checks the sums of a simulated run.
 
 A member multiplies each value by its weight, and rounds it to an integer, a *word*. Weights are integers too, in units
 of 2^-16. All of this is written a second time here, independently of `p2pfl.crypto.masking.ring`.
@@ -12,11 +12,14 @@ from numpy.typing import NDArray
 from p2pfl.core.machine import Payload, Vector
 
 Words = NDArray[np.int64]
+_WEIGHT_SCALE = 2**16
+_FLOAT32_SIGNIFICANT_BITS = 24
+_HEADER_BYTES = 16
 
 
 @dataclass(frozen=True)
 class FixedPoint:
-    """One size of words.
+    """Converts between values and words of one size. `members` is the number of members in the sum.
 
     Attributes:
         clip: the largest absolute value of weight times parameter that a word represents.
@@ -29,17 +32,15 @@ class FixedPoint:
     def largest(self, members: int) -> int:
         """Return the largest word of one member: exact in float32, and small enough for the sum of all members."""
         largest: int = (2 ** (self.bits - 1) - 1) // members
-        # float32 has 24 significant bits, so all lower ones must be 0.
-        while int(np.float32(largest)) > largest or largest % 2 ** max(0, largest.bit_length() - 24):
-            largest -= 1
-        return largest
+        excess_bits = max(0, largest.bit_length() - _FLOAT32_SIGNIFICANT_BITS)
+        return largest >> excess_bits << excess_bits
 
     def words(self, values: Vector, weight: int, members: int) -> Words:
         """Return what a member adds to a sum, int64 [k], for its values, float32 [k]."""
         largest = self.largest(members)
-        exact = weight / 2**16 * largest / self.clip
+        exact = weight / _WEIGHT_SCALE * largest / self.clip
         factor = np.float32(exact)
-        if float(factor) > exact:
+        if float(factor) > exact:  # The factor is always rounded toward zero.
             factor = np.nextafter(factor, np.float32(0))
         words: Words = np.clip(np.rint(values * factor), -largest, largest).astype(np.int64)
         return words
@@ -50,11 +51,12 @@ class FixedPoint:
 
     def exact(self, words: Words, weight: int, members: int) -> NDArray[np.float64]:
         """Return the same average, float64 [k]."""
-        return words.astype(np.float64) * (self.clip / self.largest(members) / (weight / 2**16))
+        return words.astype(np.float64) * (self.clip / self.largest(members) / (weight / _WEIGHT_SCALE))
 
     def read(self, result: Payload) -> tuple[int, int, Words]:
-        """Return the sum of weights, the number of contributors and the words that a result contains."""
+        """Return the sum of weights, the number of contributors and the words in the bytes of a finished sum."""
         data = result.tobytes()
-        # The header has 16 bytes. The lower half of its second word counts the contributors.
-        weight, canary = np.frombuffer(data, "<u4", 2).tolist()
-        return weight, canary % 2**16, np.frombuffer(data, f"<i{self.bits // 8}", offset=16).astype(np.int64)
+        # The header begins with two uint32. The lower half of the second one counts the contributors.
+        weight, counters = np.frombuffer(data, "<u4", 2).tolist()
+        words = np.frombuffer(data, f"<i{self.bits // 8}", offset=_HEADER_BYTES).astype(np.int64)
+        return weight, counters % 2**16, words

@@ -1,8 +1,11 @@
-"""Makes a fitted scorecard monotone: the points of each number only rise, or only fall, from bin to bin.
+"""Makes a fitted scorecard monotone: the points of each numeric column only rise, or only fall, from bin to bin.
 
-An input of a number says whether it reaches a cut, so its weight is the step between two bins. A column is monotone if
-all its steps have one sign. A member takes the monotone weights whose scores are nearest to those of its fitted ones,
-over its rows in training. That uses no labels, so it shows a partner nothing that its weights had not shown.
+A *scorecard* is a linear model on binned columns. A numeric column has one input of the kind "from" for each bin edge,
+such as "age is at least 40". The weight of that input is the *step* by which the points change at the edge. So a column
+is monotone if all its steps have one sign.
+
+Each member replaces its steps by the monotone ones that change the scores of its training rows least. That needs no
+labels, so the new weights reveal nothing about the labels that the fitted ones did not.
 """
 
 from collections import defaultdict
@@ -15,17 +18,17 @@ from p2pfl.vertical.inputs import Linear, matrix_of
 from p2pfl.vertical.newton import gram
 
 RIDGE = 5
-"""Is added to the diagonal of the inputs' Gram matrix. It is the fit's penalty of 1 over a usual curvature of the
-logistic loss, 0.2, so the distance between two scorecards is about the loss that one has beyond the other."""
+"""The ridge term in the distance between two scorecards. The fit has an L2 penalty of 1, and the logistic loss has a
+typical curvature of 0.2. With their ratio, the nearest scorecard is about the one with the lowest penalized loss."""
 
 
 def monotone(model: Linear, x: Array, free_columns: Collection[int]) -> Linear:
-    """Return the nearest scorecard whose numbers are monotone. Levels and missing values keep their points.
+    """Return the nearest scorecard with monotone numeric columns. Categories and missing values keep their points.
 
     Args:
         model: a fitted scorecard.
         x: the rows in training, [columns, rows].
-        free_columns: the places in `x` of numbers whose points may rise and fall.
+        free_columns: the indices in `x` of numeric columns whose points may rise and fall.
     """
     places = [
         place for place, input in enumerate(model.inputs) if input.kind == "from" and input.column not in free_columns
@@ -37,12 +40,12 @@ def monotone(model: Linear, x: Array, free_columns: Collection[int]) -> Linear:
     steps = weights[places]
     metric = gram(matrix_of(inputs, x)) + RIDGE * np.eye(len(inputs))
 
-    steps_by_column = defaultdict(list)
-    for step, input in enumerate(inputs):
-        steps_by_column[input.column].append(step)
+    indices_by_column = defaultdict(list)  # indices in `steps`
+    for index, input in enumerate(inputs):
+        indices_by_column[input.column].append(index)
     signs = np.empty(len(steps))
-    for of_column in steps_by_column.values():
-        signs[of_column] = _better_sign(steps[of_column], metric[np.ix_(of_column, of_column)])
+    for indices in indices_by_column.values():
+        signs[indices] = _better_sign(steps[indices], metric[np.ix_(indices, indices)])
 
     weights[places], _ = _nearest(steps, metric, signs)
     return model.model_copy(update={"weights": tuple(weights.tolist())})
@@ -56,7 +59,11 @@ def _better_sign(steps: Array, metric: Array) -> float:
 
 
 def _nearest(steps: Array, metric: Array, signs: Array) -> tuple[Array, float]:
-    """Return the s with these `signs`, or 0, that minimizes (s - steps)' metric (s - steps); and the root of that."""
+    """Return the nearest steps s that have these `signs` or are 0, and their distance from `steps`.
+
+    The squared distance is (s - steps)' metric (s - steps). With metric = root' root and s = signs * sizes, minimizing
+    it is a problem of non-negative least squares.
+    """
     from scipy.optimize import nnls  # noqa: PLC0415 - takes a while to load, and few jobs need it
 
     root = np.linalg.cholesky(metric).T

@@ -28,16 +28,27 @@ IS_MISSING = "is missing"
 def points_of(part: Model | Part) -> Table:
     """Return the table of points of a linear model, or the table of a partner's questions in trees."""
     if isinstance(part, Model):
-        model = part.together or part.alone  # the joint model if there is one
-        if isinstance(model, Linear):
-            return _points(model, part.columns)
-        return _questions((), part.columns)  # For the label holder's trees, the table is empty.
-    if part.score is not None:  # a partner's part of a linear model
+        return _holder_table(part)
+    return _partner_table(part)
+
+
+def _holder_table(stored: Model) -> Table:
+    """Return the points of the joint model, or without one, of the label holder's own. For trees the table is empty."""
+    model = stored.together or stored.alone
+    if isinstance(model, Linear):
+        return _points(model, stored.columns)
+    return _questions((), stored.columns)
+
+
+def _partner_table(part: Part) -> Table:
+    """Return a partner's points or questions. Its `Part` has one of `score`, `questions` and `turn`."""
+    if part.score is not None:  # a linear model
         return _points(part.score, part.columns)
-    # Some trees store a question once for each place where they ask it. The table lists it once.
-    has_repeats = part.turn is not None
-    questions = list(dict.fromkeys(part.own_questions)) if has_repeats else part.questions
-    return _questions(questions, part.columns)
+    if part.turn is None:  # trees that store each question once
+        return _questions(part.questions, part.columns)
+    # Trees with secret-shared leaves store a question again wherever they ask it.
+    distinct_questions = list(dict.fromkeys(part.own_questions))
+    return _questions(distinct_questions, part.columns)
 
 
 def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:

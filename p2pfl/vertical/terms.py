@@ -25,20 +25,22 @@ from p2pfl.vertical.term_types import (
 )
 
 MAX_MEMBERS = 8
-"""Of a job. The label holder multiplies each of its points once for each partner, and holds a table of each."""
+"""The most members of a job. The label holder's work and memory for matching ids grow with each partner."""
 MIN_COUNTED_IDS = 10
-"""The fewest ids that a label holder brings to a count. It can still fill them up with ids that nobody has."""
+"""The fewest ids with which a label holder may count the common people. It could still pad its list with false ids."""
 MAX_IDS = 20_000_000
-"""Most ids of a member. A million take about 400 MB."""
+"""The most ids of a member. A million take about 400 MB."""
 MANY_IDS = 20_000
-"""From so many ids of the label holder on, tags from oblivious transfers are usual. Fewer take seconds on the curve."""
+"""If the label holder has at least so many ids, they are by default matched by oblivious transfers; see `tags`."""
 USUAL_STEPS = 4
-"""Scores for each person that a partner gives without further consent, in all jobs with one label holder.
-Each is a linear equation about that person's inputs, and as many as there are inputs would give them all."""
+"""How many scores of one person a partner gives a label holder, over all their jobs, without further consent.
+Each is a linear equation about that person's inputs, and as many as there are inputs would reveal them all."""
 MAX_OPEN_CUTS = 15
-"""Of a partner's number, if it consents to open leaves. Scoring can then put a person into one of 16 ranges."""
+"""The most thresholds on a partner's numeric column, in trees whose leaves it lets the label holder see. Scoring then
+reveals at most in which of 16 ranges a person's value lies."""
 MIN_CLASS_PEOPLE = 50
-"""The fewest common people of each class for information values. With one, the values would be its answers."""
+"""The fewest common people in each class of the target for the action `value`, which rates the partners' columns.
+If a class had one person, the ratings would reveal that person's data."""
 Action = Literal["count", "match", "value", "train", "transfer"]
 Keep = Literal["spaces", "case", "zeros"]
 _ID_RULE = re.compile(rf"(?:([1-8]):)?(\+[1-9][0-9]{{0,2}}|date|{'|'.join(HASHES)})")

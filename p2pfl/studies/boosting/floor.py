@@ -1,8 +1,15 @@
-"""The floor on the rows of a leaf: no colluders may see a leaf in which the other members have only a few rows.
+"""Tests on secret shares whether a tree's split leaves enough rows on each side, so that no leaf exposes a few rows.
 
-A side of a split passes if one member alone has rows there, at least `floor` of them; or if any colluders leave `floor`
-rows of others. One pooled number tells both. A member adds its *mark*: twice its count if that is below the floor, and
-else the odd number 2 `floor` + 1, which is the *full* mark. So the sum is one full mark only if one has all rows.
+Colluding members can subtract their own rows from a leaf. So a side *passes* in only two cases:
+
+1. All its rows belong to one member, and they are at least `floor`.
+2. Whichever members collude, the others have at least `floor` rows there.
+
+One secret sum decides both. Each member adds a *mark*: twice its number of rows if that is below the floor, and else
+the *full* mark 2 * floor + 1. Only full marks are odd, so the sum equals one full mark exactly in case 1. In case 2 it
+is so large that the marks of `floor` rows remain after a full mark is subtracted for each colluder.
+
+A `Circuit` is a generator that all members run together. Its shared bits are packed, eight in a byte.
 """
 
 import numpy as np
@@ -15,13 +22,14 @@ from p2pfl.crypto.shares.gates import Circuit, Roles
 from p2pfl.studies.boosting.splits import UNIT
 
 ROWS_PER_HESSIAN = 8
-"""A row whose label is a toss-up has the hessian 1/4, and is drawn every other time. Such rows count in full."""
+"""A row predicted at 50 % has the hessian 1/4, and is in every other random sample. So 8 such rows add 1 to a sum."""
 
 
 def counted_rows(rows: Array, hessians: Array) -> Array:
-    """Return how many of a member's `rows` count for the floor, given the sum of the drawn ones' integer hessians.
+    """Return how many of a member's `rows` count for the floor, given their `hessians`.
 
-    Rows with little weight, or with a nearly certain label, hardly move a leaf. They are no cover for one that does.
+    That is the sum over the sampled rows, in fixed point with `UNIT` for 1. Rows with a small hessian hardly change a
+    leaf's value, so they cannot hide a row that does, and count less.
     """
     return np.asarray(np.minimum(rows, 1 + ROWS_PER_HESSIAN * hessians // UNIT))
 
@@ -30,15 +38,15 @@ def passes_floor(roles: Roles, counts: Array, floor: int) -> Circuit[Array]:
     """Return shared bits [counts.size / 8]: whether each side passes. `counts` are this member's, a multiple of 8."""
     colluders = max(roles.holders - 1, 1)
     full = 2 * floor + 1
-    # The colluders' marks are at most full. What is left is then a full mark, or the marks of `floor` rows.
-    enough = colluders * full + 2 * floor - 1
+    enough = colluders * full + 2 * floor - 1  # the smallest sum of marks that proves case 2
     width = (roles.members * full + enough).bit_length() + 1
-    total = yield from pool(np.where(counts < floor, 2 * counts, full).ravel(), width)
+    marks = np.where(counts < floor, 2 * counts, full)
+    total = yield from pool(marks.ravel(), width)  # the shared sum over all members, in `width` bits
     differences = np.stack([total - public(roles, limit, total.dtype) for limit in (full, full + 1, enough)])
     is_below = yield from negative(roles, differences, width)
     below_full, at_most_full, below_enough = is_below.reshape(3, -1)
-    is_one_member = below_full ^ at_most_full
-    has_enough_others = below_enough ^ roles.ones
+    is_one_member = below_full ^ at_most_full  # total == full
+    has_enough_others = below_enough ^ roles.ones  # negates a shared bit
     return np.asarray(is_one_member ^ has_enough_others)  # At most one of them holds, so xor is or.
 
 
@@ -49,7 +57,7 @@ def both_pass_floor(roles: Roles, counts: Array, floor: int) -> Circuit[Array]:
 
 
 def has_room(roles: Roles, count: int, floor: int) -> Circuit[bool]:
-    """Open whether a root, in which this member has `count` rows, would pass ten times the floor."""
-    passes = yield from passes_floor(roles, np.full(8, count), 10 * floor)
+    """Reveal to all whether a tree's root would pass ten times the floor. This member has `count` rows in it."""
+    passes = yield from passes_floor(roles, np.full(8, count), 10 * floor)  # 8 copies fill one byte of bits
     opened = yield from open_bits("room above the floor", passes)
     return bool(unpack(opened, 1)[0])

@@ -1,14 +1,18 @@
-"""Step 3: the first seeds (Ishai, Kilian, Nissim and Petrank 2003, "Extending oblivious transfers efficiently").
+"""Extends 127 oblivious transfers on a curve, the *base transfers*, to many. This is step 3 in `__init__.py`.
 
-Each key of a base transfer is expanded to a *row* with one bit for each seed. Row i holds bit i of all seeds. With the
-rows G(zero) and G(one) of its two keys, and its random flags a, the chooser
+The method is from Ishai, Kilian, Nissim and Petrank 2003, "Extending oblivious transfers efficiently". There are two
+members. The *offerer* has a secret Δ of 128 bits. For each new transfer it gets a block q of 128 bits, and the
+*chooser* gets a random bit a, its *flag*, and the block t = q ⊕ aΔ. These blocks are the *seeds* of the later steps.
 
-    keeps  tᵢ = G(zero)        and sends  uᵢ = G(zero) ⊕ G(one) ⊕ a.
+From base transfer i, the chooser has two keys, `zero` and `one`. The offerer has only the one that bit Δᵢ selects. A
+stream cipher G expands a key to a *row* with one bit for each seed. With a as the row of all flags:
 
-The offerer computes qᵢ = G(its key) ⊕ Δᵢuᵢ, which is tᵢ ⊕ Δᵢa. The row of the key that it lacks hides a. Row 0 needs no
-transfer: Δ₀ is 1, q₀ is 0, and t₀ is a. Read by columns, the rows are blocks with t = q ⊕ aΔ.
+    the chooser keeps     tᵢ = G(zero)
+    the chooser sends     uᵢ = G(zero) ⊕ G(one) ⊕ a       The key that the offerer lacks hides a.
+    the offerer computes  qᵢ = G(its key) ⊕ Δᵢuᵢ          This equals tᵢ ⊕ Δᵢa.
 
-A row is packed, with the first seed in the lowest bit of its first byte.
+Row 0 needs no transfer: Δ₀ is 1, q₀ is 0, and t₀ is a. The columns of the 128 rows are the seeds. In arrays, a seed is
+two uint64, and a row is packed into bytes, with the first seed in the lowest bit of the first byte.
 """
 
 from typing import NamedTuple
