@@ -39,7 +39,10 @@ class DraftOptions(NamedTuple):
 
 
 def first_draft(home: "Home", options: DraftOptions, free: str | None) -> "tuple[Home, DraftStore]":
-    """Write the first draft, or give it other members or settings. Then everybody has to join it again."""
+    """Write the first draft, or give it other members or settings. Then everybody has to join it again.
+
+    `free` is the option `--free`: the name of an invited member under which somebody has joined, to be released again.
+    """
     from p2pfl.node.charter.draft_store import DraftStore
     from p2pfl.node.charter.drafts import draft_folder
     from p2pfl.node.charter.new_charter import change_draft

@@ -17,13 +17,15 @@ from p2pfl.core.arrays import ALLOCATOR, HUGE_PAGE
 from p2pfl.core.machine import Bytes
 
 KEPT_VECTORS = 1.8
-"""The memory for chunks that a peer keeps, in vectors. With its own vector it stays below three."""
+"""The pool's limit, as a multiple of the size of the model's vector. With that vector, a peer stays below three."""
+_FLOAT32_BYTES = 4
 
 
 @contextmanager
 def reusing_chunks(parameters: int) -> Iterator[None]:
     """Take large chunks from a `ChunkPool`, also in the tasks and threads that trio starts inside this context."""
-    token = ALLOCATOR.set(ChunkPool(int(KEPT_VECTORS * 4 * parameters)).take)
+    pool = ChunkPool(limit=int(KEPT_VECTORS * _FLOAT32_BYTES * parameters))
+    token = ALLOCATOR.set(pool.take)
     try:
         yield
     finally:
@@ -57,20 +59,22 @@ class ChunkPool:
 
     def _block(self, size: int) -> mmap.mmap:
         """Return an idle block of this size, or else a new one."""
-        with suppress(IndexError):  # raised when no idle block is left; another thread may take the last at any time
-            while True:  # Blocks of another size go back to the system.
-                if len(block := self._idle.pop()) == size:
+        with suppress(IndexError):  # Another thread may take the last idle block just before `pop`.
+            while self._idle:
+                block = self._idle.pop()
+                if len(block) == size:  # A block of another size is dropped, which unmaps it.
                     return block
         try:
             block = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
-        except OSError as error:  # which the network would take for a broken connection
+        except OSError as error:  # The networking code would mistake an OSError for a broken connection.
             raise MemoryError(f"no memory for a chunk of {size} bytes") from error
         _advise(block, "MADV_HUGEPAGE")
         self._blocks.add(block)
         return block
 
     def _give_back(self, block: mmap.mmap) -> None:
-        # Chunks of one sum have one size, and the page for the alignment is never touched.
+        """Keep a block that is no longer in use for the next `take`, or drop it if the pool is over its limit."""
+        # This assumes that all blocks have this one's size. The extra page for alignment is never touched, so is free.
         bytes_of_all = len(self._blocks) * (len(block) - HUGE_PAGE)
         if bytes_of_all <= self._limit and _advise(block, "MADV_FREE"):
             self._idle.append(block)

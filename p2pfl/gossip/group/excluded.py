@@ -1,4 +1,8 @@
-"""Members that are excluded, because signed statements prove that they have lied, and how all others learn of it."""
+"""Keeps the list of members that are excluded for lying, and passes the proofs on to the other members.
+
+A `Conviction` names the liar (`who`), and has the signed statements that prove the lie. A member is identified by its
+*place*, its index in the list of members. Methods do no I/O: they return effects, which the caller carries out.
+"""
 
 from collections.abc import Iterable
 
@@ -14,7 +18,7 @@ from p2pfl.gossip.round.blame.conviction import Conviction
 
 
 class Excluded:
-    """What one peer knows of them. No session has them any more, and no link with them stands."""
+    """The excluded members that one peer knows of. It sums with them no more, and closes its connections to them."""
 
     def __init__(self, plan: GroupPlan, members: Members) -> None:
         self._plan = plan
@@ -26,7 +30,7 @@ class Excluded:
 
     @property
     def convictions(self) -> Iterable[Conviction]:
-        """Why each is excluded."""
+        """The conviction of each excluded member."""
         return self._convictions.values()
 
     def knows(self, proof: tuple[Statement, ...]) -> bool:
@@ -45,9 +49,11 @@ class Excluded:
         ]
 
     def meet(self, place: int) -> list[Effect]:
-        """Show all proofs to a member with a new link. If it is excluded itself, end the link."""
-        shown: list[Effect] = [self._show(conviction, place) for conviction in self._convictions.values()]
-        return [*shown, self._end_link(self._convictions[place])] if place in self._convictions else shown
+        """Send all proofs to a member that has just connected. If it is excluded itself, then disconnect it."""
+        effects = [self._show(conviction, place) for conviction in self._convictions.values()]
+        if place in self._convictions:
+            effects.append(self._end_link(self._convictions[place]))
+        return effects
 
     def _show(self, conviction: Conviction, place: int) -> Effect:
         return Send(self._plan.roster[place], Proof(self._plan.charter, conviction.round, conviction.proof))

@@ -2,7 +2,8 @@
 
 A *session* is this peer's part in the sum of one round, within its group. Giving it up ends the round at this peer,
 usually without an average. After training, rounds go on until all members hold one common *last average* (`ending.py`).
-A round that the others have already finished is the concern of `falling_behind.py`.
+A round that the others have already finished is the concern of `falling_behind.py`. A *stage* is the number of seconds
+that a peer usually waits for an answer.
 """
 
 from p2pfl.core.ids import Seconds
@@ -41,16 +42,7 @@ class GivingUp:
             session.give_up()
 
         # 2. Too few members are here, or this peer wants no part in the sum.
-        has_too_few = self._lacks_members(session, now - began, stage)
-        is_deserted = self._state.is_deserted(now)
-        # A session after training decides by itself how long to wait for members that have left. Charters of the first
-        # release never mark a session as `after_training`, so theirs is given up here.
-        session.is_deserted = is_deserted and after_training
-        if is_deserted and not after_training:
-            has_too_few = True
-        has_sent_update = session.spent  # Then the others may need this peer to finish their sum.
-        if not has_sent_update and (has_too_few or self._wants_no_part(session, now)):
-            session.give_up()
+        self._give_up_unless_needed(session, now, now - began, stage)
 
         # 3. The others have ended the run in a later round, or too few are left for a further last average.
         if after_training and (self._ending.have_left_after(round) or self._ending.is_stranded(session)):
@@ -59,6 +51,19 @@ class GivingUp:
         # 4. Enough members have proved that they hold the last average, and it comes from another round.
         last_average = self._ending.holders.settled
         if last_average is not None and last_average.round != round:
+            session.give_up()
+
+    def _give_up_unless_needed(self, session: Session, now: Seconds, seconds: float, stage: float) -> None:
+        """Give up if members are lacking after `seconds` or this peer wants no part, unless it has sent its update."""
+        lacks_members = self._lacks_members(session, seconds, stage)
+        is_deserted = self._state.is_deserted(now)
+        if session.terms.after_training:  # Such a session decides by itself how long to wait for those that have left.
+            session.is_deserted = is_deserted
+        else:  # Under charters of the first release, the sessions after training come here, too.
+            session.is_deserted = False
+            lacks_members = lacks_members or is_deserted
+        has_sent_update = session.spent  # Then the others may need this peer to finish their sum.
+        if not has_sent_update and (lacks_members or self._wants_no_part(session, now)):
             session.give_up()
 
     def _lacks_members(self, session: Session, seconds: float, stage: float) -> bool:
@@ -72,15 +77,15 @@ class GivingUp:
     def _is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
         """Return whether the other groups wait in vain for this group's sum, which has run for `seconds`.
 
-        They wait in rounds that combine all groups' averages. The sum cannot succeed if too few of its members are
-        connected, and only these can tell, because a liar may stay connected to them alone. But a peer that has lost
-        its connections to most members keeps waiting, so that a minority does not get rounds ahead.
+        They wait only in rounds that combine all groups' averages. The sum cannot succeed if too few of the group are
+        connected. Only the group's own members can notice that, because a liar may stay connected to them alone.
         """
         if not self._plan.collects(session.terms.round):
             return False
         lacks_members = session.is_trained and len(session.linked) < self._plan.min_survivors
         if not lacks_members or seconds < LAST_STAGES * stage:
             return False
+        # A peer that is cut off from most members keeps waiting, so that a minority does not get rounds ahead.
         return 2 * len(self._state.members.linked()) >= len(self._plan.roster)
 
     def _wants_no_part(self, session: Session, now: Seconds) -> bool:

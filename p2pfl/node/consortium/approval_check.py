@@ -39,28 +39,48 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     verify_budget_covers(file, job.dataset, cost)
     checked = kind.check_terms(job) if is_by_policy else kind.check(job)
     if not kind.gives_settings_to_task(job.charter):
-        job.dataset.verify_keys()
+        job.dataset.verify_keys()  # Refuses settings of the data set that this job would silently ignore.
+
+    notes = [*checked.notes]
     warnings = [*checked.warnings]
     if cost:
         warnings += missing_spending(file, job.dataset.name)
-    notes = [*checked.notes]
     is_noisy_study = RHO in cost  # Only these have a cost in zero-concentrated differential privacy.
     if is_noisy_study:
-        # The approval may ask for more colluders than the terms, and then fewer members' noise counts.
-        as_approved = kind.charter(job.charter.terms(), job.proposer, {job.member: checked.conditions})
-        notes.append(spending_with(file, job.dataset, kind.cost(as_approved)))
+        notes.append(_spending_note(file, job, checked))
         warnings += unseen_jobs_without_noise(file, job.dataset.name)
     if not is_by_policy:  # A policy's author has chosen its data set, and `p2pfl doctor` gives this warning there.
         warnings += names_with_lower_budget(file, job.dataset.name)
-    try:
-        kind.verify_members(job)
-    except InvalidConfig as error:  # fewer may take part in the end, so only the start decides
-        if job.min_members == len(job.charter.members):
-            raise
-        warnings.append(f"if all who are invited take part: {error}")
+    warnings += _member_warnings(job)
+
     conditions = dict(checked.conditions)
     # Policies have a privacy limit of their own, and the *charge* is what this job takes of it. It is stored in the
     # approval itself, so no approval can reach other members without having been counted.
     if is_by_policy and (divergences := kind.divergences(job.charter, CHARGED_ORDERS)):
         conditions[CHARGE] = divergences
     return replace(checked, notes=tuple(notes), warnings=tuple(warnings), conditions=conditions)
+
+
+def _spending_note(file: LedgerFile, job: OwnJob[Any], checked: Checked) -> str:
+    """Return how much of its privacy budget the data set will have spent with this study.
+
+    The approval's conditions can raise the cost: if they assume more colluding members, fewer members' noise counts.
+    """
+    kind = kind_named(job.kind)
+    charter_as_approved = kind.charter(job.charter.terms(), job.proposer, {job.member: checked.conditions})
+    return spending_with(file, job.dataset, kind.cost(charter_as_approved))
+
+
+def _member_warnings(job: OwnJob[Any]) -> list[str]:
+    """Return a warning if the job could not run with all invited members. It may yet start with fewer.
+
+    Raises:
+        InvalidConfig: it could not, and it needs all of them.
+    """
+    try:
+        kind_named(job.kind).verify_members(job)
+    except InvalidConfig as error:
+        if job.min_members == len(job.charter.members):
+            raise
+        return [f"if all who are invited take part: {error}"]
+    return []

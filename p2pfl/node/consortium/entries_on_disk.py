@@ -1,7 +1,8 @@
-"""Leaves a ledger's entries in its file, and reads each again when it is asked for. The standing peer uses it.
+"""Saves memory in the long-running `p2pfl serve`: a ledger's entries stay in their file, and are read on demand.
 
-An entry's *place* is its number in the ledger. That is not the number of its line: the exchange adds what it has
-received as soon as that is durable, and perhaps before a line that a command wrote earlier has been read.
+The *ledger* is the members' log of signed entries about jobs. Its file has one entry in each line. An entry's *place*
+is its index in the order in which this process has learned of the entries. The lines can have another order, because
+commands in other processes append to the file, too.
 """
 
 import os
@@ -15,7 +16,7 @@ from p2pfl.core.ledger import Entry, read_entry
 
 
 class EntriesOnDisk:
-    """See `p2pfl.gossip.consortium.ledger.Store`. An entry stays in memory until `locate` says where its line is."""
+    """A list of entries (`p2pfl.gossip.consortium.ledger.Store`). Each stays in memory until `locate` is called."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -28,14 +29,14 @@ class EntriesOnDisk:
         self._checksums = array("I")
 
     def append(self, entry: Entry) -> None:
-        """Give the next place to an entry."""
+        """Add an entry at the next place. The position of its line is not known yet."""
         self._unlocated[len(self._offsets)] = entry
         self._offsets.append(0)
         self._lengths.append(0)
         self._checksums.append(0)
 
     def locate(self, place: int, offset: int, line: bytes) -> None:
-        """Note that the file has an entry's line from this byte on. If it has the entry twice, the first counts."""
+        """Record the byte at which an entry's line begins, and drop the entry from memory. A repeat does nothing."""
         if place not in self._unlocated:
             return
         if self._descriptor is None:

@@ -1,4 +1,8 @@
-"""What the standing peer knows of the other members, in a file for commands and the page."""
+"""The file in which `p2pfl serve` tells other processes what it knows of the other members.
+
+That process, the *standing peer*, holds the connections to them. Commands and the web page have none, and read this
+file instead. The *ledger* is the members' log of signed entries about jobs, which standing peers exchange.
+"""
 
 from contextlib import suppress
 
@@ -17,12 +21,12 @@ class PeerState(Settings):
 
     Attributes:
         is_serving: whether `p2pfl serve` runs. If not, only `received` and `contacts` are known.
-        linked: the members whose standing peers it reaches.
-        without_jobs: the members that it reaches, and whose programs keep no ledger.
-        compared: the members whose entries it has fetched since its start.
-        received: for each open proposal, the members that are known to have it.
-        turned_away_by: the members that answer, and refuse this peer.
-        contacts: what each other member has last given as its contact; may be empty. Show it as text.
+        linked: the members to which this peer is connected.
+        without_jobs: connected members whose programs keep no ledger, and so cannot take part in jobs.
+        compared: the members whose ledger entries this peer has fetched since it started.
+        received: for each open proposal of a job, the members that are known to have received it.
+        turned_away_by: the members that answer, but refuse this peer's connection.
+        contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
     """
 
     is_serving: bool = False
@@ -34,7 +38,7 @@ class PeerState(Settings):
     contacts: dict[str, str] = Field(default_factory=dict)
 
     def removal_warning(self) -> str:
-        """Return a line that says so if the others seem to have removed this member while it was away; else none."""
+        """Return a warning if the others seem to have removed this member while it was away; else an empty text."""
         if self.linked or not self.turned_away_by:
             return ""
         return (
@@ -46,7 +50,7 @@ class PeerState(Settings):
 def read_peer_state(file: LedgerFile) -> PeerState:
     """Return what a member's standing peer knows."""
     state = PeerState()
-    with suppress(OSError, ValidationError):  # it is not written durably
+    with suppress(OSError, ValidationError):  # The file is not synced, so a crash can lose or damage it.
         state = PeerState.model_validate_json((file.folder / STATE_FILE).read_bytes())
     if is_held(file.folder, SERVE_LOCK):
         return state.model_copy(update={"is_serving": True})

@@ -1,7 +1,10 @@
-"""A member's noisy number of examples in a training; see `p2pfl.core.example_privacy`.
+"""Stores a member's number of examples with noise added (`p2pfl.core.example_privacy`), for all of a training.
 
-The privacy budget pays for one count. Several would average their noise out, so the first serves all restarts, even if
-the data has changed. It is stored before the upload log is made, and a peer sends nothing without an upload log.
+The privacy budget pays for one such count. If each restart drew a new one, the others could average the noise out. So
+the first count is kept, even if the data has changed.
+
+A training *has begun* once its run folder has an upload log (`upload_log.py`), without which a peer sends nothing. The
+count is stored before that log is created. `charter` is the hash of the members' agreement on the training.
 """
 
 from pathlib import Path
@@ -25,7 +28,8 @@ def kept_count(run: Path, charter: bytes) -> int | None:
     """
     folder = run / STATE_FOLDER
     owner = read_owner(folder)
-    if owner is None or owner.charter != charter.hex():  # If there is an upload log, opening it will fail.
+    if owner is None or owner.charter != charter.hex():
+        # There is no upload log, or it is damaged or of another charter. The peer refuses such a log when it opens it.
         return None
     try:
         with (folder / COUNT_FILE).open("rb") as file:

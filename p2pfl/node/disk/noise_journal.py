@@ -1,10 +1,12 @@
-"""The journal of a noisy study: the words that this member has sent in each sum, so that no restart draws new noise.
+"""Stores the noisy values that this member has sent in a study with differential privacy.
 
-    ledger/journals/JOB/sum-N      the record of a sum; see `studies/noisy/gate.py`
-    ledger/journals/JOB/start-N    empty: the study has started so often, counted from 0
+After a restart, the member must send the same values again: with new noise, the others could average the noise out.
 
-It lies beside the ledger, and not in the job's folder. So cleaning or deleting that folder leaves it, and a backup that
-brings back an old journal also brings back an old ledger, which is noticed.
+    ledger/journals/JOB/sum-N      what it has sent for the study's sum number N; see `studies/noisy/gate.py`
+    ledger/journals/JOB/start-N    an empty file for each start of the study, numbered from 0
+
+The journal lies beside the ledger, the members' log of jobs, and not in the job's folder. So it survives the deletion
+of that folder. And a backup that brings back an old journal also brings back an old ledger, which is noticed.
 """
 
 import itertools
@@ -31,13 +33,14 @@ class NoiseJournal:
         return before
 
     def keep(self, step: int, record: bytes) -> bytes:
-        """Keep the record of a sum, unless it has one already. Return the one that it has then."""
+        """Store the record of sum number `step`, unless one is stored already. Return the stored one."""
         return self._first_written(f"sum-{step}", record)
 
     def _first_written(self, name: str, content: bytes) -> bytes:
         """Write a file durably unless it exists, and return what it holds.
 
-        A link never replaces a file. With a rename, the thread of an abandoned attempt could overwrite what was sent.
+        The file gets its name by a hard link, which fails if the name exists. A rename would not fail, so a thread that
+        is left from an abandoned attempt at the study could overwrite what was sent.
         """
         path = self._folder / name
         make_folder(self._folder.parent)
@@ -49,7 +52,7 @@ class NoiseJournal:
                 sync_file(file.fileno())
                 with suppress(FileExistsError):
                     os.link(file.name, path)
-            # Also if another writer was first: it may not have synced yet, or have died before it did.
+            # Sync even if another writer was first: it may not have synced yet, or have died before it did.
             for folder in (self._folder, self._folder.parent, self._folder.parent.parent):
                 sync_folder(folder)
             return path.read_bytes()

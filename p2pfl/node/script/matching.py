@@ -6,7 +6,7 @@ is not averaged, and so may have another shape at each member.
 """
 
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
@@ -29,16 +29,14 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     shapes = weights.shapes()
     names = _names_by_key(shapes, charter_shapes)
     keys = {name: key for key, name in names.items()}
-    # Tied weights are one tensor under several keys, of which the charter may have only one.
-    first_keys = {key: key for key in shapes} | weights.tied()
-    matched_tensors = {first_keys[key] for key in keys.values()}
+    unmatched_keys = _unmatched_keys(shapes, keys.values(), weights.tied())
     unmatched_names = [name for name in charter_shapes if name not in keys]
     other_shapes = []
     for key, shape in shapes.items():
-        name = names.get(key)
-        if first_keys[key] not in matched_tensors:
+        if key in unmatched_keys:
             hint = f", and it has {unmatched_names[0]}" if unmatched_names else ""
             raise _differs(terms, f"has {key} {list(shape)}, which the charter's lacks{hint}")
+        name = names.get(key)  # None for a further key of a tied tensor
         if name is not None and list(shape) != charter_shapes[name]:
             if charter.task.source != "script" or not _is_personal(charter, name):
                 raise _differs(terms, f"has {key} of shape {list(shape)}, the charter's {charter_shapes[name]}")
@@ -49,8 +47,21 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
     return keys, other_shapes
 
 
+def _unmatched_keys(keys: Collection[str], matched: Collection[str], tied: Mapping[str, str]) -> set[str]:
+    """Return the keys of the tensors that the charter lacks.
+
+    A tied tensor has several keys, and it is enough that one of them is matched. `tied` maps them to its first key.
+    """
+    matched_tensors = {tied.get(key, key) for key in matched}
+    return {key for key in keys if tied.get(key, key) not in matched_tensors}
+
+
 def _names_by_key(keys: Collection[str], names: Collection[str]) -> dict[str, str]:
-    """Return the charter's name for each key that has one. Either model may be wrapped, or both, in any way."""
+    """Return the charter's name for each key that has one.
+
+    Either model may be wrapped. So this tries each way to strip a common prefix from the keys and one from the names,
+    and takes the way that matches most. `bare` removes the parts that wrappers insert.
+    """
     best: dict[str, str] = {}
     for key_prefix, name_prefix in itertools.product(_common_prefixes(keys), _common_prefixes(names)):
         name_by_rest = {bare(name).removeprefix(name_prefix): name for name in names}
@@ -72,7 +83,7 @@ def _common_prefixes(names: Collection[str]) -> list[str]:
 
 
 def _is_personal(charter: Charter, name: str) -> bool:
-    """Read the algorithm's options, since the algorithm itself imports torch."""
+    """Return whether a tensor is personal. This reads the options, as asking the algorithm would import torch."""
     parts = (charter.training.options or {}).get("personal")
     if charter.training.algorithm != "partial-sharing" or not isinstance(parts, tuple):
         return False

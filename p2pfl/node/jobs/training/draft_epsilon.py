@@ -22,7 +22,13 @@ from p2pfl.node.jobs.training.job_file import JobFile
 
 
 def epsilon_for(request: Request, given: JobFile, source: str, version: str | None) -> Epsilon:
-    """Return the epsilon of the noise to draft for a new training; `none` also if it has a whole `privacy` of its own.
+    """Return the epsilon for which a new training's `privacy` settings are to be drafted, or "none" to draft none.
+
+    Args:
+        request: the proposer's command.
+        given: the settings that the proposer has given. If they have a complete `privacy`, nothing is drafted.
+        source: the name of the task; "tabular" is the built-in one for tables.
+        version: the hash of the task's code; None for the newest.
 
     Raises:
         InvalidConfig: the proposer asks for noise, and names something that excludes it.
@@ -61,8 +67,9 @@ def _has_own_privacy(given: JobFile) -> bool:
 
 def _key_against_noise(request: Request, given: JobFile) -> str:
     """Return what, outside the sections of a charter, excludes noise for each row; empty if nothing does."""
-    if given.contributions is not False:
+    if given.contributions is not False:  # True, or a table of options: the job measures what each member adds.
         return "contributions"
+    # With this scaling, members sum statistics of their rows. A model made for it has the tensor "scaling.measured".
     if (given.task.table or {}).get("scaling") == "session":
         return "task.table.scaling = session"
     initial = given.start or (given.model or {}).get("file")
