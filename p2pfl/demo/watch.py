@@ -1,10 +1,12 @@
-"""Follows a running demo: passes what is new in the peers' traces to the display, and to the faults of `--chaos`."""
+"""Follows a running demo: reads the new entries of the peers' *traces*, their logs of events, and displays them.
+
+With `--chaos`, it also passes them to `Chaos`, which decides from them when to kill, freeze or disconnect a peer.
+"""
 
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from p2pfl.core.trace import Entry
@@ -23,7 +25,7 @@ class View(Protocol):
 
 
 class Watch:
-    """Reads the traces for the view and for faults. The peers do not depend on it."""
+    """Feeds the view and the faults. If the display fails, nothing more is shown, but peers and faults go on."""
 
     def __init__(self, launcher: Launcher, view: View, chaos: Chaos | None) -> None:
         self._launcher = launcher
@@ -35,28 +37,30 @@ class Watch:
         """Show new entries, and begin and end faults."""
         new = self.show()
         if self._chaos is not None:
-            for each in self._chaos.step(new, time.monotonic()):
-                self._unless_display_failed(partial(self._view.tell, each.peer, each.text, each.mark))
+            for news in self._chaos.step(new, time.monotonic()):
+                if self._is_display_working:
+                    with self._stopping_display_on_error():
+                        self._view.tell(news.peer, news.text, news.mark)
 
     def show(self) -> Mapping[str, Sequence[Entry]]:
         """Show and return the new entries of the traces."""
         new: dict[str, list[Entry]] = {}
-        # Faults need the traces even if nothing is shown any more.
-        self._unless_display_failed(lambda: new.update(self._launcher.read_new()), always=self._chaos is not None)
-        self._unless_display_failed(lambda: self._view.update(new))
+        if self._is_display_working or self._chaos is not None:
+            with self._stopping_display_on_error():
+                new.update(self._launcher.read_new())
+        if self._is_display_working:
+            with self._stopping_display_on_error():
+                self._view.update(new)
         return new
 
-    def _unless_display_failed(self, show: Callable[[], None], *, always: bool = False) -> None:
-        """Call `show`; if it fails, show nothing more. With `always`, call it even after a failure."""
-        if not (self._is_display_working or always):
-            return
+    @contextmanager
+    def _stopping_display_on_error(self) -> Iterator[None]:
         try:
-            show()
-        except BrokenPipeError:
+            yield
+        except (BrokenPipeError, SystemExit):  # Nobody reads the output any more. Then rich raises SystemExit.
             self._is_display_working = False
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - the latter is how rich says that nobody reads
-            was_shown = self._is_display_working
-            self._is_display_working = False
-            if isinstance(error, Exception) and was_shown:
+        except Exception as error:  # noqa: BLE001 - no error of the display may end the run
+            if self._is_display_working:
                 with suppress(OSError):
                     sys.stderr.write(f"the display has stopped: {type(error).__name__}: {error}; the peers continue\n")
+            self._is_display_working = False
