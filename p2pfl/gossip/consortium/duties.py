@@ -57,14 +57,15 @@ def next_duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun
 
 
 def _duty_before_start(ledger: Ledger, job: JobEntries, status: JobStatus, me: str, now: float) -> Duty | None:
-    """Return what a member that has approved a job has to do while no start counts for it."""
+    """Return what a member that has approved a job has to do while the job has no valid start."""
     if not status.state.is_open:
         has_signed = job.first(Sign, me) is not None  # Then others may count on it.
         return Duty.LAPSE if has_signed else None
     if is_stale(job, me, now):
         return Duty.LAPSE
-    have_all_answered = me == job.proposer and status.waits_for == (me,)
-    return Duty.START if have_all_answered and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
+    # Once all invited members have answered, the job waits only for its proposer to start it.
+    waits_for_my_start = me == job.proposer and status.waits_for == (me,)
+    return Duty.START if waits_for_my_start and len(open_jobs(ledger, me)) < MAX_OPEN_JOBS else None
 
 
 def is_stale(job: JobEntries, me: str, now: float) -> bool:
@@ -85,4 +86,8 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
             f"job {job.id[:8]} needs {needed} members, and only {', '.join(status.approved) or 'nobody'} approved; "
             f"wait for {', '.join(status.waits_for)}, or propose it again with a lower --min-members"
         )
-    return Start(job=job.id, approvals=tuple(next(job.of(Approve, name))[0].id for name in status.approved))
+    approval_ids = []
+    for name in status.approved:
+        first_approval, _ = next(job.of(Approve, name))
+        approval_ids.append(first_approval.id)
+    return Start(job=job.id, approvals=tuple(approval_ids))

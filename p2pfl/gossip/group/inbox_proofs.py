@@ -21,10 +21,12 @@ PROOF_CHECK_COST = MESSAGE_BURST / 8
 
 
 def on_proof(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
-    """Take a proof. It is one of three things, which are tried in this order.
+    """Handle a proof, which is one of three things.
 
-    It accuses a member of a lie; or it announces a group's average for the median or mean; or it proves an average
-    that this peer has asked for to catch up, or the last average.
+    1. An accusation that a member has lied.
+    2. An announcement of the sender's group's average, if peers take the median or mean of all groups' averages. The
+       `fetcher` then downloads that average.
+    3. The proof of the last average, or of one that this peer has asked for because it has fallen behind.
     """
     # An empty proof says that the member has no average to announce.
     if (state.plan.has_median or state.plan.combines) and not proof.statements:
@@ -41,18 +43,17 @@ def on_proof(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[
 def _on_proof_of_average(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
     """Check a proof if this peer has asked for it to catch up, or if it is of the last average, common to all."""
     is_asked = state.catch_up.is_asked(place)
-    is_common = state.ending.is_common(proof.round)
-    if is_common:
-        # The member counts as having proved nothing, unless its proof is checked below, and is right.
+    is_last_average = state.ending.is_common(proof.round)
+    if is_last_average:
+        # `holders` records which last average each member has. Record none for now, in case the check is skipped.
         state.ending.holders.note_proof(place, None)
-    # Flooding with proofs, each of which has many signatures to check.
-    if not (is_asked or is_common) or not state.members.may_send(place, now, PROOF_CHECK_COST):
+    if not (is_asked or is_last_average) or not state.members.may_send(place, now, PROOF_CHECK_COST):
         return []
     terms = state.plan.all_terms(proof.round)
     masks = state.plan.masks_in(proof.round, state.masks)
     checked_before = state.ending.holders.checked_before(proof)
     released = checked_before or verified_release(terms, state.keyring, proof.statements, masks)
-    if is_common:
+    if is_last_average:
         state.ending.holders.note_proof(place, released)
     if is_asked:
         state.catch_up.on_proven(place, released, state.wanted)
@@ -61,7 +62,6 @@ def _on_proof_of_average(state: GroupState, place: int, proof: Proof, now: Secon
 
 def _on_accusation(state: GroupState, place: int, proof: Proof, now: Seconds) -> list[Effect]:
     """Check the proof that a member has lied, unless it is known."""
-    # Flooding with accusations, which are expensive to check.
     if state.excluded.knows(proof.statements) or not state.members.may_send(place, now, PROOF_CHECK_COST):
         return []
     terms = state.plan.all_terms(proof.round)

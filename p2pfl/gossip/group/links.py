@@ -49,23 +49,25 @@ class Links:
         return Send(self._plan.roster[place], Ping(self._plan.charter, round))
 
     def announce(self, round: Round) -> list[Effect]:
-        """Tell the linked members that this peer enters a round.
+        """Tell the linked members that this peer enters a round. Those who are left out learn it from a heartbeat."""
+        return [self.ping(place, round) for place in self._members_to_tell(round)]
 
-        With too many members for one sum (`plan.combines`), only those are told whose waiting depends on it. The others
-        learn it from the next heartbeat.
-        """
+    def _members_to_tell(self, round: Round) -> list[int]:
+        """Return all linked members; in a large federation only those who may be waiting for this peer."""
         plan = self._plan
-        last = Round(max(0, round - 1))
-        receivers = self._members.linked()
-        # All depend on all if each collects every group's average, or if one group, the committee, decides for all.
-        do_all_wait = plan.collects(last) or plan.collects(round) or plan.has_committee(round)
-        if plan.combines and not do_all_wait:
-            # A group that waits for a member of this peer's last group must know if that is done (`presence.py`).
-            last_group = set(plan.terms(last).group)
-            waiting_groups = [group for group in plan.groups(round) if not last_group.isdisjoint(group)]
-            waiting = {who for group in waiting_groups for who in group}
-            receivers = [who for who in receivers if who in waiting]
-        return [self.ping(place, round) for place in receivers]
+        previous = Round(max(0, round - 1))
+        linked = self._members.linked()
+        has_too_many_for_one_sum = plan.combines
+        # All wait for all if each member collects every group's average, or if one group, the committee, decides.
+        do_all_wait = plan.collects(previous) or plan.collects(round) or plan.has_committee(round)
+        if do_all_wait or not has_too_many_for_one_sum:
+            return linked
+        # A new group waits for its members to finish their previous groups. So each group that includes somebody from
+        # this peer's previous group needs to hear that this one is done (`presence.py`).
+        previous_group = set(plan.terms(previous).group)
+        waiting_groups = [group for group in plan.groups(round) if not previous_group.isdisjoint(group)]
+        waiting = {who for group in waiting_groups for who in group}
+        return [who for who in linked if who in waiting]
 
     def set_heartbeat(self, now: Seconds) -> Effect:
         """Set the timer for the next heartbeat."""

@@ -24,10 +24,11 @@ class Party:
     Attributes:
         charter: the hash of the study's charter.
         names: the names of all members, in the order of the roster.
-        min_rows: passed on to the study, see `StudyMember` in `core/study.py`.
-        start: how often this member has started the study before. That must be on its disk.
+        min_rows: this member's lower limit on the rows behind a number; see `StudyMember` in `core/study.py`.
+        start: how often this member has started the study before. It draws a new key at each start, and the others tell
+            the newest by this count. So the count must survive a crash.
         table_bytes: the size of its table, so that the driver computes large ones in a thread.
-        patience: the seconds that it waits for a part.
+        patience: the seconds that it waits for the others' messages before it gives up.
     """
 
     charter: bytes
@@ -49,11 +50,11 @@ class Party:
         return tuple(peer for peer in self.names if peer != self.me)
 
     def message(self, round: int, topic: Topic, body: bytes, length: int = 0) -> JobMessage:
-        """Return a message of a study of sums. `length` is the size of its payload in bytes."""
+        """Return a message of this study. `length` is the size in bytes of the payload that follows it, if any."""
         return JobMessage(self.charter, Round(round), topic, body, length)
 
     def member(self, suite: Suite, entropy: Callable[[int], bytes], tell: Tell) -> StudyMember:
-        """Return what the study knows of this member."""
+        """Return the view of this member that the statistical code gets. `entropy(n)` returns n random bytes."""
         place = list(self.names).index(self.me)
         expand = partial(_expand, suite)
         return StudyMember(self.names[self.me], place, len(self.names), self.min_rows, entropy, expand, tell)

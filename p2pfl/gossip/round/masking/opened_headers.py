@@ -27,10 +27,10 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 
 
 def opened_keys(setting: Setting, deal: Deal, opening: Opening) -> dict[int, bytes]:
-    """Return the keys in an opening that match the commitments in the owner's deal.
+    """Return those published header keys that match the commitments in the owner's deal.
 
-    The *owner* is the member whose headers are opened. It shares one key with each other member, by whom they are
-    listed.
+    The *owner* is the member whose headers are opened. It shares one key with each other member, and the result maps
+    that member to the key. A commitment covers the header key and the hash of the pair's secret key for vectors.
     """
     members = setting.members
     owner = opening.owner

@@ -23,7 +23,7 @@ def admit(holdings: Holdings, chunk: int, signed: Result) -> Payload | None:
     # Anybody may pass on a result, so only the signed bytes count. A chunk is *lost* if the check has given it up.
     if digest != signed.digest or results.is_lost(chunk):
         return None
-    is_checked_by_others = chunk in holdings.choice.settled
+    is_checked_by_others = chunk in holdings.choice.settled  # Other members have already adopted this result.
     if not holdings.context.is_checked or is_checked_by_others:
         return payload
     if _is_confirmed_by_deputy(holdings, chunk, digest):
@@ -50,12 +50,13 @@ def _is_confirmed_by_deputy(holdings: Holdings, chunk: int, digest: bytes) -> bo
 
 def reject(holdings: Holdings, chunk: int) -> None:
     """Drop an admitted result that could not be decoded, and accept no further result of its signer, for any chunk."""
+    # `holdings.choice.rejected` has the pairs (chunk, signer) whose results are no longer accepted.
     context = holdings.context
     session = holdings.enrolled.id
     signed = context.statements.signed(Result, session).get(chunk)
     if context.is_recounted:
-        # In such groups either member's result can replace the other's. But the chunk has its verdict already, so the
-        # replacement would pass unchecked. Both are therefore rejected for this chunk.
+        # In this mode of checking, the results of aggregator and deputy can replace each other. But the chunk has its
+        # verdict already, so the replacement would pass unchecked. Both are therefore rejected for this chunk.
         holdings.choice.rejected |= {(chunk, who) for who in holdings.enrolled.holders(chunk)}
     if signed is not None:
         holdings.choice.rejected |= {(each, signed.signer) for each in holdings.chunks}
