@@ -59,9 +59,11 @@ class NoticesConfig(Settings):
 
 
 def _texts(value: object, most: int, example: str) -> tuple[str, ...]:
+    """Return a list of texts as a tuple, or raise an error that does not quote it. The first must not be empty."""
     if isinstance(value, list | tuple) and len(value) <= most:
         texts = tuple(each for each in value if isinstance(each, str) and "\0" not in each)
-        if len(texts) == len(value) and "" not in texts[:1]:
+        is_first_empty = len(texts) > 0 and texts[0] == ""
+        if len(texts) == len(value) and not is_first_empty:
             return texts
     raise ValueError(f"write a list of at most {most} texts, such as {example}")
 

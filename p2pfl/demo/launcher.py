@@ -41,7 +41,7 @@ _LAUNCHERS_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def preload() -> None:
     """Start the process from which peers are forked, and let it load what they need. Returns at once.
 
-    It runs only once, because Ctrl-C has no effect for a moment.
+    Signals are ignored while it starts, so that it inherits that. A Ctrl-C in that moment is lost, so this runs once.
     """
     # Peers share the cores, so each uses one thread for linear algebra. numpy and torch read this when they are loaded.
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
@@ -89,9 +89,9 @@ class Launcher:
         self.processes: dict[str, ForkServerProcess] = {}
         self._debug = debug
         self._homes = {home.config.name: home for home in federation.homes}
-        self._reasons: dict[str, Connection] = {}
+        self._error_readers: dict[str, Connection] = {}
         """By name, the end of the pipe from which a peer's error is read."""
-        self._tell: list[Connection] = []
+        self._error_writers: list[Connection] = []
         """The writing ends of the pipes of processes that have not started. Our copies are closed once they have."""
         self._frozen: set[str] = set()
         for name in self._homes:
@@ -100,9 +100,9 @@ class Launcher:
 
     def _new_process(self, name: str) -> None:
         context: ForkServerContext = multiprocessing.get_context("forkserver")
-        self._reasons[name], tell = context.Pipe(duplex=False)
-        self._tell.append(tell)
-        arguments = (str(self._homes[name].path), self._debug, tell, self._lies.get(name, ""))
+        self._error_readers[name], writer = context.Pipe(duplex=False)
+        self._error_writers.append(writer)
+        arguments = (str(self._homes[name].path), self._debug, writer, self._lies.get(name, ""))
         self.processes[name] = context.Process(target=run_process, args=arguments, name=name)
 
     def start(self) -> None:
@@ -114,15 +114,16 @@ class Launcher:
         self._start(self.processes)
 
     def _start(self, names: Iterable[str]) -> None:
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _LAUNCHERS_SIGNALS)
+        """Start these peers. Signals wait meanwhile, so that none leaves a process running without a known id."""
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _LAUNCHERS_SIGNALS)
         try:
             for name in names:
                 self.processes[name].start()
         finally:
-            for tell in self._tell:
-                tell.close()
-            self._tell.clear()
-            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+            for writer in self._error_writers:
+                writer.close()
+            self._error_writers.clear()
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
     def pid(self, name: str) -> int | None:
         """Return the id of a peer's latest process; None before its first start."""
@@ -138,7 +139,7 @@ class Launcher:
 
     def start_again(self, name: str) -> None:
         """Start a peer again whose process has ended."""
-        self._reasons[name].close()
+        self._error_readers[name].close()
         self._new_process(name)
         self._start([name])
 
@@ -175,7 +176,7 @@ class Launcher:
     def failures(self) -> dict[str, Failure]:
         """Return the failures by the peer's name. The peers' messages can be read only once."""
         codes = {name: process.exitcode for name, process in self.processes.items()}
-        return {name: Failure(code, _receive(self._reasons[name])) for name, code in codes.items() if code}
+        return {name: Failure(code, _read_error(self._error_readers[name])) for name, code in codes.items() if code}
 
     def stop(self) -> None:
         """Ask all peers to stop. Kill those that do not within `STOP_SECONDS`, and all others on Ctrl-C."""
@@ -202,9 +203,9 @@ def _wait_for_ends(processes: list[ForkServerProcess], until: float) -> None:
         processes = [each for each in processes if each.is_alive()]
 
 
-def _receive(reasons: Connection) -> str:
+def _read_error(reader: Connection) -> str:
     try:
-        return reasons.recv_bytes().decode(errors="replace") if reasons.poll() else ""
+        return reader.recv_bytes().decode(errors="replace") if reader.poll() else ""
     except (EOFError, OSError):
         return ""
 

@@ -1,4 +1,8 @@
-"""Keeps the standing peer's `PeerState` on the disk up to date, and tells the operator who has come or gone."""
+"""Keeps the `PeerState` on the disk up to date, and tells the operator which members have come or gone.
+
+The process `p2pfl serve` knows which other members it is connected to, and which proposed jobs they have received.
+Commands run in other processes, and read this from the stored `PeerState`.
+"""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -21,7 +25,7 @@ class PeerStateWriter:
         self._tell = tell
         last_state = read_peer_state(file)
         self.state = PeerState(received=last_state.received, contacts=last_state.contacts)
-        write_peer_state(file, self.state)  # a peer that was killed has left its links there
+        write_peer_state(file, self.state)  # clears the links that a killed process has left in the file
 
     def update(self, waiting_jobs: Iterable[str], *, tells_links: bool) -> None:
         """Write the state if it has changed.
@@ -32,9 +36,10 @@ class PeerStateWriter:
         """
         neighbors = self._neighbors
         before = self.state
-        received = {
-            job: tuple(sorted({*before.received.get(job, ()), *neighbors.holders(job)})) for job in waiting_jobs
-        }
+        received = {}
+        for job in waiting_jobs:
+            receivers = {*before.received.get(job, ()), *neighbors.holders(job)}  # earlier and present ones
+            received[job] = tuple(sorted(receivers))
         state = PeerState(
             linked=tuple(sorted(neighbors.linked)),
             without_jobs=tuple(sorted(neighbors.without_jobs)),
@@ -51,6 +56,7 @@ class PeerStateWriter:
                     self._tell(f"connected to {name}", logging.INFO)
                 else:
                     self._tell(f"lost {name}", logging.WARNING)
+        # Warn once if the state suggests that the others have removed this member.
         if state.removal_warning() and not before.removal_warning():
             self._tell(state.removal_warning(), logging.WARNING)
         self.state = state

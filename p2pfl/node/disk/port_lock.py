@@ -1,10 +1,11 @@
-"""A member's peer and its waiting commands, such as `p2pfl sign`, take turns at the member's port.
+"""Lets a member's peer and its commands take turns at the member's network port.
 
-The peer comes first. Two locks say who wants the port:
+The peer listens on the port. So do commands that wait for other members, such as `p2pfl sign`, but they yield to the
+peer. Two file locks say who wants the port:
 
 * The peer holds `PEER_LOCK` for as long as its process runs. A command that sees this lock leaves the port.
-* A command that listens holds a shared lock on the file of the member's key, which needs no file to be written. A peer
-  that starts waits until no command holds it.
+* A command that listens holds a shared lock on the member's key file; that file exists already, so the command has to
+  write nothing. A peer that starts waits until no command holds this lock.
 """
 
 import fcntl
@@ -19,9 +20,9 @@ PEER_LOCK = ".peer"
 """In the folder that `run` in `peer.toml` names."""
 RUNNING = "a peer runs in this folder already; stop it first"
 LOOK = 0.2
-"""Seconds between two looks at a lock. A guess."""
+"""The interval at which a lock is polled, in seconds. A guess."""
 PATIENCE = 60.0
-"""How long a peer waits for commands, in seconds. A guess: twice the time for which one may pass signatures on."""
+"""How long a peer waits for commands, in seconds. A guess: twice as long as a command may go on sending signatures."""
 
 
 def has_peer(home: Home) -> bool:
@@ -36,7 +37,7 @@ def has_served(home: Home) -> bool:
 
 @contextmanager
 def peers_turn(home: Home, tell: Callable[[str], None]) -> Iterator[None]:
-    """Be this member's peer while the context lasts. It begins when commands have left the port, or after `PATIENCE`.
+    """Hold the peer's lock while the context lasts. First wait up to `PATIENCE` for commands to leave the port.
 
     Raises:
         InvalidConfig: another peer runs, or the run folder cannot be written.
@@ -52,9 +53,9 @@ def peers_turn(home: Home, tell: Callable[[str], None]) -> Iterator[None]:
 
 @contextmanager
 def commands_turn(home: Home) -> Iterator[bool]:
-    """Give whether a command may listen. It must leave the context soon after `has_peer` becomes true."""
+    """Yield whether a command may listen. If so, it must leave the context soon after `has_peer` becomes true."""
     with ExitStack() as files:
-        with suppress(OSError):  # whoever reads the key reports it
+        with suppress(OSError):  # An unreadable key is reported later, when it is loaded.
             fcntl.flock(files.enter_context(home.identity_path.open("rb")), fcntl.LOCK_SH)
         is_free = not has_peer(home)
         if not is_free:
@@ -63,6 +64,7 @@ def commands_turn(home: Home) -> Iterator[bool]:
 
 
 def _command_listens(home: Home) -> bool:
+    """Return whether a command holds its lock: then an exclusive lock on the same file would block."""
     try:
         with home.identity_path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

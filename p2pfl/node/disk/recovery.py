@@ -81,9 +81,16 @@ def find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogCo
 
 
 def with_lost_record(contents: LogContents, checkpoint: Checkpoint | None, rho: float, steps: int) -> LogContents:
-    """Return the contents of a torn log, plus an upload in the latest round that the lost record can have been for.
+    """Return the contents of a torn log, with the worst case in place of the record that was lost.
 
-    If gradients are noisy, plus a round's local steps: the lost record may have been for either.
+    That record may have been an upload, so one is added for the latest round that the peer can have reached. It may
+    also have recorded local steps with noise, which spend privacy too, so those are added as well.
+
+    Args:
+        contents: the intact records.
+        checkpoint: the newest intact checkpoint, if any.
+        rho: the privacy cost of one upload.
+        steps: the noisy local steps of one round; 0 if gradients have no noise.
     """
     rounds_after_uploads = [record.round + 1 for record in contents.records if isinstance(record, Uploading)]
     checkpoint_round = 0 if checkpoint is None else checkpoint.round
@@ -98,5 +105,6 @@ def resume_point(checkpoint: Checkpoint | None, contents: LogContents, initial: 
     if checkpoint is None and not contents.records:
         return None
     resumed = resume(checkpoint or Checkpoint(Round(0), initial, None), contents.records)
-    # The newest checkpoint may be lost, but the rounds before it are over all the same.
+    # The peer takes part only in rounds after `above`. The rounds before its newest checkpoint are over, even if that
+    # checkpoint is lost.
     return replace(resumed, above=max(resumed.above, contents.newest_checkpoint - 1))

@@ -1,5 +1,8 @@
 """Serves the lanes and streams that other peers open, after `host` has admitted them.
 
+A *lane* is a one-way stream, which carries one kind of the rounds' messages. Two-way streams carry requests and their
+answers.
+
 A peer may have only a few of each kind: a further one resets the oldest. An error in a handler ends its stream only.
 """
 

@@ -67,13 +67,15 @@ class Site:
         Raises:
             InvalidConfig: a setting is wrong.
         """
-        proxy = None if config.proxy else proxy_from(environment)
-        if config.proxy and config.proxy != "none":
+        if not config.proxy:
+            proxy = proxy_from(environment)
+        elif config.proxy == "none":
+            proxy = None
+        else:
             proxy = Proxy.parse(config.proxy, "proxy", bypass=bypass_from(environment))
         certificate = None
         if config.certificate:
-            certificate = Certificate(
-                folder / config.certificate, folder / (config.certificate_key or config.certificate)
-            )
+            key_file = config.certificate_key or config.certificate  # One file may hold both.
+            certificate = Certificate(folder / config.certificate, folder / key_file)
             certificate.context()  # so that unusable files are reported now, and not at the first connection
         return cls(proxy, certificate)
