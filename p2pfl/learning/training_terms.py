@@ -1,5 +1,7 @@
 """Which training algorithm a charter asks for, and whether the charter's other terms allow it.
 
+The *charter* is the contract that all members sign, and its *terms* are its settings.
+
 Importing this module does not load torch. Only charters with another algorithm than `d-psgd`, the default, need it.
 """
 
@@ -17,9 +19,6 @@ if TYPE_CHECKING:
 def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorithm | None:
     """Return the algorithm that peers run, or None for plain `d-psgd`, for which a `Trainer` suffices.
 
-    The mixing matrices of a federation change from round to round and with the members that are present. They are
-    doubly stochastic, or preserve the mean weighted by samples.
-
     Raises:
         InvalidConfig: the algorithm's options are invalid, or it conflicts with other terms of the charter.
     """
@@ -32,7 +31,7 @@ def algorithm_of(training: TrainingTerms, averaging: AveragingTerms) -> Algorith
 
     algorithm = make_algorithm(training.algorithm, training.options or {})
     name = algorithm.name
-    if isinstance(algorithm, PartialSharing):
+    if isinstance(algorithm, PartialSharing):  # It wraps another algorithm, and averages only a part of the model.
         name = f"{name} of {algorithm.inner.name}"
         if algorithm.inner.name in NOT_FOR_PEERS:
             raise InvalidConfig(f"training.options: {NOT_FOR_PEERS[algorithm.inner.name]}")

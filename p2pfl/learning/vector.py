@@ -96,7 +96,7 @@ def assign(model: nn.Module, vector: Vector) -> None:
 
 
 def share_the_rest(source: nn.Module, target: nn.Module) -> None:
-    """Give a model what another one of the same task has in no vector, such as integer buffers, without copying it."""
+    """Make `target` share the tensors of `source` that are not in the vector, such as integer buffers."""
     given = tensors_of(source)
     in_vector = _floats(target)
     with torch.no_grad():
@@ -106,10 +106,10 @@ def share_the_rest(source: nn.Module, target: nn.Module) -> None:
 
 
 def lost_by_rounding(model: nn.Module, vector: Vector) -> Vector | None:
-    """Return what a model that was given `vector` does not hold of it, float32 [size]; None if it holds everything.
+    """Return the rounding error after `assign(model, vector)`, float32 [size]; None if the model keeps all bits.
 
-    Parameters in half precision keep 8 or 11 bits. Without the rest, averages of small updates would be rounded away in
-    each round.
+    Parameters in half precision keep only 8 or 11 bits. Unless the caller keeps this error, small updates are rounded
+    away in each round.
     """
     if all(tensor.dtype in (torch.float32, torch.float64) for tensor in _floats(model).values()):
         return None
@@ -119,11 +119,10 @@ def lost_by_rounding(model: nn.Module, vector: Vector) -> Vector | None:
 def untrained(task: Task, seed: int, tell: Callable[[str], None] = lambda _: None) -> nn.Module:
     """Return the model that training starts with: as the task makes it, but a table's linear model is zero.
 
-    Random weights of the inputs are noise, which stays in all directions that the examples hardly show: with 2,000
-    inputs it costs 0.03 AUC. So a linear model of tables starts at zero. Other tasks may have given their layers
-    weights that must stay.
+    Training hardly changes a weight whose input rarely varies, so a random start stays in it as noise: with 2,000
+    inputs that costs 0.03 AUC. Other tasks' models are left alone, as their layers may have weights that must stay.
 
-    If the task starts from a checkpoint, the model has its weights, and `tell` hears how far they fit.
+    If the task starts from a checkpoint, the model has its weights, and `tell` gets notes on how well they fit.
 
     Raises:
         InvalidConfig: the task fails to make a model, or its checkpoint does not fit.
@@ -135,7 +134,7 @@ def untrained(task: Task, seed: int, tell: Callable[[str], None] = lambda _: Non
             tell(line)
         return model
     trained = [module for module in model.modules() if any(p.requires_grad for p in module.parameters(recurse=False))]
-    reads_tables = type(task).with_table is not Task.with_table
+    reads_tables = type(task).with_table is not Task.with_table  # Only such tasks override this method.
     if reads_tables and len(trained) == 1 and type(trained[0]) is nn.Linear:
         with torch.no_grad():
             for parameter in trained[0].parameters():

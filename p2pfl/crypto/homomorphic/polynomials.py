@@ -22,12 +22,17 @@ N = 4096
 WORD = 2**32
 _TWIST = np.exp(1j * np.pi * np.arange(N // 2) / N)
 """The factors with which an ordinary FFT of half the length multiplies modulo X^N + 1."""
+_MAX_ROUNDING_ERROR = 0.2
+"""If a value is further from an integer after the inverse FFT, rounding may have chosen the wrong integer."""
 _DOT_ROWS = 16
 """`dots` converts so many rows to float64 at a time."""
 
 
 def transform(x: Array) -> Array:
-    """Return the transform [..., N / 2] in which the ring's product is pointwise."""
+    """Return the transform, complex [..., N / 2], of polynomials [..., N]. In it the ring's product is pointwise.
+
+    The lower half of the coefficients becomes the real part, and the upper half the imaginary part.
+    """
     return np.asarray(scipy.fft.fft((x[..., : N // 2] + 1j * x[..., N // 2 :]) * _TWIST, overwrite_x=True))
 
 
@@ -37,8 +42,8 @@ def inverse_transform(z: Array) -> Array:
     z *= _TWIST.conj()
     x = np.concatenate([z.real, z.imag], -1)
     whole = np.rint(x)
-    x -= whole
-    if max(x.max(), -x.min()) > 0.2:
+    x -= whole  # leaves the rounding errors
+    if max(x.max(), -x.min()) > _MAX_ROUNDING_ERROR:
         raise ArithmeticError("a product of polynomials is not exact")
     return np.asarray(whole.astype(np.int64))
 
@@ -50,18 +55,21 @@ def carried(limbs: Array) -> Array:
     return limbs.astype(np.uint32)
 
 
-def dots(words: Array, ternaries: Array) -> Array:
-    """Return words [k, N] times ternaries [m, N] as int64 [k, m]. Sums stay below 2^44, so float64 is exact."""
-    right = ternaries.T.astype(np.float64)
-    return np.concatenate([words[at : at + _DOT_ROWS] @ right for at in range(0, len(words), _DOT_ROWS)]).astype(
-        np.int64
-    )
+def dots(left: Array, right: Array) -> Array:
+    """Return the inner product of each row of `left` [k, N] with each of `right` [m, N], as int64 [k, m].
+
+    One of them has 32-bit words, and the other only -1, 0 and 1. So sums stay below 2^44, and float64 is exact.
+    """
+    columns = right.T.astype(np.float64)
+    products = [left[at : at + _DOT_ROWS] @ columns for at in range(0, len(left), _DOT_ROWS)]
+    return np.concatenate(products).astype(np.int64)
 
 
 def public_polynomials(suite: Suite, salt: bytes, rows: int) -> Array:
-    """Return int32 [3, 1 + blocks, N]: random polynomials, a0 and then one a for every N of `rows`.
+    """Return the public random polynomials for encrypting vectors of length `rows`, int32 [limbs, 1 + blocks, N].
 
-    Both members contribute to `salt`, and get the same polynomials.
+    The first is for the key, and each other one for a block of the vector. Both parties of the encryption contribute to
+    `salt`, and get the same polynomials.
     """
     seed = suite.hash(b"p2pfl/encrypted-product/1" + salt)
     blocks = math.ceil(rows / N)

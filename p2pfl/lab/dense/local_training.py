@@ -32,6 +32,7 @@ class RoundLocal:
         self._round = round
         self._overwrite = overwrite
         self._own_optimizer = experiment.own
+        """The task's own optimizer; None for plain SGD."""
         self._seeds = experiment.seeds
         self._last_batches: Tensor | None = None
         """The minibatches of the last call of `gradient`, int64 [n, B]."""
@@ -57,7 +58,7 @@ class RoundLocal:
         if again and self._last_batches is not None:
             result, _ = self._kernel.gradient(self._space, x, self._last_batches)
             return result
-        self._last_batches = self._draw(1)[:, 0]
+        self._last_batches = self._draw(steps=1).squeeze(1)
         result, losses = self._kernel.gradient(self._space, x, self._last_batches)
         self._losses += losses
         return result
@@ -70,20 +71,20 @@ class RoundLocal:
         target = out if self._overwrite else None
         if momentum is not None and not self._overwrite:
             momentum = momentum.clone()
-        pulls = Pulls(correction, prox, anchor, momentum, beta, nesterov, self._own_optimizer)
-        steps = self._kernel.steps(self._space, x, self._draw(self.count), self._lr, pulls, target)
+        step_options = Pulls(correction, prox, anchor, momentum, beta, nesterov, self._own_optimizer)
+        steps = self._kernel.steps(self._space, x, self._draw(self.count), self._lr, step_options, target)
         self._losses += steps.loss * self.count
         return steps
 
     def loss(self, working: Tensor | None) -> Tensor:
-        """Return the mean loss of each peer, [n]; nan for peers that do not take part."""
+        """Return each peer's mean loss, [n]; nan where `working`, bool [n], is False. None means that all work."""
         mean = self._losses / self._step if self._step else torch.full_like(self._losses, torch.nan)
         return mean if working is None else torch.where(working, mean, torch.nan)
 
     def _draw(self, steps: int) -> Tensor:
         """Return the minibatches of the next steps, int64 [n, steps, B], and give the kernel their seeds."""
         chosen = self._sampler.draw(self._round, self._step, steps).to(self._space.device)
-        if self._kernel.draws:  # The model draws random numbers, as for dropout. Each variant has a seed for them.
+        if self._kernel.draws:  # The model draws random numbers, as for dropout. Each simulated run has its seed.
             self._kernel.seeds = [derived(seed, "torch", self._round, self._step) for seed in self._seeds]
         self._step += steps
         return chosen

@@ -2,6 +2,7 @@
 
 An *exchange* gets the vectors of all peers in a round, and returns each peer's average; see `Exchange` in
 `p2pfl.lab.dense.mixing`. Most exchanges wrap another one, and `p2pfl.lab.scenario_exchange` puts them together.
+`space` is the layout of the vectors, and `spare` has tensors that an exchange may overwrite; both are only passed on.
 """
 
 import dataclasses
@@ -23,6 +24,11 @@ BYTES_PER_SCALAR = 4
 class Counted:
     """An exchange that counts the bytes that a peer sends to each of its receivers.
 
+    Args:
+        exchange: the exchange that it wraps.
+        compress: says how many bytes a vector takes when it is sent.
+        values: the length of one peer's vector.
+
     Attributes:
         size: the bytes of the latest round.
     """
@@ -35,15 +41,16 @@ class Counted:
 
     def __call__(self, round: int, request: Request, space: Space, spare: list[Tensor]) -> Request:
         """See `Exchange`."""
-        each = self._compress.size(self._values)
-        self.size = len(request.vectors) * each + BYTES_PER_SCALAR * len(request.scalars)
+        vector_bytes = self._compress.size(self._values)
+        self.size = len(request.vectors) * vector_bytes + BYTES_PER_SCALAR * len(request.scalars)
         return self._exchange(round, request, space, spare)
 
 
 class Masked:
-    """An exchange of the values that masked sums can represent: rounded to fixed point, and clipped.
+    """An exchange that imitates the precision of real peers' masked sums. It masks nothing.
 
-    Sums are computed in float32. Its 24 bits round large values more than the ring's 31 bits do.
+    Real peers scale values to integers, their *words*, and clip them to a range; `ring` has that scale and range. This
+    does the same and scales back. It then sums in float32, whose 24 bits round large values more than a word's 31 do.
     """
 
     def __init__(self, mixing: Exchange, ring: Ring) -> None:
@@ -60,7 +67,7 @@ class Masked:
         return self._mixing(round, dataclasses.replace(request, vectors=vectors), space, spare)
 
     def _rounded(self, vector: Tensor) -> Tensor:
-        factor = float(self._ring.factor(WEIGHT_ONE))
+        factor = float(self._ring.factor(WEIGHT_ONE))  # the scale for a peer of weight 1
         largest = float(self._ring.largest)
         words = torch.round(vector * factor)
         clipped = int((words.abs() > largest).sum())

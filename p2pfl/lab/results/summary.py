@@ -1,4 +1,8 @@
-"""Turns the curves of a run's seeds into a `Run`: data frames, and a summary with the spread over seeds."""
+"""Collects the results of a simulation in a `Run`: data frames, and a summary with the spread over seeds.
+
+A run simulates one scenario once for each random seed. A seed's `Curve` has a row of figures for each round, and a
+table of the single peers' metrics for each round that was evaluated.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -27,7 +31,7 @@ def summarize(
         scenario: the scenario.
         setup: what its seeds have in common.
         curves: the curve of each seed.
-        engine: the engine, its tier and its device, for the summary.
+        engine: entries for the summary that say how the run was computed, such as the device.
         size: the number of parameters of the model.
         seconds: the real time that the run took.
         observed: whether a function of the user was called after each round.
@@ -35,8 +39,9 @@ def summarize(
     frame = pd.DataFrame([row for curve in curves for row in curve.rows])
     peers = pd.concat([table for curve in curves for table in curve.peers], ignore_index=True)
     metric = setup.metric
-    lower = setup.task.lower_is_better
-    seeds = [_summarize_seed(curve, peers, metric, less_is_better(metric, lower)) for curve in curves]
+    metrics_to_minimize = setup.task.lower_is_better
+    is_minimized = less_is_better(metric, metrics_to_minimize)
+    seeds = [_summarize_seed(curve, peers, metric, is_minimized) for curve in curves]
     summary = {
         "name": scenario.name,
         "hash": scenario.hash(),
@@ -57,7 +62,7 @@ def summarize(
         "attackers": setup.attackers,
         "defence": short(scenario.defense.rule),  # The summaries of stored runs have this key.
         "metric": metric,
-        "lower_is_better": list(lower),
+        "lower_is_better": list(metrics_to_minimize),
         "observed": observed,
         "final": {key: _spread([seed["final"][key] for seed in seeds]) for key in seeds[0]["final"]},
         "seeds": seeds,
@@ -65,14 +70,16 @@ def summarize(
     return Run(scenario, summary, frame, peers)
 
 
-def _summarize_seed(curve: Curve, peers: pd.DataFrame, metric: str, less: bool) -> dict[str, Any]:
+def _summarize_seed(curve: Curve, peers: pd.DataFrame, metric: str, is_minimized: bool) -> dict[str, Any]:
     """Return how a seed ended: the figures of its last evaluation, and the worst peer's metric."""
-    last = [row for row in curve.rows if "loss" in row][-1]
+    evaluated_rows = [row for row in curve.rows if "loss" in row]  # Other rounds have only `train_loss`.
+    last = evaluated_rows[-1]
     final = {key: value for key, value in last.items() if key not in ("seed", "round", "working", "train_loss")}
     if metric in peers:
-        own = peers[(peers["seed"] == curve.seed) & (peers["round"] == last["round"])][metric].dropna()
-        if len(own):
-            final["worst_peer"] = float(own.max() if less else own.min())
+        is_final = (peers["seed"] == curve.seed) & (peers["round"] == last["round"])
+        of_peers = peers[is_final][metric].dropna()
+        if len(of_peers):
+            final["worst_peer"] = float(of_peers.max() if is_minimized else of_peers.min())
     return {
         "seed": curve.seed,
         "outcome": curve.outcome or "done",

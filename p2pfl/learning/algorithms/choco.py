@@ -1,4 +1,9 @@
-"""Compressed averaging that still converges: peers compress only what others do not know yet."""
+"""CHOCO-SGD: compressed averaging that still converges, as peers compress only what others do not know yet.
+
+There are n peers, whose models x have P parameters. C is a lossy compressor, and W the mixing matrix, by which each
+peer averages with its neighbors. In each round the simulator calls `propose`, averages the requested vectors, and calls
+`apply`; or `missed` for a peer that was not in the average.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,6 +23,7 @@ Compressor = Callable[[NDArray[Any], np.random.Generator], tuple[NDArray[Any], N
 `p2pfl.lab.theory.compress`. Rows have the dtype of the models."""
 
 STREAM = int.from_bytes(b"choco", "big")
+"""Separates the compressor's random numbers from others with the same seed."""
 
 
 @dataclass(frozen=True)
@@ -45,24 +51,24 @@ class ChocoSgd(Algorithm):
 
     name = "choco-sgd"
     source = "Koloskova, Stich and Jaggi 2019, arXiv 1902.00340, algorithm 2; with local steps 1907.09356"
-    needs = "doubly"
-    divisible = False
+    needs = "doubly"  # The rows and the columns of W must sum to 1.
+    divisible = False  # No part of the model can be left out of the averaging.
 
     def __post_init__(self) -> None:
         fraction("gamma", self.gamma, zero=False, one=True)
 
     def init(self, x: Tensor, space: Space) -> State:
         """Start with public copies of 0."""
-        counts = torch.zeros(2, space.n, dtype=torch.int64, device=x.device)
-        return {"x": x, "public": torch.zeros_like(x), "round": counts[0], "sent": counts[1]}
+        rounds, sent = torch.zeros(2, space.n, dtype=torch.int64, device=x.device)
+        return {"x": x, "public": torch.zeros_like(x), "round": rounds, "sent": sent}
 
     def propose(self, state: State, local: LocalWork, space: Space) -> tuple[State, Request]:
         """Make the local steps; compress the difference to the public copies, and request the new copies' mean."""
         x = local.steps(state["x"], out=state["x"]).x
         rows = space.rows(x - state["public"])
         compressed, sent = self.compress(rows.cpu().numpy(), self._generator(int(state["round"].max())))
-        news = space.from_rows(torch.from_numpy(np.ascontiguousarray(compressed)).to(x.device, x.dtype))
-        public = news.add_(state["public"])
+        q = space.from_rows(torch.from_numpy(np.ascontiguousarray(compressed)).to(x.device, x.dtype))
+        public = q.add_(state["public"])
         after = {
             "x": x,
             "public": public,
@@ -74,7 +80,8 @@ class ChocoSgd(Algorithm):
     def apply(self, state: State, reply: Request, local: LocalWork, space: Space) -> State:
         """Move towards the mean of the public copies."""
         del local, space
-        moved = torch.sub(reply.vectors[0], state["public"]).mul_(self.gamma)
+        mean_of_copies = reply.vectors[0]  # W p
+        moved = torch.sub(mean_of_copies, state["public"]).mul_(self.gamma)
         return {**state, "x": moved.add_(state["x"])}
 
     def missed(self, before: State, state: State, request: Request, local: LocalWork, space: Space) -> State:

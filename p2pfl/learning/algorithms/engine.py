@@ -1,6 +1,10 @@
-"""What an algorithm and the engine that runs it exchange in a round: local work, and vectors to average.
+"""The interface between a training algorithm and the *engine* that runs it: the simulator, or a real peer.
 
-All tensors are flat, as `p2pfl.learning.space` lays them out, unless a shape is given.
+In each round the algorithm has the engine train on local data (`LocalWork`), and then asks it to average some vectors
+with other peers (`Request`).
+
+An algorithm computes for n peers at once: all peers in the simulator, and one in a real peer. Unless a shape is given,
+a tensor is *flat*: it has the values of all n models in one dimension, as `p2pfl.learning.space` lays them out.
 """
 
 from dataclasses import dataclass
@@ -51,7 +55,7 @@ class LocalWork(Protocol):
     def gradient(self, x: Tensor, *, again: bool = False) -> Tensor:
         """Return the gradient of each peer at `x` over its next minibatch, as a new flat tensor.
 
-        With `again`, it is over the minibatch of the last call, as SAM and variance reduction need it.
+        With `again`, it is over the minibatch of the last call, for methods that need two gradients on one batch.
         """
 
     def steps(

@@ -1,4 +1,8 @@
-"""The figures of a generalized linear model as a whole, as R's `logLik`, `AIC` and `anova` give them."""
+"""The figures of a generalized linear model as a whole, as R's `logLik`, `AIC` and `anova` give them.
+
+The *deviance* is twice the log likelihood by which a model falls short of a perfect fit, at a dispersion of 1. `rows`
+counts the rows of all members, and `residual_df` is that number less the estimated coefficients.
+"""
 
 import math
 from typing import Any, NamedTuple
@@ -21,16 +25,18 @@ class Deviances(NamedTuple):
 
 
 def constant_of(family: Family, y: Array, weights: Weights | None) -> Sums[float]:
-    """Return the pooled part of the log likelihood that depends on no parameter."""
-    prior = weights.values * weights.mean if weights else np.ones(len(y))
+    """Return the part of the log likelihood that depends on no parameter, summed over all members' rows."""
+    # `weights.values` were divided by their mean; the likelihood needs the weights as the user gave them.
+    row_weights = weights.values * weights.mean if weights else np.ones(len(y))
     if family is POISSON:
-        counts, place = np.unique(y, return_inverse=True)
+        counts, count_of_row = np.unique(y, return_inverse=True)
+        # The log probability of each count under a Poisson distribution with that mean; 0 log 0 is 0.
         perfect_fits = [count * math.log(count or 1) - count - math.lgamma(count + 1) for count in counts.tolist()]
-        own_part = prior @ np.array(perfect_fits)[place]
+        own_part = row_weights @ np.array(perfect_fits)[count_of_row]
     elif family is GAMMA:
-        own_part = -prior @ np.log(y)
+        own_part = -row_weights @ np.log(y)
     elif family is LINEAR and weights:
-        own_part = np.log(prior).sum() / 2
+        own_part = np.log(row_weights).sum() / 2
     else:
         return 0.0
     return float((yield from total_of("constant", own_part)))
@@ -46,7 +52,7 @@ def likelihood_figures(
         value = math.nan
     elif family is LINEAR:
         value = -rows * (math.log(2 * math.pi * deviance / rows) + 1) / 2
-    else:
+    else:  # The gamma family. As in R, its shape is 1 / the mean deviance.
         total_weight = rows * mean_weight
         shape = total_weight / deviance
         value = total_weight * (shape * math.log(shape) - math.lgamma(shape) - shape - 1 / 2)
@@ -56,7 +62,10 @@ def likelihood_figures(
 
 
 def null_test(family: Family, deviances: Deviances, df: int, residual_df: int) -> dict[str, Any]:
-    """Return the test against the null model: F if the dispersion is estimated, and else the likelihood ratio."""
+    """Test the model against its intercepts alone: by F if the dispersion is estimated, else by the likelihood ratio.
+
+    `df` is the number of coefficients beside the intercepts. With none, the statistic is NaN.
+    """
     gain = max(deviances.null - deviances.fitted, 0) if df else math.nan
     if not family.has_dispersion:
         return {"likelihood ratio": gain, "df": df, "p": chi_squared_p(gain, df)}

@@ -53,18 +53,22 @@ def _sandwich_errors(
     residual_df: int,
 ) -> Sums[Errors]:
     """Return robust errors, or those for clusters."""
-    family, z, weights = likelihood.family, likelihood.z, likelihood.weights
+    family = likelihood.family
+    columns = likelihood.z  # [parameters, rows]
+    sample_weights = likelihood.weights  # [rows]
     # The "bread" of a sandwich covariance is the inverse of the information.
     bread = maximum.covariance
     if family.has_dispersion and options.clusters is not None:
         bread, _ = yield from _expected_information(likelihood, by_row)
     elif options.member_intercepts:
-        z = centered(z, weights * by_row.weight)
-    scores = z * (weights * by_row.score)
+        # Each member's own intercept is not among the parameters. Centering the columns accounts for its estimation.
+        curvatures = sample_weights * by_row.weight
+        columns = centered(columns, curvatures)
+    scores = columns * (sample_weights * by_row.score)  # each row's gradient, [parameters, rows]
     # Weights or clusters could single out rows, so with either, `sandwich` applies further rules of disclosure.
     is_plain = options.weights is None and options.clusters is None
     covariance, clusters = yield from sandwich(member, scores, bread, options.clusters, is_plain=is_plain)
-    if clusters:  # The factors for small samples are the defaults of `vcovCL`, for `glm` and for `lm`.
+    if clusters:  # The factors for small samples are the defaults of R's `vcovCL`, for `glm` and for `lm`.
         covariance *= clusters / (clusters - 1)
         if family is LINEAR:
             covariance *= (rows - 1) / residual_df if residual_df > 0 else math.nan
@@ -76,7 +80,7 @@ def _expected_information(likelihood: Likelihood, by_row: RowLikelihoods) -> Sum
 
     In the families with a dispersion, each row has the expected weight 1, and its score is its Pearson residual.
     """
-    z, weights = likelihood.z, likelihood.weights
-    gram, squares = yield from add_up("dispersion", (z * weights) @ z.T, weights @ by_row.score**2)
-    root, _ = whitening_basis(gram)
+    columns, weights = likelihood.z, likelihood.weights
+    gram, squares = yield from add_up("dispersion", (columns * weights) @ columns.T, weights @ by_row.score**2)
+    root, _ = whitening_basis(gram)  # root @ root.T is the inverse of `gram`
     return times(root, root.T), squares
