@@ -1,4 +1,7 @@
-"""What is wrong with a member's table, in words."""
+"""Describes what is wrong with a member's table, and has the small pieces of which such messages are made.
+
+Advice often names a key of `reading`, the section of a member's settings that says how its files are to be read.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,14 @@ from typing import TYPE_CHECKING
 
 from p2pfl.core.errors import InvalidConfig
 
-if TYPE_CHECKING:  # notes are made here also by commands that must start quickly
+if TYPE_CHECKING:  # Commands that must start quickly import this module, so it does not load numpy.
     import numpy as np
     from numpy.typing import NDArray
 
 QUOTED_VALUES, QUOTED_LENGTH = 3, 40
 """How many unknown values of a column a message quotes, and the most characters of each, so that it stays readable."""
+LISTED_VALUES = 2 * QUOTED_VALUES
+"""How many values a plain list in a message has at most."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +48,7 @@ class Fault:
 
 
 class UnclearReading(InvalidConfig):
-    """A file leaves two readings open. `setting` is the key of `reading` that chooses one."""
+    """A file can be read in two ways. `setting` is the key of `reading` that chooses one."""
 
     def __init__(self, problem: str, *, advice: str = "", setting: str | None = None) -> None:
         super().__init__(problem, advice=advice)
@@ -52,8 +57,8 @@ class UnclearReading(InvalidConfig):
 
 def listed(values: tuple[str, ...]) -> str:
     """Quote values in a message, but not more than fit a line."""
-    more = len(values) - 2 * QUOTED_VALUES
-    return ", ".join(map(quoted, values[: 2 * QUOTED_VALUES])) + (f" and {more} more" if more > 0 else "")
+    more = len(values) - LISTED_VALUES
+    return ", ".join(map(quoted, values[:LISTED_VALUES])) + (f" and {more} more" if more > 0 else "")
 
 
 def quoted(value: str) -> str:
@@ -62,7 +67,7 @@ def quoted(value: str) -> str:
 
 
 def rows_text(numbers: Sequence[int] | NDArray[np.int64]) -> str:
-    """Write how many rows have these numbers, and the first."""
+    """Name the rows with these numbers in a message: "row 7", or "3 rows, the first row 7"."""
     return f"row {numbers[0]}" if len(numbers) == 1 else f"{len(numbers)} rows, the first row {numbers[0]}"
 
 

@@ -1,6 +1,8 @@
-"""Recognizes columns that name persons or rows. They say nothing of new rows, and their values must not leave.
+"""Recognizes columns of a table that identify persons or rows: *keys*, such as customer numbers, and persons' names.
 
-All of this is a guess from names and forms. `reading.columns.NAME.kind` overrules it.
+Such columns are useless for predicting new rows, and their values must not be sent to other members. They are guessed
+from the column's name, in English, German or Chinese, and from its values. The setting `reading.columns.NAME.kind`
+overrules the guess.
 """
 
 import re
@@ -14,7 +16,7 @@ FEW = 10
 KEY_DIGITS = 8
 """Different whole numbers of one length are keys from this length on: of accounts, patients or telephones."""
 SAMPLE = 1000
-"""The first values of a column, which are looked at before all or in place of all."""
+"""How many of a column's first values a quick test looks at."""
 _KEY_NAME = re.compile(
     r"(?:\b|_)(?:id|no|key)\W*$|(?-i:[a-z]I[dD]$)|(?:nr\.?|nummer|number|kennung|编号|号码|号)$"
     r"|^Unnamed: 0$|^__index_level_0__$",
@@ -28,7 +30,9 @@ _PERSON_NAME = re.compile(
 )
 _CODE_NAME = re.compile(r"(?:\b|_)(?:zip|plz)|code$|postleitzahl|邮编|代码|编码", re.I)
 _NUMBERED = re.compile(r"(\D+)\d{3,}")
+"""A prefix and a number, such as P-0017."""
 _FULL_NAME = re.compile(r"[^\W\d]+[,.]?(?: [^\W\d]+\.?){1,3}|\S+@\S+")
+"""Two to four words, such as "Doe, Jane A.", or an email address."""
 
 
 def names_codes(name: str) -> bool:
@@ -47,10 +51,13 @@ def is_key(name: str, values: NDArray[np.float64]) -> bool:
         return False
     least, most = float(values.min()), float(values.max())
     if _KEY_NAME.search(name) or _PERSON_NAME.search(name):
-        may_be_count = name.lower().endswith(("no", "number")) and least < FEW  # visits_number
-        return len(np.unique(values)) > (len(values) / 2 if may_be_count else FEW)
+        # A column such as visits_number may be a count. It then starts low, and most of its values repeat.
+        may_be_count = name.lower().endswith(("no", "number")) and least < FEW
+        distinct_limit = len(values) / 2 if may_be_count else FEW
+        return len(np.unique(values)) > distinct_limit
     is_long = least >= 10 ** (KEY_DIGITS - 1) and len(f"{least:.0f}") == len(f"{most:.0f}")
-    has_few_gaps = len(values) <= most - least + 1 <= 2 * len(values)
+    span = most - least + 1
+    has_few_gaps = len(values) <= span <= 2 * len(values)
     return (has_few_gaps or is_long) and len(np.unique(values)) == len(values)
 
 
@@ -64,7 +71,7 @@ def are_persons(name: str, texts: Sequence[str], many: int) -> bool:
     Args:
         name: of the column.
         texts: its different texts.
-        many: from so many texts on, several words in most of them are taken for names.
+        many: with more texts than this, it is enough that most of them look like full names.
     """
     sample = texts[:SAMPLE]
     full_names = sum(bool(_FULL_NAME.fullmatch(text)) for text in sample)

@@ -14,18 +14,19 @@ ASK_OPERATOR = "whoever runs your peer can help"
 OTHER_NAMES = {"member": "members", "id": "options.id", "consent": "options.consent", "option": "options.columns"}
 """The keys of the fields whose option has another name."""
 
-_OPTION = re.compile(
-    r"(?<![A-Za-z0-9_-])--([a-z][a-z-]*)( [A-Z]{3,}\b| columns=A,B| more-steps| trees| [0-9a-f]{8}\b)?"
-)
-"""An option, with its value where the field makes that needless."""
+_OPTION_VALUE = r" [A-Z]{3,}\b| columns=A,B| more-steps| trees| [0-9a-f]{8}\b"
+"""What messages write after an option: a placeholder such as COLUMN, one of three fixed values, or a job's id."""
+_OPTION = re.compile(rf"(?<![A-Za-z0-9_-])--([a-z][a-z-]*)({_OPTION_VALUE})?")
+"""An option's name and its value. The label of the field replaces both."""
 _COMMAND = re.compile(r"`p2pfl [^`]*`|\bp2pfl (?:jobs|data|predict|serve|ledger)\b")
 _SEPARATOR = re.compile(r"([.;] |[。\N{FULLWIDTH SEMICOLON}])")
 
 
 def for_people(language: str, message: str) -> str:
     """Return a message of the program in this language, without options and commands."""
+    translated = reword(language, message).replace("`p2pfl serve` fetches", "your peer fetches")
     # The parts are clauses and their separators in turn. The first clause says what is wrong, so it always stays.
-    parts = _SEPARATOR.split(reword(language, message).replace("`p2pfl serve` fetches", "your peer fetches"))
+    parts = _SEPARATOR.split(translated)
     text = _COMMAND.sub("p2pfl", parts[0])
     pointer = translate(language, ASK_OPERATOR)
     for separator, clause in zip(parts[1::2], parts[2::2], strict=True):

@@ -1,7 +1,10 @@
-"""The limits of a *mere proposer*: a person with the role proposer who is no approver. `buttons.py` applies them.
+"""What a user of the web page may do who has the role proposer, but not approver. `buttons.py` applies these limits.
 
-A proposal is also this member's approval, so such a person may propose only what is harmless. And the check of a
-proposal reads the table and leaves no entry, so they may not ask it about values of their choice, nor read its errors.
+Such a *mere proposer* could otherwise get at the member's data in two ways:
+
+* Proposing a job also approves it for this member. So they may propose only harmless jobs (`verify_job`).
+* Before it is proposed, a job is checked against the member's table, and that check is not recorded. So they may not
+  use settings that probe for single values (`verify_request`), nor read the check's errors (`hidden_errors`).
 """
 
 from collections.abc import Iterator
@@ -33,7 +36,7 @@ BOTH_ROLES = "it must be proposed by somebody who is also an approver"
 
 def verify_request(arguments: dict[str, Any]) -> None:
     """Raise `NotAllowed` if checking these arguments of `Consortium.propose` could show a row. Reads no table."""
-    if "like" in arguments:
+    if "like" in arguments:  # It proposes an earlier job again.
         is_allowed = _may_repeat(arguments["like"])
     else:
         job = arguments["job"]
@@ -44,10 +47,11 @@ def verify_request(arguments: dict[str, Any]) -> None:
 
 
 def _may_repeat(job: JobHandle) -> bool:
-    """Return whether an earlier job is a training, or a study with noise, or one that selects only by its groups."""
+    """Return whether an earlier job is a training, or a study with noise, or a study without filters or cuts."""
     if KINDS.get(job.kind) != "study":
         return KINDS.get(job.kind) == "training"
     study = content.terms_of(job).charter.study
+    # Expressions select or divide rows, as a filter does. Only the column that forms the groups, `by`, is harmless.
     return study.epsilon is not None or set(study.expressions()) <= {study.by}
 
 
@@ -69,5 +73,6 @@ def verify_job(job: OwnJob[Any], checked: Checked) -> None:
     if judgment.verdict is Verdict.PEOPLE or judgment.weaker or checked.warnings or has_consent:
         why = "This job can show single people, has weaker protection, or came with a warning"
         raise NotAllowed(f"{why}; {BOTH_ROLES}")
-    if judgment.verdict is Verdict.BOUNDED and job.dataset.limits.epsilon is None:  # Else they could add up at will.
+    # Noise bounds what one training shows. Without a total budget, many trainings together could show anything.
+    if judgment.verdict is Verdict.BOUNDED and job.dataset.limits.epsilon is None:
         raise NotAllowed(f"This job is a training, and the data set has no privacy budget; {BOTH_ROLES}")
