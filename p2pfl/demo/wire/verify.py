@@ -86,12 +86,12 @@ class ControlLauncher(Launcher):
     def __init__(self, federation: LocalFederation) -> None:
         super().__init__(federation)
         context: ForkServerContext = multiprocessing.get_context("forkserver")
-        # Replace the processes of `Launcher`, which have not started. `tell` is the pipe for a process's error.
+        # Replace the processes of `Launcher`, which have not started. Each writes its error to a pipe.
         self.processes = {
             home.config.name: context.Process(
-                target=run_plaintext_process, args=(str(home.path), tell), name=home.config.name
+                target=run_plaintext_process, args=(str(home.path), writer), name=home.config.name
             )
-            for home, tell in zip(federation.homes, self._tell, strict=True)
+            for home, writer in zip(federation.homes, self._error_writers, strict=True)
         }
 
 

@@ -70,7 +70,7 @@ class Bounded:
         radii = np.concatenate([ages[rows] * _radius_per_round(bound, parameters) for rows, bound in seeds])
         distances = np.linalg.norm(averages - last, axis=1)
         limited = averages.copy()
-        for peer in np.flatnonzero(distances > radii):
+        for peer in np.flatnonzero(distances > radii).tolist():
             limited[peer] = self._pulled_back(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
         for rows, bound in seeds:
             _limit_for_run(limited[rows], bound, Round(round))

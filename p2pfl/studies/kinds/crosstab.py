@@ -91,7 +91,7 @@ class Crosstab(Study):
             raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; {LOWER_MIN_ROWS}")
 
         # The test takes only the large levels. The answer also lists the small ones, hidden. Neither has empty levels.
-        is_large_down, is_large_across = pooled.any(1), pooled.any(0)
+        is_large_down, is_large_across = np.asarray(pooled.any(1)), np.asarray(pooled.any(0))
         tested = _Grid(down.levels, across.levels, pooled).only(is_large_down, is_large_across)
         all_levels = _Grid(down.levels, across.levels, np.where(is_in_small_level, HIDDEN_COUNT, pooled))
         listed = all_levels.only(is_large_down | is_small_down, is_large_across | is_small_across)
