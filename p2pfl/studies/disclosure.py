@@ -23,6 +23,14 @@ LOWER_MIN_ROWS = "lower --min-rows if all members allow that"
 """The advice that lifts every rule on small cells."""
 
 
+def fewest_members(colluders: int) -> int:
+    """Return the fewest members among whom a study's total hides each member's own sums.
+
+    The colluders can take their own numbers off the total. What is left must be the sum of at least two members.
+    """
+    return colluders + 2
+
+
 def is_small_count(member: StudyMember, count: int, min_rows: int | None = None) -> Sums[bool]:
     """Return `small_cells` for a single count."""
     is_small = yield from small_cells(member, np.array([count], np.int64), min_rows)

@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl.core.study import NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import small_cells
-from p2pfl.studies.disclosure import LOWER_MIN_ROWS, any_member_has, is_small_count
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS, any_member_has, fewest_members, is_small_count
 from p2pfl.studies.filters import parse_filter, rows_by_alternative
 from p2pfl.studies.rows import Rows, count
 
@@ -35,11 +35,12 @@ def verify_enough_members(member: StudyMember, rows: Rows, colluders: int, *, ma
     `may_waive` says whether the refusal may advise to go on without this rule.
     """
     # The test for small counts is applied to the number of members with enough rows: each adds 1 or 0. It fails if
-    # some member would see only 1 to `colluders` others, and it does not reveal the number.
+    # some member would see some others, but fewer than `needed - 1`. It does not reveal the number.
+    needed = fewest_members(colluders)
     has_enough_rows = count(rows) >= member.min_rows
-    if (yield from is_small_count(member, count=int(has_enough_rows), min_rows=colluders + 1)):
+    if (yield from is_small_count(member, count=int(has_enough_rows), min_rows=needed - 1)):
         advice = "widen --where, or go on without this rule by --open-sums" if may_waive else "widen --where"
         raise NoAnswer(
-            f"fewer than {colluders + 2} members have {member.min_rows} rows that meet the filter, "
+            f"fewer than {needed} members have {member.min_rows} rows that meet the filter, "
             f"so the others could work out one member's sums; {advice}"
         )

@@ -27,7 +27,7 @@ from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.column_names import MAX_COLUMNS, Levels, MaybeName, Name, Names, Needs, Usable
-from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
+from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, fewest_members
 from p2pfl.studies.filter_rules import verify_enough_members, verify_enough_rows
 from p2pfl.studies.filters import columns_in, matches, parse_filter
 from p2pfl.studies.groups import answer_by_group, large_groups, without_rare_levels, without_rare_numbers
@@ -222,8 +222,7 @@ class Study(Settings):
 
     def verify_members(self, members: int) -> None:
         """Check that so many members may run the study. One alone reveals nothing to anybody."""
-        # Colluders can take their own numbers off a total. What is left must be the sum of at least two members.
-        needed = self.colluders + 2
+        needed = fewest_members(self.colluders)
         if members > MAX_MEMBERS:
             raise InvalidConfig(f"a study may have at most {MAX_MEMBERS} members; invite fewer")
         if self.on_shares or self.epsilon is not None:  # Secret shares or noise protect a member among any number.
@@ -256,7 +255,7 @@ class Study(Settings):
         """Refuse a filter that leaves few rows, or so few members with rows that these learn each other's sums."""
         yield from verify_enough_rows(member, rows, self.where)
         # A study on shares may have too few members anyway. Its proposal has then told them what the others learn.
-        if member.members == 1 or (self.on_shares and member.members < self.colluders + 2):
+        if member.members == 1 or (self.on_shares and member.members < fewest_members(self.colluders)):
             return
         may_waive = self.on_shares or not self.detail()
         if not (self.open_sums and may_waive):

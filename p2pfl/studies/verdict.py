@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from p2pfl.core.verdict import SAFE_EPSILON, Judgment, Verdict, Weakness
+from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.fitting.terms import FormulaStudy, WeightedStudy
 from p2pfl.studies.kinds.balance import Balance
 from p2pfl.studies.kinds.correlation import Correlation
@@ -155,8 +156,7 @@ def _columns_with_quantiles(study: Study) -> set[str]:
 
 def _weaknesses(study: Study, members: int) -> Iterator[Weakness]:
     """Yield each setting that reveals more than the safe default, with its consequence."""
-    # Colluding members can take their own sums off a total. At least two further members must remain in it.
-    has_too_few_members = members < study.colluders + 2
+    has_too_few_members = members < fewest_members(study.colluders)
     if study.min_rows < SAFE_MIN_ROWS:
         yield Weakness("study.min_rows", f"a cell with only {study.min_rows} of the others' rows is shown")
     if has_too_few_members and study.on_shares:  # It computes on secret shares, and opens only a few sums.
@@ -187,7 +187,7 @@ def _shown_by_own_intercepts(study: Regression, members: int) -> str:
         return "the others may work out your numbers of rows and events, even small ones, and among three your means"
     # This fit opens sums of deviations from each member's own means, beside the ordinary sums. If only two members do
     # not collude, that gives two equations for their two unknown means.
-    if members == study.colluders + 2:
+    if members == fewest_members(study.colluders):
         return f"with {members} members, one that knows your number of rows can work out your means"
     if study.where or study.by:
         return "if few members have rows in the filter or in a group, one of them can work out your means"

@@ -17,6 +17,7 @@ from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import Job
 from p2pfl.node.jobs.study_history import read_own_rows
 from p2pfl.studies.catalog import StudyCharter
+from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.rows import Rows
 
 ENGINE = 1
@@ -55,9 +56,7 @@ def what_is_sent(job: Job[StudyCharter]) -> str:
         sentences.append("Any two of these three together can read single rows.")
     elif roles.holders < len(names):
         sentences.append("All holders together can read single rows.")
-    if (
-        job.min_members < colluders + 2
-    ):  # The colluders could subtract their own parts from a sum, and one would remain.
+    if job.min_members < fewest_members(colluders):
         sentences.append(
             f"With {job.min_members} members, the others can work out this member's number of rows, their total "
             "weight, and the target's classes or its mean and deviation."

@@ -15,6 +15,7 @@ from p2pfl.node.jobs.kind_outputs import Summary
 from p2pfl.node.jobs.study_columns import table_columns
 from p2pfl.node.jobs.study_shares import SHOWN_WITHOUT_ENGINE, what_is_sent
 from p2pfl.studies.catalog import StudyCharter
+from p2pfl.studies.disclosure import fewest_members
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.study import Study
 
@@ -49,7 +50,7 @@ def _summary_without_noise(job: Job[StudyCharter]) -> Summary:
         noise = "None is added. Rows are drawn at random and values rounded, which guarantees no privacy."
     else:
         sends = "Masked sums."
-        if job.min_members < job.charter.study.colluders + 2:  # A sum hides a member only beside another honest one.
+        if job.min_members < fewest_members(job.charter.study.colluders):
             sends += f" With {job.min_members} members, the others can work out this member's own sums."
         noise = "None: the answer is exact."
     return Summary(

@@ -22,7 +22,7 @@ import numpy as np
 
 from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.crypto.small_cells import has_rows, small_cells
-from p2pfl.studies.disclosure import any_member_has, few_rows_differ, is_small_count, without_extremes
+from p2pfl.studies.disclosure import any_member_has, few_rows_differ, fewest_members, is_small_count, without_extremes
 from p2pfl.studies.sums import total_of
 
 ROWS_PER_COLUMN = 3
@@ -55,9 +55,11 @@ def verify_many_members(member: StudyMember, colluders: int, *, is_active: bool,
         needs: what an active member has, in words for the error.
         advice: what the error advises besides --open-sums.
     """
-    if member.members > 1 and (yield from is_small_count(member, int(is_active), colluders + 1)):
+    needed = fewest_members(colluders)
+    # Each member counts as one row, and must see `needed - 1` others, or none.
+    if member.members > 1 and (yield from is_small_count(member, int(is_active), needed - 1)):
         raise NoAnswer(
-            f"fewer than {colluders + 2} members have {needs}, so the others could work out one member's sums; "
+            f"fewer than {needed} members have {needs}, so the others could work out one member's sums; "
             f"{advice}, or go on without this rule by --open-sums"
         )
 
