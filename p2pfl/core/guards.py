@@ -18,6 +18,7 @@ class Guards(NamedTuple):
     awaits_slow: bool  # A vote waits for late acknowledgements, and a member asks at once for a `Ready` that it lacks.
     suspends_for_losses: bool  # Members leave out the updates of those on whom lost or spoiled sums depended.
     ends_together: bool  # The last round with training has one group, and equal bases need no sum after it.
+    checks_final_sums: bool  # Sums after training are checked. They are masked for that, unless plain sums are checked.
     alarms: bool  # Vectors with a tracker end in a value that tells all members to let their corrections fade.
     proves_false_sums: bool  # Results name their summands, and a false one convicts its signer.
     checks_all: bool  # Sums in stars and in the clear are checked, and different last averages end in their median.
@@ -39,6 +40,7 @@ def guards_of(protection: int | None) -> Guards:
         awaits_slow=level >= 2,
         suspends_for_losses=level >= 2,
         ends_together=level >= 2,
+        checks_final_sums=level >= 2,
         alarms=level >= 2,
         proves_false_sums=level >= 3,
         checks_all=level >= 4,

@@ -147,7 +147,7 @@ class Promise:
             mean = weights @ models / weights.sum()
             return Range(mean - error, mean + error)
         # A liar is in the sum. Only the size of the masked words limits the average, and nothing does without masks.
-        is_masked_after_training = guards.ends_together and not guards.checks_all  # at levels 2 and 3
+        is_masked_after_training = guards.checks_final_sums and not guards.checks_all  # at levels 2 and 3
         if is_after_training and not is_masked_after_training:
             return anywhere
         middle = np.zeros_like(models[0]) if base is None else base.astype(np.float64)

@@ -174,14 +174,14 @@ class Sessions:
             return
         _note_base(peer, facts)
         # `facts.chunks` may be unknown yet. A star has one chunk, and any other group one for each member.
-        chunks = 1 if self._is_whole_vector(peer, payload) else facts.members
+        chunks = 1 if self._is_only_chunk(peer, payload) else facts.members
         uploads[payload.tobytes()] = self._under_masks(peer, facts, chunk=chunk, chunks=chunks)
 
-    def _is_whole_vector(self, peer: PeerView, payload: Payload) -> bool:
-        """Return whether a masked upload is long enough to have a word for each parameter."""
-        uploads_whole_model = peer.changed_from() is None
-        bits = 32 if uploads_whole_model else self._of_changes.bits
-        return payload.nbytes >= self._parameters * bits // 8
+    def _is_only_chunk(self, peer: PeerView, payload: Payload) -> bool:
+        """Return whether a masked upload is the only chunk of its vector: it has a word for each parameter."""
+        uploads_change = peer.changed_from() is not None
+        bits_per_word = self._of_changes.bits if uploads_change else 32
+        return payload.nbytes >= self._parameters * bits_per_word // 8
 
     def _under_masks(self, peer: PeerView, facts: SessionFacts, *, chunk: int, chunks: int) -> MaskedUpload | None:
         """Return what a peer adds to the masked sum of a chunk; None if it hides that, as a liar does."""

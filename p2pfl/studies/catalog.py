@@ -8,7 +8,7 @@ summary tells those who approve it.
 """
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_serializer, field_validator, model_validator
@@ -121,21 +121,25 @@ class StudyCharter(BaseCharter):
             raise ValueError("columns: those of a propensity model must be plain numbers")
         declarations_for(self.derived or (), self.derived or {})  # raises if an expression is invalid or circular
         for name, terms in self.columns.items():
-            self._check_column(name, terms, needs.categories)
+            self._check_column(name, terms, must_be_category=name in needs.categories)
         return self
 
-    def _check_column(self, name: str, terms: ColumnTerms, categories: Collection[str]) -> None:
+    def _check_column(self, name: str, terms: ColumnTerms, *, must_be_category: bool) -> None:
         """Check that a column is a plain category or a plain number, with no terms beyond what the study states.
 
         Further terms could act as a hidden filter. Codes for missing values would leave rows out. And with a narrow
         range, a member's refusal would reveal that it has a value outside it.
+
+        A column is a category exactly if it has levels: those that the study states, or else those in its `terms`.
+        `must_be_category` says that the study cannot use it as a number.
         """
-        values = self.study.levels.get(name, terms.values)
-        plain_terms = category(values) if values else NUMBER.model_copy(update={"notation": terms.notation})
+        levels = self.study.levels.get(name, terms.values or ())
+        plain_terms = category(levels) if levels else NUMBER.model_copy(update={"notation": terms.notation})
         if terms != plain_terms:
             raise ValueError(f"columns: {name!r} has terms that the study does not state; propose it anew")
-        is_category = bool(values) or name in categories
-        if is_category and (not values or OTHER in values or len(values) > MAX_LEVELS):
+        lacks_levels = must_be_category and not levels
+        has_invalid_levels = OTHER in levels or len(levels) > MAX_LEVELS
+        if lacks_levels or has_invalid_levels:
             raise ValueError(f"columns: {name!r} must list 1 to {MAX_LEVELS} values, without {OTHER}")
 
     @model_validator(mode="after")

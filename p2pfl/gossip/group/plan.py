@@ -280,9 +280,9 @@ class GroupPlan:
             return replace(masks, change_clip=None)  # Without a clip for changes, members sum whole models.
         if round < self.rounds:
             return masks
-        # After training, members average their bases, which are no secret and need no masks. But some levels of
-        # protection can only check a masked sum.
-        is_checked_only_under_masks = self.guards.ends_together and not self.checks_all
+        # After training, members average their bases, which are no secret and need no masks. But without
+        # `checks_all` only a masked sum can be checked, so the masks stay if this sum is to be checked.
+        is_checked_only_under_masks = self.guards.checks_final_sums and not self.checks_all
         return replace(masks, change_clip=None, noise=None) if is_checked_only_under_masks else None
 
     def _needs_whole_models(self, round: Round, masks: MaskTerms) -> bool:

@@ -114,7 +114,8 @@ class Bounds:
         """
         if radii_away == 0:  # No neighbor was heard, which says nothing about how far behind this peer is.
             return
-        has_caught_up = radii_away * bounds_allowed <= 1  # One ordinary norm bound would have been enough.
+        bounds_away = radii_away * bounds_allowed  # the average's distance, in norm bounds
+        has_caught_up = bounds_away <= 1  # A peer that has skipped no round may move that far, too.
         unused_share = max(0.0, 1 - radii_away)
         self._catch_up = 0.0 if has_caught_up else bounds_allowed * unused_share
 

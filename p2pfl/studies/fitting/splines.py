@@ -138,18 +138,22 @@ def _polynomials(knots: Sequence[float], degree: int, interval: int, origin: flo
     """Return all B-splines from `knots[interval]` to the next knot, as [splines, powers of t = x - origin].
 
     This is the recursion of Cox and de Boor (de Boor 1978, chapter IX), with polynomials in the place of numbers.
+    With B(i, k) for the spline of degree k that begins at `knots[i]`:
+
+        B(i, k) = w(i, k) B(i, k - 1) + (1 - w(i + 1, k)) B(i + 1, k - 1)
+        w(i, k) = (x - knots[i]) / (knots[i + k] - knots[i])
     """
     splines = np.zeros((len(knots) - 1, 4))
     splines[interval, 0] = 1  # Of degree 0, one spline is 1 in this interval, and all others are 0.
-    for order in range(1, degree + 1):
-        rising = np.zeros_like(splines)  # each spline times the line from 0 at its first knot to 1 at its last
-        for at in range(interval - order + 1, interval + 1):
-            # That line is (x - knots[at]) / width, and x is t + origin.
-            width = knots[at + order] - knots[at]
-            times_t = np.r_[0, splines[at, :-1]]  # Each factor moves to the next power.
-            rising[at] = (times_t + (origin - knots[at]) * splines[at]) / width
-        falling = splines - rising
-        splines = rising[:-1] + falling[1:]  # Each new spline rises with one of the old, and falls with the next.
+    for k in range(1, degree + 1):
+        # Row i of `splines` is B(i, k - 1). Only the k rows up to `interval` are not 0 in this interval.
+        times_w = np.zeros_like(splines)  # row i: w(i, k) B(i, k - 1)
+        for i in range(interval - k + 1, interval + 1):
+            # The numerator of w is x - knots[i] = t + (origin - knots[i]).
+            times_t = np.r_[0, splines[i, :-1]]  # Each factor moves to the next power.
+            times_w[i] = (times_t + (origin - knots[i]) * splines[i]) / (knots[i + k] - knots[i])
+        times_one_minus_w = splines - times_w  # row i: (1 - w(i, k)) B(i, k - 1)
+        splines = times_w[:-1] + times_one_minus_w[1:]  # B(i, k) is row i of the first, plus row i + 1 of the second.
     return splines
 
 

@@ -94,12 +94,13 @@ def by_bits(party: Party, bits: Array, x: Array) -> Circuit[Array]:
 def shift(party: Party, x: Array, count: int, dtype: DTypeLike) -> Array:
     """Return shared words divided by 2^count and rounded, in the smaller ring of `dtype`. It needs no message.
 
-    Each member drops the low bits of its share (Mohassel and Zhang, SecureML, IEEE S&P 2017). Their method fails if the
-    shares wrap around; here the ring shrinks by the dropped bits, so a wrap stays a multiple of the ring and does no
-    harm. The carry out of the dropped bits is lost, and the label holder adds 1 in its place.
+    Each member drops the low bits of its share (Mohassel and Zhang, SecureML, IEEE S&P 2017). If x has w bits, its two
+    shares add up to x, or to x + 2^w if they wrap around. The shift turns that excess into 2^(w - count), which would
+    spoil a result of w bits. But `dtype` has at most w - count bits, so in it the excess is 0.
 
-    So the result is x >> count, or 1 more. If the shares are uniform, its mean is (x + 1) / 2^count. **The rounding
-    hides nothing**, since each member knows its own low bits: never open the result in order to conceal them.
+    The carry out of the dropped bits is lost, and the label holder adds 1 in its place. So the result is x >> count, or
+    1 more. If the shares are uniform, its mean is (x + 1) / 2^count. **The rounding hides nothing**, since each member
+    knows its own low bits: never open the result in order to conceal them.
 
     Raises:
         ValueError: `dtype` has more bits than remain.
