@@ -139,7 +139,10 @@ class ExampleBudget:
         if steps <= 0 and self.count_deviation is None:
             return 0.0
         noise_values = steps * self.values + 1  # one more for the count
-        delta = self.delta - (1.0 + math.exp(self.epsilon)) * noise_values * SAMPLING_ERROR
+        # Each drawn value is within `SAMPLING_ERROR` of the exact noise in total variation. These distances add up, and
+        # a distance d adds (1 + e^epsilon) d to delta. What is left of delta is for the exact noise.
+        sampling_delta = (1.0 + math.exp(self.epsilon)) * noise_values * SAMPLING_ERROR
+        delta = self.delta - sampling_delta
         if delta <= 0:
             return math.inf
         divergences = zip(ORDERS, self.divergences(steps), strict=True)
@@ -152,7 +155,7 @@ class ExampleBudget:
     @property
     def max_steps(self) -> int:
         """The largest number of local steps that the budget allows, up to 2^62."""
-        # The place of the first number that is refused. The range begins at 1, so that is the last allowed number.
+        # If n steps are the most allowed, the first refused number is n + 1. Its index in 1, 2, 3, ... is n.
         return bisect_left(range(1, 2**62), True, key=lambda steps: not self.allows(steps))
 
     @property

@@ -24,7 +24,7 @@ def _check_text(text: str) -> str:
 
 
 def _as_texts(cells: object) -> object:
-    """Take -9999 for "-9999", and one cell for a list of it."""
+    """Return cells as a tuple, with numbers and dates as texts: both -9999 and [-9999] give ("-9999",)."""
     listed = cells if isinstance(cells, list | tuple) else [cells]
     return tuple(str(cell) if type(cell) in (int, float, date) else cell for cell in listed)
 

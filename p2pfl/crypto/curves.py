@@ -74,10 +74,14 @@ def _sm2_times(scalar: int) -> Times:
     curve = sm2.curve()
 
     def times(data: bytes) -> bytes | None:
-        if len(data) < POINT_BYTES:  # Only x is given: take the even y.
+        if len(data) < POINT_BYTES:  # The compressed form has only x, and stands for the point with the even y.
             x = int.from_bytes(data[1:])
-            y = pow(x**3 + curve.a * x + curve.b, (curve.p + 1) // 4, curve.p)  # The root if any, as p = 3 mod 4.
-            data = b"\x04" + data[1:] + (curve.p - y if y % 2 else y).to_bytes(32)
+            y_squared = x**3 + curve.a * x + curve.b
+            # Since p = 3 mod 4, a square s has the roots y = s^((p + 1) / 4) and p - y, of which one is even. If s is
+            # no square, (x, y) is not on the curve, and `decode_point` refuses it.
+            y = pow(y_squared, (curve.p + 1) // 4, curve.p)
+            even_y = curve.p - y if y % 2 else y
+            data = b"\x04" + data[1:] + even_y.to_bytes(32)
         try:
             return b"\x04" + sm2.coordinates(sm2.decode_point(data) * scalar)
         except Malformed:

@@ -64,10 +64,10 @@ def _check_of_averages(case: Case, plan: GroupPlan, promise: Promise) -> Average
     if case.median:
         check = MediansComputed(*arguments)
         check.groups = len(plan.groups(Round(0)))
-        check.training = case.rounds
+        check.training = case.rounds  # So many rounds, from the first on, take medians.
     elif plan.combines:
         check = MeansComputed(*arguments)
-        check.rounds = promise.means
+        check.rounds = promise.means  # the rounds that take the mean over all groups
         check.is_masked = case.masked
     else:
         check = AveragesComputed(*arguments)

@@ -45,7 +45,7 @@ MAX_PAYLOAD_BYTES = 2**36
 
 def encode_header(message: Message, version: int = VERSION) -> bytes:
     """Return the frame of `message` up to its payload, in a protocol version that the receiver speaks."""
-    if isinstance(message, Hello):
+    if isinstance(message, Hello):  # No version is agreed yet. It names its lowest here, and its highest in `_fields`.
         version = message.versions.lowest
     header: bytes = msgpack.packb([version, message.kind, message.charter, message.round, *_fields(message)])
     return len(header).to_bytes(LENGTH_BYTES, "big") + header
@@ -99,7 +99,7 @@ def payload_length(message: Message) -> int:
 def has_digest(message: Message, version: int) -> bool:
     """Return whether a hash follows the payload of a message in a protocol version.
 
-    Not behind a chunk since version 5: each receiver compares it with a signed commitment, which is a hash as well.
+    From version 5 on, a chunk has none. Its receiver compares it with a signed commitment, which is a hash as well.
     """
     return version < 5 or not isinstance(message, Chunk)
 

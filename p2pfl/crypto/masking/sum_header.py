@@ -93,15 +93,15 @@ def header_of(weight: int, metrics: Metrics = Metrics(), members: int = 1) -> by
     """
     if metrics.loss is None:
         return np.array([weight, 1, 0, 0], HEADER_WORD).tobytes()
-    largest = _largest(members) * weight / WEIGHT_ONE
-    loss = _fixed_point(metrics.loss, MAX_LOSS, largest)
-    steps = _fixed_point(float(metrics.steps), MAX_STEPS, largest)
+    weighted_scale = _full_scale(members) * weight / WEIGHT_ONE
+    loss = _fixed_point(metrics.loss, MAX_LOSS, weighted_scale)
+    steps = _fixed_point(float(metrics.steps), MAX_STEPS, weighted_scale)
     return np.array([weight, 1 + _HAS_LOSS, loss, steps], HEADER_WORD).tobytes()
 
 
-def _fixed_point(value: float, limit: float, largest: float) -> int:
-    """Return a value as an unsigned word, on a scale where `limit` becomes `largest`."""
-    return round(bounded(value, limit) / limit * largest) % 2**32
+def _fixed_point(value: float, limit: float, scale: float) -> int:
+    """Return value / limit * scale as an unsigned word; a negative number in two's complement."""
+    return round(bounded(value, limit) / limit * scale) % 2**32
 
 
 def read_header(total: bytes | bytearray | memoryview, contributors: int, members: int, min_weight: int = 1) -> Totals:
@@ -121,7 +121,7 @@ def read_header(total: bytes | bytearray | memoryview, contributors: int, member
     weight, counters = np.frombuffer(total, HEADER_WORD, 2).tolist()
     loss, steps = np.frombuffer(total, "<i4", 2, offset=8).tolist()
     reporters, count = divmod(counters, _HAS_LOSS)  # how many members report a loss, and how many there are
-    limit = contributors * _largest(members) if reporters else 0
+    limit = contributors * _full_scale(members) if reporters else 0
     are_possible_metrics = -limit <= loss <= limit and 0 <= steps <= limit and reporters <= contributors
     is_possible_weight = contributors * min_weight <= weight <= contributors * WEIGHT_ONE
     if count != contributors or not are_possible_metrics or not is_possible_weight:
@@ -130,9 +130,12 @@ def read_header(total: bytes | bytearray | memoryview, contributors: int, member
         )
     if reporters < contributors:
         return Totals(weight)
-    unit = WEIGHT_ONE / (weight * _largest(members))
+    # The word `loss` is the sum of alpha * (a member's loss) / MAX_LOSS * full scale, and the alphas add up to
+    # weight / WEIGHT_ONE. Dividing by both that and the full scale leaves the mean loss / MAX_LOSS. Likewise `steps`.
+    unit = WEIGHT_ONE / (weight * _full_scale(members))
     return Totals(weight, loss * MAX_LOSS * unit, steps * MAX_STEPS * unit)
 
 
-def _largest(members: int) -> int:
+def _full_scale(members: int) -> int:
+    """Return the most that one member adds to the word of the loss or the steps, so that the sum fits an int32."""
     return ((1 << 31) - 1) // members

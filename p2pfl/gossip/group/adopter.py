@@ -73,7 +73,7 @@ class Adopter:
         # If some chunks of the average are lost, it is *patched*: the base's values stand in for them.
         patched = session.output.patch(part.of(state.carried.base)) if outcome is Outcome.PARTIAL else None
         received = patched if average is None else average
-        bounded, distance_in_bounds = self._within_bounds(received, session, contributed.update_length)
+        bounded, relative_distance = self._within_bounds(received, session, contributed.update_length)
 
         result = self._result_without_average(session, outcome)
         if average is not None:
@@ -84,7 +84,7 @@ class Adopter:
         contributed.whole_model = None  # to free its memory
 
         notes: list[Effect] = [] if bounded is received else [Emit(events.moved_back(state.round))]
-        is_suspicious = distance_in_bounds > FAR and self._may_own_group_be_at_fault(session)
+        is_suspicious = relative_distance > FAR and self._may_own_group_be_at_fault(session)
         return notes, received if is_suspicious else None
 
     def _result_without_average(self, session: Session, outcome: Outcome) -> SumResult:
@@ -106,9 +106,10 @@ class Adopter:
     def _within_bounds(
         self, average: Vector | None, session: Session, update_length: float
     ) -> tuple[Vector | None, float]:
-        """Return the average, moved toward the base if it is too far, and its distance in units of the norm bound.
+        """Return the average, moved toward the base if it is too far, and its *relative distance* before that.
 
-        The *norm bound* is the longest step that one average may make. An average within all bounds is not copied.
+        That is its distance from the base divided by the *norm bound*, the longest step that one average may make. An
+        average within all bounds is returned as the same object.
         """
         if average is None:
             return None, 0.0
@@ -116,7 +117,11 @@ class Adopter:
         return self._bounds.step(average, state.round, state.carried, self._distance_at_most(session, update_length))
 
     def _distance_at_most(self, session: Session, update_length: float) -> float:
-        """Return an upper bound of the average's L2 distance from the base, by way of this peer's trained model."""
+        """Return an upper bound of the average's L2 distance from the base.
+
+        By the triangle inequality, it is at most `update_length`, the distance from the base to this peer's trained
+        model, plus the distance from that model to the average.
+        """
         is_over_all_groups = self._plan.collects(self._state.round)  # The session knows only its own group's average.
         if session.output.distance is None or is_over_all_groups:
             return math.inf

@@ -58,11 +58,13 @@ class Holders:
         """Note which last average a member has proved to hold; None if that is not proved."""
         before = self._proofs.get(place)
         self._proofs[place] = released
-        if before is not None:
-            self._holder_counts[before.session] -= 1
-        if released is None or not self._plan.combines:
+        if not self._plan.combines:
             return
         # The rest is for committees, whose average counts only once enough members have proved to hold it.
+        if before is not None:  # A member counts only for its latest proof.
+            self._holder_counts[before.session] -= 1
+        if released is None:
+            return
         self._checked.setdefault((released.round, released.session, released.results), released)
         self._holder_counts[released.session] += 1
         member = self._members[place]

@@ -239,8 +239,10 @@ class StarMachine:
             case LinkUp() | LinkDown():
                 of_rounds = _without_events(self._rounds.handle(input, now))
                 of_settling = settle.handle(input, now)
-                # After `_hand_over`, one neighbor is enough to begin. A restarted machine decides that by itself.
-                if isinstance(input, LinkUp) and self._checkpoint_in_settling is None:
+                # `_hand_over` may have found no link, so the first one lets settling begin; a further `begin` does
+                # nothing. A run that has resumed in settling waits for its neighbors as any `PeerMachine` does.
+                was_handed_over = self._checkpoint_in_settling is None
+                if isinstance(input, LinkUp) and was_handed_over:
                     of_settling += settle.begin(now)
                 return [*_with_prefix(of_settling), *of_rounds]
             case TimerFired(key) | Computed(key) | Persisted(key):

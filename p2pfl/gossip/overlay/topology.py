@@ -189,7 +189,9 @@ def around(rim: tuple[int, ...], me: int) -> list[int]:
     """Return the other nodes of a gap's rim, those closest to `me` first. The rim counts as a circle in its order."""
     place = rim.index(me)
     size = len(rim)
-    # The distance of a node is the number of steps to it along the circle, in the shorter direction.
-    return sorted(
-        set(rim) - {me}, key=lambda node: min((rim.index(node) - place) % size, (place - rim.index(node)) % size)
-    )
+
+    def distance(node: int) -> int:
+        steps_forward = (rim.index(node) - place) % size
+        return min(steps_forward, size - steps_forward)
+
+    return sorted(set(rim) - {me}, key=distance)

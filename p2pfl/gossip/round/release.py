@@ -107,7 +107,7 @@ def released_base(terms: Terms, base: bytes, holders: Collection[int], proof: Se
         terms: of the round, which is after training.
         base: its digest.
         holders: the members that are known to have it.
-        proof: three quarters of the group have signed that they adopted it; nothing while that is not so.
+        proof: the statements in which three quarters of the group adopt it; empty while fewer have signed one.
     """
-    form = Format(terms.parameters, 0, None, terms.min_weight, base)
+    form = Format(terms.parameters, chunks=0, ring=None, min_weight=terms.min_weight, base=base)
     return Released(terms.round, base, terms.group, tuple(sorted(holders)), (), form, tuple(proof))

@@ -159,7 +159,7 @@ class Summation:
         upload = self._upload
         is_in_sum = upload.is_sent and self.context.terms.me in reduce.certificate.survivors
         masked = upload.masked if is_in_sum else None
-        effects = list(check.advance(masked, self._decode, reduce.is_hopeless, is_in_sum=is_in_sum))
+        effects = list(check.advance(masked, self._decode, reduce.is_hopeless, is_in_plain_sum=is_in_sum))
         if check.rulings.doubts:
             effects += self._recount(reduce.certificate, masks, is_in_sum=is_in_sum)
         if self.lengths is not None and self.lengths.is_open:
@@ -174,9 +174,14 @@ class Summation:
         if self.recount is None:
             kind = Recount if context.terms.center is None else StarRecount
             self.recount = kind(context, self.holdings, certificate, self.check.rulings)
-        masks_in_sum = () if context.masks is None else masks
-        # Given None, this peer sums nothing and only reads the others' findings. So it is while the masks are unknown.
-        to_take_off = masks_in_sum if is_in_sum else None
+        # Given None for the masks to take off, this peer sums nothing and only reads the others' findings.
+        to_take_off: tuple[Mask, ...] | None
+        if not is_in_sum:
+            to_take_off = None
+        elif context.masks is None:  # a sum in the clear
+            to_take_off = ()
+        else:
+            to_take_off = masks  # None until they are known
         return self.recount.advance(to_take_off, self._add_own_upload) + self._decode()
 
     def _check_lengths(

@@ -23,7 +23,8 @@ from p2pfl.crypto.suite import Suite
 from p2pfl.gossip.study.messages import ID_BYTES
 
 DIRECT_BYTES = 256 * 1024
-"""If a member sends no more than this, it sends its whole vector to everybody, which saves one delay."""
+"""A member sends its whole vector to each other member if these copies together have at most so many bytes. That saves
+one delay of the network, since no sums of pieces have to be sent back."""
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,8 @@ class Equations:
             candidates = set(self._reach)
         larger = []
         for representative in sorted(candidates):
-            honest_twins = self._twins[representative][colluders_in_class[representative] :]
+            colluding = colluders_in_class[representative]  # These are always the first of their class.
+            honest_twins = self._twins[representative][colluding:]
             if honest_twins:
                 larger.append(colluders | {honest_twins[0]})
         return larger
@@ -176,10 +177,11 @@ def _swappable(
     """
     swap = {one: other, other: one}
     for row in rows:
-        swapped = tuple(sorted((swap.get(peer, peer), value) for peer, value in row))
-        before = table[row]
-        readers = None if before is None else frozenset(swap.get(peer, peer) for peer in before)
-        if table.get(swapped, frozenset()) != readers:
+        swapped_row = tuple(sorted((swap.get(peer, peer), value) for peer, value in row))
+        readers = table[row]
+        swapped_readers = None if readers is None else frozenset(swap.get(peer, peer) for peer in readers)
+        # A row that is not in the table has no readers. None would mean that it is published.
+        if table.get(swapped_row, frozenset()) != swapped_readers:
             return False
     return True
 

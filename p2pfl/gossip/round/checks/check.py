@@ -75,7 +75,7 @@ class Check:
         decode: Callable[[], list[Effect]],
         is_hopeless: Callable[[], bool],
         *,
-        is_in_sum: bool = False,
+        is_in_plain_sum: bool = False,
     ) -> list[Effect]:
         """Check the results that are here, once all are; then those that replace refuted ones.
 
@@ -83,13 +83,12 @@ class Check:
             masked: this peer's vector under its masks; None if it is not in the sum, or the sum has no masks.
             decode: decodes results that passed the check.
             is_hopeless: tells whether missing results will never come.
-            is_in_sum: for a sum without masks, whether this peer's vector is in it.
+            is_in_plain_sum: whether this peer's vector is in a sum without masks. Under masks, `masked` says that.
         """
         exchange = self._exchange
         if not self.context.is_checked or self.holdings.certificate is None or self.is_over:
             return []
-        if self.context.masks is not None:
-            is_in_sum = masked is not None
+        is_in_sum = is_in_plain_sum if self.context.masks is None else masked is not None
         waits_since = self._waits_since.setdefault(exchange.run, self.context.deadlines.now)
         effects = self.rivals.advance()
         if not self._has_run_begun:
@@ -191,11 +190,12 @@ class Check:
         may simply have died. There are two exceptions, in which it is refuted:
 
         - The signer may have prevented the check, to hide a false sum.
-        - The result replaces a refuted one. A liar may have had the first one refuted, to get this one adopted.
+        - The result replaces a refuted one whose signer is not proven to have lied. A liar may have had a true result
+          refuted, to get this one adopted.
         """
         rulings = self.rulings
         refuted = self.holdings.results.refuted.get(chunk)
-        is_replacement = refuted is not None and not refuted.is_proven
+        may_replace_true_result = refuted is not None and not refuted.is_proven
         if self.context.is_recounted:  # the ordinary case in groups
             rulings.doubt(chunk, signer)
             # If the recount fails too, a `withheld` chunk is summed again by the other holder, and any other is lost.
@@ -205,7 +205,7 @@ class Check:
         elif self.context.are_uploads_shown:  # A star's center relays all checksums, and may have held them back.
             rulings.doubt(chunk, self.enrolled.aggregators[chunk])
             rulings.withheld.add(chunk)
-        elif is_signers_fault or is_replacement:
+        elif is_signers_fault or may_replace_true_result:
             rulings.refute(chunk, is_unchecked=is_signers_fault)
         else:
             rulings.close(chunk, Verdict.INCOMPLETE)

@@ -66,8 +66,9 @@ def _has_waited_for_hidden_adverts(attendance: Attendance, came_at: float) -> bo
 def misses_few(attendance: Attendance, leader: int, enrollment: Enrollment, came_at: float) -> bool:
     """Return whether an honest leader could have left out the members that an enrollment lacks.
 
-    The rule takes the time at which an honest leader can have proposed it. An advert that this peer had a stage before
-    that time has reached the leader too, so its member must not be missed.
+    First this works out `proposed_at`: when the enrollment came, or later if an honest leader would still have been
+    waiting then. An advert that this peer had a stage before that time has reached the leader too, so its member must
+    not be missed.
     """
     context = attendance.context
     advert_times = attendance.advert_times
@@ -80,7 +81,7 @@ def misses_few(attendance: Attendance, leader: int, enrollment: Enrollment, came
     # these are. So it may propose three quarters of the members at any time, but fewer only after its full wait.
     has_three_quarters = len(eligible - missed) >= threshold(len(eligible))
     proposed_at = came_at if has_three_quarters else max(came_at, _end_of_leaders_wait(attendance, leader))
-    if context.deadlines.now < proposed_at:
+    if context.deadlines.now < proposed_at:  # An honest leader would still wait, so refuse for now.
         return False
 
     for who in missed.intersection(advert_times):
