@@ -17,6 +17,8 @@ from p2pfl.core.arrays import extremes
 Array = NDArray[Any]
 LINE_BYTES = 64
 """The size of a cache line."""
+_MAX_UNALIGNED_BYTES = 1 << 15
+"""Up to this size, asking for an array's address takes longer than aligning it could save."""
 PARTS = 4
 """The most parts that `Loops.add` takes."""
 MASKS = 16
@@ -149,10 +151,12 @@ def magnitude(values: NDArray[np.float32]) -> np.float32:
 
 
 def aligned(rows: int, columns: int, word: np.dtype[Any]) -> Array:
-    """Return new memory [rows, columns] that begins at a cache line, so that no register has to be read from two."""
+    """Return a new array [rows, columns]. A large one begins at a cache line, so that no load spans two lines."""
     whole = np.empty(rows * columns * word.itemsize + LINE_BYTES, np.uint8)
-    # Asking for the address takes longer than a small array could gain.
-    begin = -whole.ctypes.data % LINE_BYTES if whole.size > 1 << 15 else 0
+    begin = 0
+    if whole.size > _MAX_UNALIGNED_BYTES:
+        address = whole.ctypes.data
+        begin = -address % LINE_BYTES  # the bytes up to the next multiple of `LINE_BYTES`
     return np.ndarray((rows, columns), word, whole, begin)
 
 

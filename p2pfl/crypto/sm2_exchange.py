@@ -6,6 +6,7 @@
 is never a peer's identity.
 """
 
+import math
 from dataclasses import dataclass
 
 from p2pfl.core.errors import Malformed
@@ -60,13 +61,13 @@ def exchange(static: int, ephemeral: int, initiator: Party, responder: Party, is
 
 def _reduced_x(public: bytes) -> int:
     """Return 2^w + (x mod 2^w) for the x of a point: steps A4 and A6."""
-    x = int.from_bytes(public[1:33], "big")
+    x = int.from_bytes(public[1:33], "big")  # A point is the byte 4, then x and y with 32 bytes each.
     return _TWO_TO_W + (x & (_TWO_TO_W - 1))
 
 
 def kdf(secret: bytes, length: int) -> bytes:
     """Return `length` bytes by the key derivation function of GB/T 32918.3-2016, section 5.4.3, with SM3."""
-    blocks = -(-length // 32)
+    blocks = math.ceil(length / 32)  # SM3 gives 32 bytes at a time.
     return b"".join(sm3(secret + counter.to_bytes(4, "big")) for counter in range(1, blocks + 1))[:length]
 
 

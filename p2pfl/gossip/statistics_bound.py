@@ -52,13 +52,14 @@ class Statistics:
 
         Args:
             last: what this peer had before, float32 [parameters].
-            own: the statistics after this peer's own steps, float64 [statistics]. Only their power of two counts, so
-                the result tells little about them.
+            own: the statistics after this peer's own steps, float64 [statistics]. Their magnitudes are rounded up to
+                powers of two, so the result tells little about them.
             rounds: how many rounds' worth of movement is allowed.
             floor: a distance that is allowed in any case.
         """
-        larger = np.maximum(np.maximum(np.abs(self.of(last)), np.abs(own)), 2.0**-60)
-        _, exponents = np.frexp(larger)
+        magnitudes = np.maximum(np.abs(self.of(last)), np.abs(own))
+        # frexp gives the e with 2^(e - 1) <= x < 2^e. For 0 it gives e = 0, as if x were near 1, so 0 is raised first.
+        _, exponents = np.frexp(np.maximum(magnitudes, 2.0**-60))
         next_power_of_two = np.ldexp(1.0, exponents)
         return np.asarray(floor + rounds * MAX_RELATIVE_STEP * next_power_of_two)
 

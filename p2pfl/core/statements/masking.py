@@ -85,7 +85,7 @@ class ReturnedShares:
     """The signer's shares of the secrets of silent members.
 
     Attributes:
-        owners: the silent members, ascending.
+        owners: whose secrets these are, ascending: survivors that sent no `Reveal`, and members outside the sum.
         shares: for each of them the share of its seed if it is a survivor, else of its private mask key.
     """
 

@@ -49,8 +49,9 @@ class Ping:
 class Bye:
     """The sender leaves after this round, and has sent all its updates up to it.
 
-    If peers average in groups, extra rounds follow the training, and give all of them the same final model. Receivers
-    conclude from a `round` among these that the sender has that model. So a sender without it gives a training round.
+    If peers average in groups, extra rounds follow the training, and give all of them the same final model. If `round`
+    is an extra round, receivers conclude that the sender has that model. So a sender that lacks it names at most the
+    last round of the training, even if it got further.
     """
 
     kind: ClassVar[int] = 3

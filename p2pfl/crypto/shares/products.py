@@ -52,6 +52,9 @@ class Products:
 
         The product is the xor of x_i y_j over all holders i and j. Each has its own term x_i y_i, and each pair shares
         its two mixed terms (Goldreich, Micali and Wigderson, STOC 1987).
+
+        With d_i = x_i ^ a_i and e_j = y_j ^ b_j, a mixed term is x_i y_j = x_i e_j ^ d_i b_j ^ a_i b_j. Holder i
+        computes the first part, and holder j the second. Their two c xor to the third parts of both mixed terms.
         """
         x, y = gate
         post = Post()

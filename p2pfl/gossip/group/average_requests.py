@@ -49,14 +49,18 @@ class AverageRequests:
     def next_to_ask(self, rounds: Mapping[int, Round], now: Seconds) -> list[int]:
         """Return the members to ask now. `rounds` has, by member, the round of the average that it can send."""
         transfers = [request for request in self._requests.values() if request.has_transfer_begun]
-        if any(now >= transfer.deadline for transfer in transfers):
+        if any(now >= transfer.deadline for transfer in transfers):  # One has stalled, so all others are asked at once.
             return self._candidates(rounds, now, not_awaited=self.slow(now))
+        # A slow transfer counts as lost if it is the only one, so that a second begins. With two, both are awaited.
         not_awaited = self.slow(now) if len(transfers) == 1 else set()
         candidates = self._candidates(rounds, now, not_awaited=not_awaited)
         return [max(candidates, key=lambda place: rounds[place])] if candidates else []
 
     def _candidates(self, rounds: Mapping[int, Round], now: Seconds, not_awaited: Collection[int]) -> list[int]:
-        """Return the members that were not asked yet, and have a newer average than any that this peer waits for."""
+        """Return the members that were not asked yet, and have a newer average than any that this peer waits for.
+
+        It waits for each member that was asked and is within its deadline, except for those in `not_awaited`.
+        """
         in_time = [place for place in rounds if place in self and now < self._requests[place].deadline]
         newest_awaited = max((rounds[place] for place in in_time if place not in not_awaited), default=NO_ROUND)
         return [place for place, round in rounds.items() if place not in self and round > newest_awaited]

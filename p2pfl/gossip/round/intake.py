@@ -128,14 +128,17 @@ def _suspect_equivocator(context: Context, statement: Statement) -> bool:
     signer = statement.signer
     if signer in context.suspects:
         return False
-    about: int | bytes
+    scope: int | bytes
     if isinstance(content, Advert | Enrollment):
-        about = content.attempt
+        scope = content.attempt
     elif content.session == context.statements.session:
-        about = content.session
-    else:  # Others may have no room for statements of other sessions. A peer that suspects alone is left out itself.
+        scope = content.session
+    else:
+        # The statement is of another session, so the other members may drop it, and never see the evidence. This peer
+        # would then be the only one to refuse sessions with the signer, and they would go on without this peer.
         return False
     context.verify(statement)
     context.suspects.add(signer)
-    context.grounds += context.statements.signed(type(content), about)[signer], statement
+    earlier = context.statements.signed(type(content), scope)[signer]
+    context.grounds += [earlier, statement]  # as evidence, which the other members will get
     return True

@@ -57,12 +57,12 @@ def proof_of(certificate: Certificate, statements: Statements) -> tuple[Statemen
 
 
 def verified_release(
-    sessions: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], masks: MaskTerms | None = None
+    groups: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], masks: MaskTerms | None = None
 ) -> Released:
     """Return the average that these statements prove. Without such a proof, no peer accepts an average from another.
 
     Args:
-        sessions: one `Terms` for each group in the round of the proof. It has the group's members and rules.
+        groups: one `Terms` for each group in the round of the proof. It has the group's members and rules.
         keyring: checks the signatures.
         statements: the result of `Output.proof` at the peer that sent them. An enrollment comes first, unless nothing
             was summed.
@@ -73,11 +73,11 @@ def verified_release(
     """
     first = statements[0].content if statements else None
     if isinstance(first, Adopted) and first.results == NO_RESULTS:  # Nothing was summed.
-        return _verified_base(sessions, keyring, statements, first)
+        return _verified_base(groups, keyring, statements, first)
     if not isinstance(first, Enrollment):
         raise Malformed("sent an average without its enrollment")
     members = first.members
-    terms = next((each for each in sessions if set(members) <= set(each.group) and each.allows(members)), None)
+    terms = next((each for each in groups if set(members) <= set(each.group) and each.allows(members)), None)
     # Forged average: colluders make up a group of their own, or replay another round.
     if terms is None or first.round != terms.round:
         raise Malformed("sent an average of members that are not a group of its round")
@@ -140,11 +140,11 @@ def _verify_adoption(terms: Terms, digests: tuple[bytes, ...], adopted: dict[int
 
 
 def _verified_base(
-    sessions: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
+    groups: Sequence[Terms], keyring: Keyring, statements: Sequence[Statement], adopted: Adopted
 ) -> Released:
     """Check the proof of a common base, whose statements must all say the same as the first one, `adopted`."""
     signers = {statement.signer for statement in statements}
-    terms = next((each for each in sessions if each.after_training and signers <= set(each.group)), None)
+    terms = next((each for each in groups if each.after_training and signers <= set(each.group)), None)
     # False last model: colluders alone vouch for a base.
     if terms is None or len(signers) < threshold(len(terms.group)):
         raise Malformed("sent a base that too few members have adopted")

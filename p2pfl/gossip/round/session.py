@@ -25,8 +25,9 @@ A peer that is not enrolled can still *follow* a session, which means that it on
 Nothing here does I/O. Methods return *effects*, such as messages to send or computations to run, and the caller carries
 them out and reports back through `computed` and `persisted`.
 
-`Session` is what `p2pfl.gossip.group` sees of a round. It takes the inputs, finds a session, and runs that session's
-stages through `session_stages.py`. Its second half only answers questions about the round.
+A *session* is one try at the round's sum, with fixed members and an id. The class `Session` stands for the whole round,
+in which this peer may go through several sessions. It is what `p2pfl.gossip.group` sees: it takes the inputs, finds a
+session, and runs its stages through `session_stages.py`. Its second half only answers questions about the round.
 """
 
 import math
@@ -538,7 +539,7 @@ class Session:
 
     @property
     def clipped(self) -> int:
-        """How many of its values were beyond the clip."""
+        """How many values of this peer's vector were beyond the range of a masked sum, and were cut off."""
         return self._upload.clipped
 
     # The average

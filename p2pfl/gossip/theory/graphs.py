@@ -47,7 +47,7 @@ def erdos_renyi(n: int, seed: int, *, probability: float | None = None) -> nx.Gr
     chance = min(1.0, 2 * math.log(n) / n) if probability is None else probability
     if not 0 < chance <= 1:
         raise InvalidConfig(f"averaging.options.probability: above 0 and up to 1, not {probability}")
-    return _connected("erdos-renyi", n, lambda attempt: nx.gnp_random_graph(n, chance, seed=attempt), seed)
+    return _connected("erdos-renyi", n, lambda draw_seed: nx.gnp_random_graph(n, chance, seed=draw_seed), seed)
 
 
 def watts_strogatz(
@@ -62,7 +62,7 @@ def watts_strogatz(
     if n <= degree:
         raise InvalidConfig(f"topology: watts-strogatz needs {degree + 1} peers or more, not {n}")
     return _connected(
-        "watts-strogatz", n, lambda attempt: nx.watts_strogatz_graph(n, degree, rewired, seed=attempt), seed
+        "watts-strogatz", n, lambda draw_seed: nx.watts_strogatz_graph(n, degree, rewired, seed=draw_seed), seed
     )
 
 
@@ -84,7 +84,7 @@ def geometric(n: int, seed: int, *, radius: float | None = None) -> nx.Graph:
     reach = math.sqrt(2 * math.log(n) / (math.pi * n)) if radius is None else radius
     if not 0 < reach <= math.sqrt(2):
         raise InvalidConfig(f"averaging.options.radius: above 0 and up to 1.41, the square's diagonal, not {radius}")
-    return _connected("geometric", n, lambda attempt: nx.random_geometric_graph(n, reach, seed=attempt), seed)
+    return _connected("geometric", n, lambda draw_seed: nx.random_geometric_graph(n, reach, seed=draw_seed), seed)
 
 
 def clusters(n: int, seed: int, *, count: int | None = None) -> nx.Graph:
@@ -98,12 +98,13 @@ def clusters(n: int, seed: int, *, count: int | None = None) -> nx.Graph:
     parts = [range(number, n, count) for number in range(count)]
     for part in parts:
         graph.add_edges_from(nx.complete_graph(part).edges)
-    graph.add_edges_from(nx.complete_graph(count).edges)
+    first_members = [part[0] for part in parts]
+    graph.add_edges_from(nx.complete_graph(first_members).edges)
     return graph
 
 
 def _connected(name: str, n: int, draw: Callable[[int], nx.Graph], seed: int) -> nx.Graph:
-    """Return the first connected graph in a sequence of draws."""
+    """Return the first connected graph in a sequence of draws. `draw` makes a graph from a seed."""
     for attempt in range(DRAWS):
         graph = nx.Graph(draw(seed + 1_000_003 * attempt))
         if nx.is_connected(graph):
@@ -171,13 +172,14 @@ def parse(
     graph = nx.DiGraph() if read.is_directed() else nx.Graph()
     graph.add_nodes_from(range(len(names)))
     graph.add_edges_from(
-        (places[str(one)], places[str(other)], _weight(kept)) for one, other, kept in read.edges(data=True)
+        (places[str(one)], places[str(other)], _weight(attributes)) for one, other, attributes in read.edges(data=True)
     )
     components = nx.strongly_connected_components if read.is_directed() else nx.connected_components
-    apart = min(components(graph), key=len)
-    if len(apart) < len(names):
+    smallest_component = min(components(graph), key=len)
+    if len(smallest_component) < len(names):
+        cut_off = names[min(smallest_component)]
         back = " and back" if read.is_directed() else ""
-        raise InvalidConfig(f"not connected: no path leads from {names[min(apart)]} to all others{back}; add a link")
+        raise InvalidConfig(f"not connected: no path leads from {cut_off} to all others{back}; add a link")
     return _plain(graph), tuple(names)
 
 
@@ -221,5 +223,5 @@ def _plain(graph: nx.Graph) -> nx.Graph:
     """Return the graph with sorted nodes and without links from a node to itself. Node attributes are kept."""
     plain = nx.DiGraph() if graph.is_directed() else nx.Graph()
     plain.add_nodes_from((node, graph.nodes[node]) for node in sorted(graph))
-    plain.add_edges_from((one, other, kept) for one, other, kept in graph.edges(data=True) if one != other)
+    plain.add_edges_from((one, other, attributes) for one, other, attributes in graph.edges(data=True) if one != other)
     return plain

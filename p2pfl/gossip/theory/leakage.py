@@ -70,8 +70,9 @@ class Estimate:
 def isolating_set(sums: Sequence[Sum], sets: int = MAX_SETS) -> Isolation | None:
     """Return the smallest set of colluders that can compute an honest peer's update, or bounds on its size.
 
-    A greedy search first finds some set that isolates. Then all smaller sets are tried, by size. Two kinds are skipped:
-    sets whose sums have no common summands, and sets that only differ by peers whose swap changes no sum.
+    A greedy search first finds some set that isolates. Then all smaller sets are tried, by size. A set is skipped if
+    it falls into two parts whose sums have no summand in common. Peers whose swap changes no sum are interchangeable,
+    so of the sets that differ only by such peers, one is tried.
 
     Args:
         sums: the sums of a round. Sums of several rounds can be combined only if the peers contribute the same each
@@ -85,7 +86,8 @@ def isolating_set(sums: Sequence[Sum], sets: int = MAX_SETS) -> Isolation | None
     best = _greedy_isolation(equations)
     if best is None:
         return None
-    for size, sets_of_size in enumerate(colluder_sets(equations, len(best.colluders) - 1, sets)):
+    smaller_sets = colluder_sets(equations, max_colluders=len(best.colluders) - 1, sets=sets)
+    for size, sets_of_size in enumerate(smaller_sets):
         if sets_of_size is None:  # There are too many sets of this size.
             return Isolation(best.colluders, best.victim, at_least=size)
         for colluders in sets_of_size:

@@ -32,6 +32,8 @@ FLUSH_TIMEOUT = 5.0
 
 NO_ANSWER = 10.0
 """Seconds until a connection is closed on which a Hello was lost: the timeout of a dial."""
+_FLUSH_INTERVAL = 0.25
+"""Seconds between two looks at whether the last messages of a finished peer have arrived."""
 
 
 class Connections:
@@ -51,7 +53,8 @@ class Connections:
             self._dial_after(direction.link, direction.link.pause)
 
     def _dial_after(self, link: Link, pause: float) -> None:
-        link.dial = self._events.next_number
+        """Dial after a random time from half the `pause` to all of it. This cancels the link's pending dial."""
+        link.dial = self._events.next_number  # `_dial` ignores events with another number.
         self._events.add(self._events.now + pause * link.draw.uniform(0.5, 1.0), self._dial, link, link.dial)
 
     def _dial(self, link: Link, number: int) -> None:
@@ -62,7 +65,8 @@ class Connections:
             link.pause = min(2 * link.pause, LONGEST_PAUSE)
             self._dial_after(link, link.pause)
         elif max(link.banned_until) > self._events.now:
-            self._dial_after(link, 2 * (max(link.banned_until) - self._events.now))
+            ban_left = max(link.banned_until) - self._events.now
+            self._dial_after(link, 2 * ban_left)  # Doubled, because the dial may come after half the pause.
         else:
             self._connect(link)
 
@@ -140,10 +144,11 @@ class Connections:
                 self._flush(direction, direction.link.epoch, self._events.now + FLUSH_TIMEOUT)
 
     def _flush(self, direction: Direction, epoch: int, latest: float) -> None:
+        """Close the link if its messages have arrived or the time `latest` has come; else look again soon."""
         if not direction.undelivered or self._events.now >= latest:
             self.close(direction.link, epoch, "closed by the neighbor")
         else:
-            self._events.add(self._events.now + GRACE / 4, self._flush, direction, epoch, latest)
+            self._events.add(self._events.now + _FLUSH_INTERVAL, self._flush, direction, epoch, latest)
 
     def crash(self, peer: Host, *, silent: bool) -> None:
         """Break the links of a peer that has crashed; if `silent`, its neighbors are not told."""

@@ -60,6 +60,7 @@ class Transfers:
         delta = with_lowest_bits_set(self._offerer_secrets.draw((2,), HALF))
         delta_bits = unpack(delta.view(np.uint8), BLOCK_BITS)[1:]
 
+        # In the base transfers the roles are swapped: the chooser gets both keys, and the offerer selects one.
         # 1. As the chooser, open the base transfers with one random point of the curve (`base.py`).
         base = BaseChooser(suite, self._salt(offerer=pair.peer), self._chooser_secrets)
         their_point = yield from self._swap(np.frombuffer(base.point, np.uint8))

@@ -111,7 +111,10 @@ class Secrets:
         return f"Secrets(member {self._me})"
 
     def terms_of(self, base: bytes) -> MaskTerms:
-        """Return the mask terms for a sum of changes from the model with the digest `base`; if empty, of models."""
+        """Return a session's mask terms. `base` is the digest of the model whose changes it sums.
+
+        `base` is empty if the session sums whole models.
+        """
         return self._terms.of(base)
 
     def advert(self) -> bytes:

@@ -56,6 +56,7 @@ def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
 
 
 def _summands_refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
+    """Accept only summands that were asked for: one upload from a star's center, else one for each survivor."""
     is_from_center = holdings.context.are_uploads_shown
     upload_count = 1 if is_from_center or holdings.certificate is None else len(holdings.survivors)
     was_asked = (chunk.chunk, sender) in holdings.recounts.asked

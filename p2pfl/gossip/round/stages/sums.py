@@ -158,22 +158,22 @@ class Sums:
             return None
         return result, digest(result)
 
-    def release(self, chunk: int, result: Payload, commitment: bytes) -> list[Effect]:
-        """Sign a result that this peer has summed, and send it to the group. `commitment` is its hash."""
+    def release(self, chunk: int, result: Payload, result_digest: bytes) -> list[Effect]:
+        """Sign a result that this peer has summed, and send it to the group. `result_digest` is its hash."""
         context = self.context
         session = self.enrolled.id
         signed = context.statements.of(Result, session).get(chunk)  # The other holder may have signed one already.
-        if signed is not None and signed.digest != commitment:
+        if signed is not None and signed.digest != result_digest:
             if not self._may_replace_result(chunk):
                 return []  # The check finds out who is right.
             self.holdings.choice.set_aside(chunk)
             signed = None
-        self.holdings.results.arrived[chunk] = Hashed(result, commitment)
+        self.holdings.results.arrived[chunk] = Hashed(result, result_digest)
         effects: list[Effect] = []
         if signed is None:
             # The hash of the commitments to the uploads that were summed; see `_show_commitments`.
             summands = self.holdings.choice.summands(chunk, self.holdings.certificate) or b""
-            effects += context.publish(Result(context.terms.round, session, chunk, commitment, summands))
+            effects += context.publish(Result(context.terms.round, session, chunk, result_digest, summands))
         for who in context.terms.group:
             effects += context.send_chunk(who, session, Part.RESULT, chunk, result)
         return effects
