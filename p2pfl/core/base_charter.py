@@ -144,9 +144,9 @@ class BaseCharter(Settings):
         return tuple(sorted(set(self.invited or ()) - joined))
 
     def grown(self, before: int = 0) -> Self:
-        """Return the draft with the settings that it needs now that its `size` has grown from `before`.
+        """Return the draft, with any settings that it needs because it has more members now than `before`.
 
-        Only the charter of a training has such settings.
+        Only a training has such settings, for large federations, so `Charter` overrides this. Here nothing changes.
         """
         del before
         return self

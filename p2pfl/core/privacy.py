@@ -30,9 +30,9 @@ SAMPLING_ERROR = 2.0**-340
 """The largest total variation distance between one sampled noise value and a discrete Gaussian, guaranteed by
 `p2pfl.crypto.masking.gaussian`."""
 MIN_DEVIATION = 4.0
-"""The smallest standard deviation s of one member's noise, in units. The sum of m discrete Gaussians is
-then within 10 m exp(-pi^2 s^2) of a discrete Gaussian, in the exponent (Kairouz et al., proposition 14): 1e-66 for m =
-64."""
+"""The smallest standard deviation s of one member's noise, in units. A sum of m discrete Gaussians is not
+exactly a discrete Gaussian. But the logarithms of their probabilities differ by at most 10 m exp(-pi^2 s^2) (Kairouz
+et al., proposition 14), which is about 1e-66 for m = 64."""
 MAX_ROUNDING = 0.05
 """Rounding to integers can lengthen an update by sqrt(values) / 2 units. This is the largest share of the clip that
 this may take. The value is a guess."""
@@ -56,15 +56,18 @@ def delta_of(rho: float, epsilon: float) -> float:
     """
     if rho <= 0:
         return 0.0
+    # At `high`, the slope below is at least 1 + 3 rho - log(2). That is positive, so the minimum lies before it.
     low, high = 1.0 + 1e-9, (epsilon + 1.0) / (2.0 * rho) + 2.0
     for _ in range(_BISECTIONS):
         alpha = (low + high) / 2
-        if (2 * alpha - 1) * rho - epsilon + math.log1p(-1 / alpha) < 0:
+        slope = (2 * alpha - 1) * rho - epsilon + math.log1p(-1 / alpha)  # of log(delta), as a function of alpha
+        if slope < 0:
             low = alpha
         else:
             high = alpha
-    log = (high - 1) * (high * rho - epsilon) + high * math.log1p(-1 / high) - math.log(high - 1)
-    return min(1.0, math.exp(min(0.0, log)))
+    alpha = high
+    log_delta = (alpha - 1) * (alpha * rho - epsilon) + alpha * math.log1p(-1 / alpha) - math.log(alpha - 1)
+    return min(1.0, math.exp(min(0.0, log_delta)))
 
 
 def epsilon_of(rho: float, delta: float) -> float:
@@ -85,8 +88,9 @@ def epsilon_of(rho: float, delta: float) -> float:
 def rho_for(epsilon: float, delta: float = SAFE_DELTA) -> float:
     """Return the largest rho that implies (epsilon, delta)-differential privacy, rounded down to six digits."""
     exact = _largest_rho(epsilon, delta)
-    exponent = math.floor(math.log10(exact)) - 5
-    return float(f"{math.floor(exact / 10.0**exponent)}e{exponent}")
+    exponent = math.floor(math.log10(exact)) - 5  # of the sixth significant digit
+    six_digits = math.floor(exact / 10.0**exponent)
+    return float(f"{six_digits}e{exponent}")  # Parsing gives the float nearest to this decimal; a product may not.
 
 
 def _largest_rho(epsilon: float, delta: float) -> float:

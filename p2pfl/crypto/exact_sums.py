@@ -66,7 +66,9 @@ def _real_words(reals: Array, entropy: Callable[[int], bytes]) -> Array:
         raise InvalidConfig("a sum is not finite, or above 1e74; choose a larger unit for the largest column")
     random = np.frombuffer(entropy(REAL_BYTES * reals.size), "<i8").reshape(-1, LIMBS)
     _, exponent = np.frexp(reals)
-    # The bit at which the mantissa begins. For 0 and for tiny values that is bit 0, so they get no random bits.
+    # 2^(exponent - 1) <= |real| < 2^exponent, so its integer has `exponent + POINT` bits. The mantissa takes the
+    # highest 54, and `position` is the lowest of these. For 0 and for tiny values that is bit 0, so they get no
+    # random bits.
     position = np.maximum(exponent.astype(np.int64) + (POINT - _MANTISSA_BITS), 0)
     position[reals == 0] = 0
     mantissa = np.ldexp(reals, POINT - position).astype(np.int64)

@@ -46,6 +46,7 @@ def rough_distance(left: Vector, right: Vector) -> float:
         block = left[start : start + _BLOCK]
         difference = np.subtract(block, right[start : start + _BLOCK], out=scratch[: len(block)])
         total += float(np.einsum("i,i", difference, difference))
+    # In float32, the squares of tiny differences underflow, and those of huge ones overflow. Then use float64.
     fits_float32 = 1e-20 < total < math.inf
     return math.sqrt(total if fits_float32 else squared_distance(left, right))
 

@@ -35,7 +35,7 @@ class Case:
         group: the wanted number of members in a group.
         topology: `groups`, or an overlay on which each peer averages with its neighbors in stars. Stars need masks.
         rounds: the number of rounds with local training.
-        words: the number of parameters.
+        words: the number of the model's parameters. A masked sum has one word for each.
         masked: whether masks hide the updates.
         bits: 16 to sum the changes from the last average as integers of 16 bits; 32 to sum whole models.
         clip_norm: the largest L2 norm of an update; 0 for no limit.

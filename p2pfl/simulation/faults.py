@@ -1,7 +1,7 @@
 """The faults of a simulated network, as values that can be written to a file.
 
 Peers are named by their place in the network. Times are virtual seconds since the network began. `mixes` draws faults
-at random, `simnet` and `links` carry them out, and `liars` says how peers lie.
+at random, `simnet` and the files in `network/` carry them out, and `liars` says how peers lie.
 
 Files of saved cases contain the names of these classes and of their fields.
 """

@@ -43,7 +43,7 @@ from p2pfl.simulation.matrix import (
 from p2pfl.simulation.soak import PATIENCE
 
 MAX_EXCUSED = 0.0
-"""The share of rounds that may end by a weakness of today's protocol; see `Judge.weak`."""
+"""The share of rounds that may end by a weakness of today's protocol; see `Judge.is_weak`."""
 
 
 def failures(verdicts: list[Verdict]) -> str:

@@ -46,7 +46,8 @@ KEY_WORDS = 3 * N
 PIECE = 16
 """A hint is computed and sent in pieces of so many outputs."""
 LONGEST_ROW = 2**16
-"""The largest Euclidean length of the entries of M for one output. It bounds the noise that the floods must drown."""
+"""The largest Euclidean length of M[output], for any output. Here "row" means a row of M, and not one of a table. The
+limit bounds the noise that the floods must drown."""
 _HINT_BLOCKS = 32
 """A *block* is N columns of M, or N entries of v: one polynomial. A hint sums so many blocks at a time, because such
 sums stay exact in the 53 bits of a float64."""
@@ -117,13 +118,14 @@ class MatrixHolder:
         A block has N columns, so r is block 0. The last block is filled up with zeros.
         """
         joined = np.zeros((len(r), (last - first) * N))
+        room_for_m = joined
         if first == 0:
             joined[:, :N] = r
-        # Column j of m is column N + j of [r | m], and `joined` begins at column `start` of that.
-        start = first * N
-        columns = m[:, max(0, start - N) : last * N - N]
-        after_r = joined[:, N:] if first == 0 else joined
-        after_r[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
+            room_for_m = joined[:, N:]
+        # Block b of [r | m] is block b - 1 of m.
+        first_of_m, last_of_m = max(0, first - 1), last - 1
+        columns = m[:, first_of_m * N : last_of_m * N]
+        room_for_m[:, : columns.shape[1]] = columns.toarray() if self._is_sparse else columns
         return joined.reshape(len(r), -1, N)
 
     def answer(self, queries: Array) -> Array:

@@ -101,7 +101,8 @@ class MaskedVector:
             out: writable bytes. Their number is a multiple of 16, unless they reach the end of the chunk.
             run: calls the parts, for example in a thread pool. The ciphers release the interpreter lock.
             parts: into how many parts to divide the work.
-            masks: use these masks instead of all. The result must not leave this peer.
+            masks: add only these masks, to compute a checksum or projection. Such a block can reveal the values, and
+                must not leave this peer.
 
         Raises:
             LocalError: the chunk has no such block.
@@ -223,7 +224,8 @@ def _split(size: int, parts: int) -> list[tuple[int, int]]:
     """Divide `size` bytes into at most `parts` ranges that begin at multiples of a cipher block."""
     if parts < 1:
         raise LocalError(f"work cannot be divided into {parts} parts")
-    stride = max(1, -(-size // (parts * BLOCK_BYTES))) * BLOCK_BYTES
+    cipher_blocks_per_part = -(-size // (parts * BLOCK_BYTES))  # rounded up
+    stride = max(1, cipher_blocks_per_part) * BLOCK_BYTES
     return [(begin, min(begin + stride, size)) for begin in range(0, size, stride)]
 
 

@@ -60,7 +60,8 @@ members write at once, and while their entries are under way, each digest would 
 NEWS = "news"
 """Give the machine `TimerFired(NEWS)` after adding entries to its ledger."""
 MAX_ANSWERS = 200
-"""The most messages of one member that are worked on in a `PERIOD`. Who catches up gets 1,000 entries a second."""
+"""The most messages of one member that are worked on in a `PERIOD`. That is enough for a member that is behind to fetch
+1,000 entries a second."""
 
 _TICK = "tick"
 _ANNOUNCE = "announce"
@@ -103,7 +104,7 @@ class Exchange:
     def holders(self, entry: str) -> set[str]:
         """Return the other members that are known to have an entry of the present version."""
         place = self._ledger.place(entry)
-        bucket = int(entry[:2], 16)
+        bucket = int(entry[:2], 16)  # the first byte of the id, which is in hexadecimal
         return {each.name for each in self._neighbors.values() if place is not None and each.has(bucket, place)}
 
     def handle(self, input: Input, now: Seconds) -> list[Effect]:
@@ -159,8 +160,9 @@ class Exchange:
     def _spread(self, now: Seconds) -> list[Effect]:
         """Send this member's new entries to all, and announce every change soon."""
         new = self._shelve()
-        settled = Seconds(now + SETTLE * len(self._neighbors))
-        effects: list[Effect] = [SetTimer(_ANNOUNCE, settled)] if new and not self._changed else []
+        announce_at = Seconds(now + SETTLE * len(self._neighbors))
+        is_timer_running = bool(self._changed)  # An earlier change has set it.
+        effects: list[Effect] = [SetTimer(_ANNOUNCE, announce_at)] if new and not is_timer_running else []
         headings = self._ledger.index.headings
         for version in sorted({headings[place].version for place in new}):
             self._changed.add(version)
@@ -177,7 +179,7 @@ class Exchange:
             if neighbor.is_up and now - neighbor.heard > SILENCE:
                 effects.append(DropLink(peer, "silent"))
             elif neighbor.is_up:
-                neighbor.limit_comparing()
+                neighbor.limit_comparing()  # After some time, it counts as `compared` even if the ledgers still differ.
                 effects += self._digests(peer, set(self._shelves))
         return effects
 
@@ -254,15 +256,16 @@ class Exchange:
         """Ask for the entries that this member lacks in some buckets, except those of authors beyond their limit."""
         names = self._ledger.versions[version].charter.names()
         now = self._clock()
+        # The request says what not to send: a flag for each author, and the ids of the entries that are here.
         is_unwanted = (name != self._me and allowance(self._ledger, version, name, now) <= 0 for name in names)
-        ids = (entry_id for bucket in buckets for entry_id in self._shelves[version].ids_in(bucket))
-        return self._bulk((peer,), Topic.PULL, version, pull_payload(is_unwanted, ids), bytes(buckets))
+        own_ids = (entry_id for bucket in buckets for entry_id in self._shelves[version].ids_in(bucket))
+        return self._bulk((peer,), Topic.PULL, version, pull_payload(is_unwanted, own_ids), bytes(buckets))
 
     def _on_pull(self, peer: PeerId, version: str, buckets: bytes, payload: bytes) -> list[Effect]:
         """Send the entries that a member lacks in some buckets."""
-        pull = read_pull(buckets, payload, self._ledger.versions[version].charter.names())
+        unwanted = read_pull(buckets, payload, self._ledger.versions[version].charter.names())
         index = self._ledger.index
         shelved = (place for bucket in set(buckets) for place in self._shelves[version].buckets[bucket])
-        wanted = (place for place in shelved if index.headings[place].author not in pull.authors)
-        lacking = [place for place in wanted if index.ids[place] not in pull.ids]
+        wanted = (place for place in shelved if index.headings[place].author not in unwanted.authors)
+        lacking = [place for place in wanted if index.ids[place] not in unwanted.ids]
         return [self._entries((peer,), version, lacking)] if lacking else []

@@ -171,7 +171,7 @@ class Presence:
         return not finishes_by_itself
 
     def _are_groups_fixed(self, group: tuple[int, ...], front: Round) -> bool:
-        """Return whether groups are independent: they never exchange members, and take no median of their averages.
+        """Return whether groups never exchange members, and take no median of their averages: none needs another.
 
         A *cohort* is a set of members that always stay together. So groups never change if each is a single cohort.
         """

@@ -79,7 +79,8 @@ class RoundEnd:
         if mean_of_groups is not None:
             members, weight = mean_of_groups
             record = events.with_mean(state.plan, record, members, weight)
-        record = replace(record, clipped=contributed.cut_values or record.clipped, outcome=str(choice.outcome))
+        clipped = contributed.cut_values or record.clipped  # cut off before the session; or, if none, by the session
+        record = replace(record, clipped=clipped, outcome=str(choice.outcome))
         return effects + self._note_cut_values(contributed.cut_values), record
 
     def _choose_average(self, session: Session, outcome: Outcome) -> _Choice:

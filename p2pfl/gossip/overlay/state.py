@@ -32,7 +32,8 @@ class PeerState:
 
     Attributes:
         plan: its neighbors, their weights, the rounds and the deadlines.
-        neighborhood: `members` has all other members, and `weights` the current neighbors. Iterating yields the latter.
+        neighborhood: what it knows of the others. `neighborhood.members` has all of them. `neighborhood.weights` has
+            only the current neighbors, with whom it averages; iterating over `neighborhood` yields these, too.
         phase: what it is doing, such as linking or training.
         round: the round that it is in.
         stop_asked: whether its operator has asked it to stop.

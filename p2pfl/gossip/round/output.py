@@ -55,9 +55,9 @@ class Output:
         """Return what of this peer's change did not fit into the integers that were summed, float32 [parameters].
 
         Returns:
-            None if nothing is left: of a whole model, or of a change that is not in the sum. Zeros in chunks whose
-            average is lost. None with noise, too: what the bound on an update keeps out must stay out, and noise that
-            is taken back later would hide nothing.
+            The remainder, with zeros in the chunks whose average is lost. None if this peer sent a whole model, if its
+            change is not in the sum, or if the sum has noise. With noise, a remainder that is added to a later update
+            would bring back what clipping has cut off, and cancel the noise.
         """
         return None if self._reduce is None else self._reduce.residual(self._upload.contribution)
 
@@ -88,7 +88,7 @@ class Output:
             self._reduce.keep_results(data)
 
     def released(self) -> Payload:
-        """Return what `Released.open` reads: all results, one after the other, behind the base if they are changes.
+        """Return what `Released.open` reads: the base, if the results are sums of changes, and then all results.
 
         Raises:
             OutOfTurn: there is neither a sum nor a common base.
@@ -104,9 +104,9 @@ class Output:
         return enrolled.format.read(b"".join(parts))
 
     def proof(self) -> tuple[Statement, ...]:
-        """Return the statements that prove the average to others; none without an average, or while the proof is short.
+        """Return the statements that prove the average to others; see `release_proof.py`.
 
-        See `release_proof.py`.
+        There are none without an average, or while too few members have signed that they adopted it.
         """
         if self._common_base is not None:
             return self._common_base.release().proof

@@ -154,9 +154,9 @@ class ScriptMachine:
                 self._note_status(self._others[peer], status, now)
             case BulkReceived(peer, message, payload) if self._is_next_piece(peer, message):
                 self._others[peer].incoming.add(payload)
-            case Computed(WorkKey(chunk=int(index)), result):
+            case Computed(WorkKey(chunk=int(index)), result):  # The runner uses `chunk` for the index of a task.
                 self._runner.note_result(index, result)
-            case Persisted():  # The only task of a `Keep` step is done.
+            case Persisted():  # The script's step `Keep` has one task, number 0: to write to the disk.
                 self._runner.note_result(0, None)
             case TimerFired():
                 self._tick(now)

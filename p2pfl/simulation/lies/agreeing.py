@@ -187,7 +187,7 @@ class Shunning(WithoutDeputy):
         message = effect.message
         if not isinstance(message, Chunk) or message.part is not Part.UPLOAD:
             return [effect]
-        # Member i sums chunk i, and its deputy is member i + 1. So the deputy sums the chunk after this peer's own.
+        # Member i sums chunk i, and is the deputy of member i - 1. Member 0 is the deputy of the last one.
         members = self.enrolled
-        sums_previous_chunk = members[message.chunk - 1] == self.terms.me  # Before chunk 0 comes the last one.
-        return [] if sums_previous_chunk else [effect]
+        is_summed_by_own_deputy = members[message.chunk - 1] == self.terms.me
+        return [] if is_summed_by_own_deputy else [effect]

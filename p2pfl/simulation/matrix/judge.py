@@ -112,7 +112,7 @@ class Judge:
         record = records.get(self.plan.round)
         outcome = "waits" if record is None else record.outcome
         session = b"" if record is None else _session_of(record)
-        expected = self.expected(session) | self.weak()
+        expected = self.expected(session) | self._excused_outcomes()
         if outcome not in expected:
             raise InvariantViolated(
                 f"{self._name(place)}: round {self.plan.round} is {outcome}, and not {' or '.join(sorted(expected))}"
@@ -126,7 +126,7 @@ class Judge:
             yield from (record for record, _ in self.witness.records.get(place, []) if record.round == self.plan.round)
 
     def is_weak(self) -> bool:
-        """Return whether the round of the faults ended in a way that only `weak` excuses."""
+        """Return whether the round of the faults ended in a way that is excused only as a known weakness."""
         return any(record.outcome not in self.expected(_session_of(record)) for record in self._ends())
 
     def outcome(self) -> str:
@@ -145,7 +145,7 @@ class Judge:
             outcomes.add("void")
         if self.plan.lie in DISPUTING:  # The honest member in the dispute may be left out of the sum.
             outcomes.add("late")
-        if self._averages.is_unprovable(survivors):
+        if self._averages.is_unprovable(survivors):  # The group may be unable to check right sums, and discard them.
             outcomes |= {"partial", "void"}
         return outcomes
 
@@ -175,7 +175,7 @@ class Judge:
         highest = self.witness.level(session, victim.place, by=range(self.plan.members), until=math.inf)
         return list(range(lowest, highest + 1))
 
-    def weak(self) -> set[str]:
+    def _excused_outcomes(self) -> set[str]:
         """Return further outcomes that are excused as a known weakness of the protocol.
 
         If the members enroll a second time, one that is late with its second advert misses the session.
@@ -198,7 +198,9 @@ class Judge:
         wrongly_absent = set(places_of(self.network, record.absent)) & set(self.spared)
         # If a liar disputes an upload and another member fails too, the group may leave out the honest disputant.
         allowed = 1 if self.victims and self.plan.lie in DISPUTING else 0
-        if len(wrongly_absent) > allowed and self.plan.lie not in TO_HALF and not self._enrolled_twice():
+        # Any spared member may be absent if a liar has told half of the group a lie, or if a second enrollment came.
+        may_any_be_absent = self.plan.lie in TO_HALF or self._enrolled_twice()
+        if len(wrongly_absent) > allowed and not may_any_be_absent:
             raise InvariantViolated(f"{self._name(place)}: {sorted(wrongly_absent)} absent, though they did not fail")
 
     def _verify_end(self) -> None:

@@ -131,12 +131,12 @@ def _masked_accusation(
     # Framing with an invented session, under which honest statements look false.
     if masks is not None and isinstance(enrollment, Enrollment):
         for terms in groups:
-            if _is_of(terms, enrollment):
+            if _could_have_begun(terms, enrollment):
                 return MaskedAccusation(terms, masks, enrollment, proof)
     raise Malformed("sent a proof without the session that it is about")
 
 
-def _is_of(terms: Terms, enrollment: Enrollment) -> bool:
+def _could_have_begun(terms: Terms, enrollment: Enrollment) -> bool:
     """Return whether an enrollment is one that the group with these terms could have begun."""
     members = set(enrollment.members)
     return members <= set(terms.group) and len(enrollment.adverts) == len(members) and terms.allows(members)

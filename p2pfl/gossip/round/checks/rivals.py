@@ -75,7 +75,8 @@ class Rivals:
     def convict(self, chunk: int) -> None:
         """Record that the signer of a chunk's refuted result has also signed a rival, as `convicts` has shown."""
         refuted = self.holdings.results.refuted[chunk]
-        self.holdings.results.refuted[chunk] = Refuted(refuted.signer, refuted.digest, rival=refuted.signer)
+        liar = refuted.signer
+        self.holdings.results.refuted[chunk] = Refuted(liar, refuted.digest, rival=liar)  # This makes it `is_proven`.
 
     def advance(self) -> list[Effect]:
         """Refute the results that have got a rival, and show members the results that they have not seen."""
@@ -93,9 +94,11 @@ class Rivals:
         if stored is None or content_as(Result, stored).digest == rival_digest or not self._is_undecided(chunk):
             return []
         aggregator, _ = self.enrolled.holders(chunk)
-        if rival.signer == aggregator and stored.signer != aggregator:  # The deputy's result is the stored one.
+        is_rival_overruled = rival.signer == aggregator and stored.signer != aggregator
+        if is_rival_overruled:  # The stored result is the deputy's, and stays.
             self._rulings.note_refuted(chunk, Refuted(rival.signer, rival_digest, rival=stored.signer), rival)
             return []
+        # Otherwise the stored result is refuted: it is the aggregator's, or its signer has also signed the rival.
         self._rulings.refute_by_rival(chunk, stored.signer, rival)
         if rival.signer != stored.signer:  # The deputy's result is the rival, and is stored from now on.
             context.statements.add(rival)

@@ -46,7 +46,8 @@ class Attendance:
         advert_times: by member, when its advert of this attempt came.
         enrollment_times: by leader, when its enrollment of this attempt came.
         gathered: None while this peer waits for adverts of this attempt.
-        has_gathered_first: whether it waited for those of the first attempt, which gives members time to train.
+        has_gathered_first: whether its wait for the first attempt's adverts came to its end. Only that wait is long
+            enough for members that are still training.
         outvoted, silent: who is left out after a failed attempt; see above.
     """
 
@@ -169,9 +170,9 @@ class Attendance:
         still_expected = frozenset[int]() if self.is_closed else self.expected
         return barred_members(self.context, self.attempt, still_expected)
 
-    def unfit(self, for_mismatch: frozenset[int]) -> frozenset[int]:
-        """Return `barring.unfit_members` for this attempt."""
-        return unfit_members(self.context, self.attempt, for_mismatch)
+    def barred_for_base(self) -> frozenset[int]:
+        """Return the members that are barred because their base, the last average, is not that of most members."""
+        return unfit_members(self.context, self.attempt, for_mismatch=frozenset())
 
     def to_propose(self, came: Collection[int]) -> set[int]:
         """Return whom to propose of the members that came: all that no reason leaves out."""

@@ -70,7 +70,8 @@ class Blame:
         silent = self._silent(main.enrollment, in_any_session) - excused
         attendance.silent |= silent
         in_rival_session = in_any_session - main.joined  # A dishonest leader may have lured them there.
-        self.failed_by.update(silent - (in_rival_session | self._ready_after_all(main.enrollment)))
+        without_any_excuse = silent - (in_rival_session | self._ready_after_all(main.enrollment))
+        self.failed_by.update(without_any_excuse)
 
     def _excused_followers(self, main: _Proposal, proposals: list[_Proposal]) -> set[int]:
         """Return the followers of rival sessions. They may be honest: a member can join one session in an attempt."""
@@ -92,7 +93,9 @@ class Blame:
         """
         size = len(main.enrollment.members)
         leaves_out_some = size < len(self.context.terms.group)
-        needs_all_others = size - 1 <= self.attendance.most_liars + 1
+        other_members = size - 1
+        must_join_first = self.attendance.most_liars + 1
+        needs_all_others = other_members <= must_join_first
         if not (leaves_out_some and needs_all_others):
             return set()
         return {each.leader for each in proposals if each.enrollment == main.enrollment}

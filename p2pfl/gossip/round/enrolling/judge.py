@@ -87,8 +87,8 @@ class Judge:
             # go on with that leader and without this peer.
             return False
         # Honest members can disagree on who is suspended. So a backed enrollment may have suspended members, and only
-        # those with another base (the `unfit`) are barred from it.
-        barred = attendance.unfit(for_mismatch=frozenset()) if is_backed else attendance.barred()
+        # those with another base are barred from it.
+        barred = attendance.barred_for_base() if is_backed else attendance.barred()
         return barred.isdisjoint(enrollment.members) and not self._could_evade_norm_check(enrollment.members)
 
     def _could_evade_norm_check(self, members: Collection[int]) -> bool:

@@ -84,7 +84,7 @@ class Leading:
             deadlines.set(Wait.CLOSE, self._longest_wait_for_adverts())
         # If the group has a center that sums for all, only that member has links to all others.
         knows_whom_to_await = terms.center in (None, terms.me)
-        are_all_here = knows_whom_to_await and attendance.expected - attendance.barred() <= set(adverts)
+        are_all_here = knows_whom_to_await and (attendance.expected - attendance.barred()).issubset(adverts)
         is_wait_over = are_all_here or attendance.is_closed
         if not is_wait_over or not attendance.are_enough or attendance.awaits_more:
             return False
