@@ -249,9 +249,10 @@ class GroupPlan:
         if self.has_committee(round):
             return (committee(self.beacon, round, places, self.group_size),)
         if self._wants_one_group(round):
-            # If the members do not fit into one, groups are as large as possible. A group has below 2 * size members.
-            size = MAX_GROUP if len(self.roster) <= MAX_GROUP else MAX_GROUP // 2
-            return groups(self.beacon, round, places, size)
+            # `groups` spreads the members that are left over, so a group can have up to 2 * min_size - 1. If several
+            # groups are needed, half the limit is thus the largest minimum that keeps each of them within the limit.
+            min_size = MAX_GROUP if len(self.roster) <= MAX_GROUP else MAX_GROUP // 2
+            return groups(self.beacon, round, places, min_size)
         if self.cohorts:
             return groups_of_cohorts(self.beacon, round, self.cohorts, self.group_size)
         return groups(self.beacon, round, places, self.group_size)
