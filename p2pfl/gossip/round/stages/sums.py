@@ -81,6 +81,7 @@ class Sums:
         """Sum another member's chunk, once that member is gone or its result is overdue."""
         holdings = self.holdings
         context = self.context
+        # This peer is the deputy from the start, but `is_deputy` is set only once it takes the chunk over.
         if self._has_aggregator_failed(chunk) and not holdings.is_deputy:
             holdings.is_deputy = True
             context.deadlines.restart(Wait.REPEAT)  # Ask for the uploads at once.
