@@ -49,9 +49,10 @@ def parse_toml(text: str, where: str) -> dict[str, Any]:
 
 
 def _without_copied_marks(text: str) -> str:
-    """Return a text without what comes along when it is copied from a page or a chat: fixed spaces, and ``` around it.
+    """Return a text without what comes along when it is copied from a page or a chat.
 
-    Quoted texts stay as they are, and so do the numbers of lines.
+    Lines with a code fence (```) are emptied, so line numbers stay. No-break spaces become plain ones, but only before
+    the first quote of a line, so that quoted texts stay as they are.
     """
     text = re.sub(r"^[ \t]*```\w*[ \t]*$", "", text, flags=re.MULTILINE)
     return re.sub(r"^[^\"'\n]*", lambda unquoted: unquoted[0].replace("\xa0", " "), text, flags=re.MULTILINE)
@@ -115,7 +116,7 @@ def validate(kind: type[Model], values: object, where: str) -> Model:
 def _as_meant(values: object, error: ValidationError) -> object | None:
     """Return a copy of the values in which slips with only one meaning are mended; None if there are none left.
 
-    These are numbers and true or false in quotes, as in `rounds = "60"`, and words in other letters, as in `INFO`.
+    These are numbers and true or false in quotes, as in `rounds = "60"`, and words in the wrong case, as in `INFO`.
     """
     faults = error.errors(include_url=False)
     meant = [(fault["loc"], value) for fault in faults if (value := _meant(fault)) is not None]
@@ -185,6 +186,7 @@ def _keys(kind: type[BaseModel], path: tuple[str | int, ...]) -> list[str]:
         if part not in current.model_fields:  # an index of a list, or a key of a dict
             continue
         annotation = current.model_fields[part].annotation
+        # The next table's class is the field's type, or an argument of it, as in `Table | None` or `tuple[Table, ...]`.
         inner = [annotation, *getattr(annotation, "__args__", ())]
         current = next((item for item in inner if isinstance(item, type) and issubclass(item, BaseModel)), current)
     return [field.alias or name for name, field in current.model_fields.items()]

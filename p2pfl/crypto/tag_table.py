@@ -25,13 +25,15 @@ from p2pfl.crypto.suite import Suite
 PARTS = 4
 """A table has so many parts of equal size, and a tag has one cell in each."""
 _COUNT_BITS = 6
-"""The bits with which `_peeled` counts a cell's tags. They are 3 on average, and 64 with a chance below 2^-190."""
+"""The bits of the counter in which `_peeled` counts a cell's tags. A cell has 3 tags on average. The counter would
+overflow at 64, which has a chance below 2^-190."""
 _MAX_TAGS = 1 << (32 - _COUNT_BITS)
 
 
 def table_cells(tags: int) -> int:
     """Return the number of cells: 1.4 for each tag, as peeling needs 1.3. The minimum keeps failures below 2^-25."""
-    return PARTS * max(tags * 35 // 100, 2**14)
+    part_size = max(tags * 35 // 100, 2**14)  # 1.4 / PARTS = 0.35
+    return PARTS * part_size
 
 
 def cells_of(tags: Array, size: int) -> Array:
@@ -76,17 +78,17 @@ def solved_table(suite: Suite, cells: Array, padded_values: Array, entropy: Entr
     layers = _peeled(cells, size)
     table = drawn(suite, entropy, (size, padded_values.shape[1]), "<u8")
     for layer in reversed(layers):
-        their_cells = cells.take(layer.tags, axis=0)
-        error = xor_of_cells(table, their_cells) ^ padded_values.take(layer.tags, axis=0)
+        their_cells = cells.take(layer.tag_indices, axis=0)
+        error = xor_of_cells(table, their_cells) ^ padded_values.take(layer.tag_indices, axis=0)
         table[their_cells[:, layer.part]] ^= error
     return table
 
 
 class _Layer(NamedTuple):
-    """The indices of the `tags` that were peeled off together, because each was alone in its cell of this `part`."""
+    """The tags that were peeled off together, because each was alone in its cell of this `part`."""
 
     part: int
-    tags: Array
+    tag_indices: Array
 
 
 def _peeled(cells: Array, size: int) -> list[_Layer]:
@@ -106,20 +108,20 @@ def _peeled(cells: Array, size: int) -> list[_Layer]:
         remaining_before = remaining
         for part, its_tallies in enumerate(np.split(tallies, PARTS)):
             has_one_tag = (its_tallies & ((1 << _COUNT_BITS) - 1)) == 1
-            tags = its_tallies.compress(has_one_tag) >> _COUNT_BITS
-            entries = _tally_entries(tags)
-            for column in cells.take(tags, axis=0).T:
+            tag_indices = its_tallies.compress(has_one_tag) >> _COUNT_BITS
+            entries = _tally_entries(tag_indices)
+            for column in cells.take(tag_indices, axis=0).T:
                 np.subtract.at(tallies, column, entries)
-            layers.append(_Layer(part, tags))
-            remaining -= len(tags)
+            layers.append(_Layer(part, tag_indices))
+            remaining -= len(tag_indices)
         if remaining == remaining_before:
             raise RoundFailed("the table of ids has no solution, by a rare chance; try again")
     return layers
 
 
-def _tally_entries(tags: Array) -> Array:
-    """Return what each of these tags, by index, adds to the tallies of its cells."""
-    return (tags << _COUNT_BITS) + 1
+def _tally_entries(tag_indices: Array) -> Array:
+    """Return what each tag adds to the tallies of its cells: its index to the sum, and 1 to the number."""
+    return (tag_indices << _COUNT_BITS) + 1
 
 
 def shares_of_zero(suite: Suite, pair_keys: Sequence[bytes], ids: Sequence[bytes]) -> Array:

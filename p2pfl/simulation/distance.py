@@ -110,7 +110,9 @@ class NearHonestMean(Check):
             return
         ended_round = checkpoint.round - 1  # A checkpoint names the round that follows it.
         step = _distance(checkpoint.base, before)
-        if step > 1.01 * MAX_STEP_IN_NORMS * promise.clip_norm * (ended_round - round_before):  # 1 % for rounding
+        rounds_since_base = ended_round - round_before
+        longest_step = 1.01 * MAX_STEP_IN_NORMS * promise.clip_norm * rounds_since_base  # 1 % for rounding
+        if step > longest_step:
             raise InvariantViolated(f"{peer.name} adopts in round {ended_round} a step of {step:g}")
 
     def _verify_average(self, peer: PeerView, ended: RoundEnded) -> None:
@@ -132,7 +134,8 @@ class NearHonestMean(Check):
         """Return whether a peer's own update is in the average: "full" means that it is, and "late" that it is not."""
         if ended.outcome != "partial":
             return ended.outcome == "full"
-        # "partial" leaves it open. The update is in the average if the total weight exceeds that of the others.
+        # "partial" leaves it open. The total weight is that of the others, either with this peer's or without it. The
+        # threshold lies halfway between the two, so that rounding cannot decide.
         others_weight = sum(self._weight_of(session, name) for name in ended.heard)
         return ended.weight > others_weight + self._weight_of(session, peer.name) / 2
 

@@ -83,7 +83,8 @@ class Promise:
         """Return how far from the initial model an average of this round may be: as far as honest members can lead it.
 
         After t rounds of training that is R = t C min((t + 1) / 2, N f). C is `clip_norm`, N is the number of members,
-        and f is the largest share of one member in a sum. A median over groups doubles it.
+        and f is the largest share of one member in a sum. A median over groups doubles it. `p2pfl.gossip.total_bound`
+        derives this: round k moves an average by at most k C, and each of the t N updates by at most f C.
         """
         if not self.clip_norm:
             return math.inf
@@ -100,6 +101,8 @@ class Promise:
         if math.isinf(self.clip):
             return 0.0
         resolution = self.change_clip / 2**15 if is_change else self.clip / 2**31  # signed words of 16 or 32 bits
+        # The sum must fit into a word, so each member may use only 1 / members of its range, in coarser steps. The
+        # average is that sum divided by the weights, which enlarges the error. The factor 2 is a margin.
         return 2 * self.members * resolution / self.least_weight
 
     def largest_value(self, round: int, weight: float, *, is_change: bool) -> float:

@@ -84,7 +84,9 @@ class VectorHolder:
         primes = rsa.generate_private_key(65537, bits).private_numbers()
         n = primes.p * primes.q
         totient = (primes.p - 1) * (primes.q - 1)
-        self._key = _Key(n, library().PaillierSecretKey(totient, pow(totient, -1, n), n), entropy)
+        # With the generator g = n + 1, which `_Key` uses, Paillier's lambda is the totient and mu its inverse modulo n.
+        secret = library().PaillierSecretKey(totient, pow(totient, -1, n), n)
+        self._key = _Key(n, secret, entropy)
         self.modulus = n.to_bytes(self._key.size)
 
     def encrypt(self, vector: Array) -> bytes:

@@ -11,11 +11,14 @@ variation. Values beyond 22 s are left out. Their probability is below 2 exp(-22
 small because privacy multiplies it by e^epsilon.
 
 **Several tables**, for larger s. The value is X + 128 Y, where X has the deviation 1024 and Y the deviation
-s_Y = sqrt(s^2 - 1024^2) / 128. Y may again consist of two parts. For a given x = X + 128 Y, the exponents of X and Y
-add up to the exponent of x under s, plus the exponent of a Gaussian in y around a multiple of x. That Gaussian has the
-deviation t, where 1 / t^2 = 128^2 / 1024^2 + 1 / s_Y^2. By Poisson's summation formula its sum over all integers y is
-the same for every x, up to a factor within 1 +- 3 exp(-2 pi^2 t^2). Because s_Y >= 8, t^2 >= 32, and the error is below
-2^-909. Micciancio and Walter (CRYPTO 2017) combine samples in the same way.
+s_Y = sqrt(s^2 - 1024^2) / 128. Y may again consist of two parts. Write g(x, s) for exp(-x^2 / (2 s^2)). The probability
+that X + 128 Y = x is proportional to a sum over all integers y, in which we complete the square:
+
+    sum g(x - 128 y, 1024) g(y, s_Y)  =  g(x, s) sum g(y - c x, t)
+
+Here c = 128 s_Y^2 / s^2, and 1 / t^2 = 128^2 / 1024^2 + 1 / s_Y^2. The factor g(x, s) is the wanted distribution. By
+Poisson's summation formula the last sum is the same for every x, up to a factor within 1 +- 3 exp(-2 pi^2 t^2). Because
+s_Y >= 8, t^2 >= 32, and the error is below 2^-909. Micciancio and Walter (CRYPTO 2017) combine samples in the same way.
 
 With up to four tables, a value's total variation distance from the discrete Gaussian is below 2^-340, which is
 `p2pfl.core.privacy.SAMPLING_ERROR`. That takes the keystream to be uniformly random. Table look-ups depend on the
@@ -142,7 +145,7 @@ def _alias_method(weights: list[int]) -> tuple[list[int], list[int]]:
 
 
 def _digits(deviation: float) -> list[float]:
-    """Return the deviation of each table, beginning with the lowest digit to base 128."""
+    """Return the deviation of each table. Table i gives the *digit* X_i, and a value is the sum of 128^i X_i."""
     digits = []
     while deviation > _MAX_TABLE:
         digits.append(float(_DIGIT))
@@ -217,5 +220,6 @@ class Gaussian:
         """Return the next bytes of the stream, uint8 [count], and skip to the next cipher block."""
         data = np.empty(count, np.uint8)
         self._stream.expand_into(self._position, data.data)
-        self._position += -(-count // BLOCK_BYTES) * BLOCK_BYTES
+        blocks = (count + BLOCK_BYTES - 1) // BLOCK_BYTES  # rounded up
+        self._position += blocks * BLOCK_BYTES
         return data

@@ -9,8 +9,9 @@ matrices with entries of -1, 0, 0 and 1, each with the same probability:
     Y = A X            A: PROJECTIONS x rows
     z = B vec(Y)       B: PROJECTIONS x (PROJECTIONS WIDTH)
 
-All chunks have the same B. So z is a linear function of the whole vector, and the projections of chunks add up to it,
-as those of vectors do. This is the two-fold use of Achlioptas' projection (J. Comput. Syst. Sci. 66, 2003).
+Each chunk has its own A, and all have the same B. The projection of a whole vector is the sum of its chunks' z. It is
+linear, so the projection of a sum of vectors is the sum of their projections. Each of the two products is a projection
+of Achlioptas (J. Comput. Syst. Sci. 66, 2003).
 
 **Length.** The expected value of |z|^2 is (PROJECTIONS / 2)^2 |x|^2. Mostly |z|^2 varies like a chi-squared variable
 with PROJECTIONS degrees of freedom. With 32 of them, `length` is above 1.75 |x| with a probability of about 1e-8, and
@@ -83,7 +84,8 @@ def _first_product(random: Keystream, chunk: Span, parts: Sequence[tuple[int, So
     scratch = np.empty(_ROWS * WIDTH, "<u4")
     x = np.empty((_ROWS, WIDTH))
     a_bits: NDArray[np.uint8] = np.empty(_ROWS * _A_BYTES_PER_ROW, np.uint8)
-    # Each chunk takes its A from another section of the random stream, given by the chunk's byte offset in the vector.
+    # A chunk's A begins at the chunk's own byte offset, counted from the end of B. The A has fewer bytes than its
+    # chunk, so no two chunks use the same random bits.
     a_position = _B_BYTES + chunk.position
     for first in range(0, chunk.count, words.size):  # `first` and `count` are in words
         count = min(words.size, chunk.count - first)

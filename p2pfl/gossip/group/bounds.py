@@ -93,26 +93,27 @@ class Bounds:
                 If it is small, it saves measuring the distance.
 
         Returns:
-            The vector to adopt; and the average's distance from the base, in multiples of the norm bound. That is 0 if
+            The vector to adopt; and how many radii of the norm bound the average was away from the base. That is 0 if
             the norm bound does not apply, and infinite if the average is dropped.
         """
         plan = self._plan
         bound = self.steps.bound
         is_training = round < plan.rounds
-        distance = 0.0
+        radii_away = 0.0
         if is_training and bound is not None:
             part = plan.part(round)
             age = self._base_age.advance(round, before)
-            radius = bound.radius(age + plan.parts - 1)  # A value gathers updates while the other parts are averaged.
+            other_parts = plan.parts - 1  # Each takes a round, in which this part's values gather one more update.
+            radius = bound.radius(rounds=age + other_parts)
             if _is_false_table_average(average, before.base, part, bound, radius):
                 kept = self._statistics.in_place_of_dropped(average, part, before)
                 return bound.without_tracker(kept), math.inf
-            average, distance = self._within_norm_bound(average, before, part, bound, radius, at_most)
+            average, radii_away = self._within_norm_bound(average, before, part, bound, radius, at_most)
             average = self._statistics.limited(average, part, before, bound, age)
         if is_training and self._range_count:
             average = within(average, self._range_count, self._largest_range(bound))
         self._base_age.note_adopted(round)
-        return self.within_common_limits(average, round), distance
+        return self.within_common_limits(average, round), radii_away
 
     def _within_norm_bound(
         self, average: Vector, before: Carried, part: ModelPart, bound: NormBound, radius: float, at_most: float
@@ -123,11 +124,11 @@ class Bounds:
             return average, at_most / radius
         if self._statistics.awaits_first(before):  # The table statistics rightly move the model far.
             return average, 0.0
-        limited, distance = _with_weights_in_radius(average, before.base, part, bound, radius)
-        self.steps.note_average(distance)
-        if distance > 1:
+        limited, radii_away = _with_weights_in_radius(average, before.base, part, bound, radius)
+        self.steps.note_average(radii_away)
+        if radii_away > 1:
             limited = bound.without_tracker(limited)
-        return limited, distance
+        return limited, radii_away
 
     def _largest_range(self, bound: NormBound | None) -> float:
         """Return the limit for the ranges, which must be the same at all members; infinity if there is none.
@@ -200,8 +201,8 @@ def _total_bound_of(plan: GroupPlan, initial: Vector, masks: MaskTerms | None) -
     """Return the total bound, with allowances for the noise and the rounding errors of masked sums."""
     least_weight = plan.min_weight / WEIGHT_ONE
     members = len(plan.roster)
-    # The bound grows with the sum of each member's largest share in an average. A member has that share if its weight
-    # is 1, the average has the fewest members, and all others have the least weight.
+    # `shares` is the number of members times the largest share that one can have in an average. That share is
+    # 1 / `smallest_total_weight`: the member has the weight 1, and is summed with the fewest and lightest others.
     smallest_total_weight = 1 + (plan.min_survivors - 1) * least_weight
     shares = members / smallest_total_weight
     if masks is None:

@@ -54,12 +54,17 @@ class GivingUp:
             session.give_up()
 
     def _give_up_unless_needed(self, session: Session, now: Seconds, seconds: float, stage: float) -> None:
-        """Give up if members are lacking after `seconds` or this peer wants no part, unless it has sent its update."""
+        """Give up if members are lacking or this peer wants no part, unless it has sent its update.
+
+        `seconds` is how long the round has run.
+        """
         lacks_members = self._lacks_members(session, seconds, stage)
-        is_deserted = self._state.is_deserted(now)
+        is_deserted = self._state.is_deserted(now)  # Training is over, and too many have left for a sum.
         if session.terms.after_training:  # Such a session decides by itself how long to wait for those that have left.
             session.is_deserted = is_deserted
-        else:  # Under charters of the first release, the sessions after training come here, too.
+        else:
+            # On a graph, and under charters of the first release, the sessions after training are ordinary ones. These
+            # have no such wait, so a deserted one counts as lacking members.
             session.is_deserted = False
             lacks_members = lacks_members or is_deserted
         has_sent_update = session.spent  # Then the others may need this peer to finish their sum.
@@ -67,12 +72,11 @@ class GivingUp:
             session.give_up()
 
     def _lacks_members(self, session: Session, seconds: float, stage: float) -> bool:
-        """Return whether the group is too small for a sum, or too few of it are connected after `seconds`."""
+        """Return whether the group is too small for a sum, or keeps other groups waiting with too few connected."""
         terms = session.terms
         if self._plan.graph is None and len(terms.group) < self._plan.min_survivors:
             return True
-        has_too_few_links = self._is_awaited_in_vain(session, seconds, stage)
-        return has_too_few_links and not self._state.presence.still_connecting(terms)
+        return self._is_awaited_in_vain(session, seconds, stage) and not self._state.presence.still_connecting(terms)
 
     def _is_awaited_in_vain(self, session: Session, seconds: float, stage: float) -> bool:
         """Return whether the other groups wait in vain for this group's sum, which has run for `seconds`.

@@ -90,7 +90,7 @@ def after_round(before: Carried, ended: SumResult) -> Carried:
     | outcome | what happened                         | base             | update                               |
     |---------|---------------------------------------|------------------|--------------------------------------|
     | full    | this peer is in the average           | the average      | the rounding error                   |
-    | partial | the same, but some chunks are lost    | `patched`        | the rounding error of the other ones |
+    | partial | the same, but some chunks are lost    | `patched`        | rounding error in the chunks it got  |
     | late    | the others averaged without this peer | the average      | kept, unless it was sent             |
     | skip    | nothing was sent or averaged          | as before        | kept                                 |
     | void    | it was sent, but no average came      | as before        | dropped: others may have the sum     |

@@ -6,7 +6,7 @@ The model that a peer trains from is its *base*, `state.carried.base`. There are
 - In some rounds, all members *collect* the averages of all groups, and take their median or mean. To catch up with such
   a round, the peer collects them as well. The collector is `state.median`, for means too.
 
-`phases.py` calls `begin` when the peer is behind, and then `go_on` after each input, until that returns another state
+`phases.py` calls `begin` when the peer is behind, and then `go_on` after each input, until that returns another phase
 than SYNCING. There are two special situations at the end of a run:
 
 - After training, all members agree on one *final average* (`state.ending.common`). A peer that adopts it leaves.
@@ -133,7 +133,9 @@ class Syncing:
             return [], State.LEAVING
         # If `_after_collecting` has asked for proofs, they now show the last round that really had a mean.
         last_mean_round = state.catch_up.collected_in
-        if self._outdated.has_asked and state.wanted <= last_mean_round < state.last_training:
+        is_mean_new = last_mean_round >= state.wanted
+        has_training_stopped_early = last_mean_round < state.last_training
+        if self._outdated.has_asked and is_mean_new and has_training_stopped_early:
             return self._collect(last_mean_round, now), State.SYNCING
         return [], State.TRAINING
 

@@ -11,8 +11,8 @@ Rounds are grouped into *windows* of D + 1 rounds, where D is the diameter of th
    models were within D sqrt(d), and the consensus distance was at most D^2 d. Averaging only decreases it.
 
 Step 3 holds only if no message was lost. So a flag `complete` travels with the spread, and a peer clears it when it
-misses a neighbor's message, or gets a cleared flag. A lost message on a shortest path to a peer always clears that
-peer's flag in time, because the member that missed it is fewer than D links away.
+misses a neighbor's message, or gets a cleared flag. The largest spread travels to a peer on a shortest path, one link
+in each round. If it is lost on the way, a cleared flag travels the rest of that path, and arrives within the window.
 
 A peer whose flag is cleared at the end uses the longest possible path, of n - 1 links, in place of D. That bound holds
 only for the peers that can still reach each other. They may stop by it, but do not report that all members agree.

@@ -64,7 +64,7 @@ def is_result(form: Format, chunk: int, result: Payload, uploads: Sequence[Vecto
     right = combined(uploads, takes_median=takes_median)
     if np.array_equal(result, right):
         return True
-    return _is_readable(form, chunk, result, len(uploads)) and np.allclose(result, right, 0.0, _TINY)
+    return _is_readable(form, chunk, result, len(uploads)) and np.allclose(result, right, rtol=0.0, atol=_TINY)
 
 
 def _is_readable(form: Format, chunk: int, result: Payload, survivors: int) -> bool:
@@ -125,7 +125,8 @@ def _random_vectors(key: bytes, rows: int) -> _RandomVectors:
 def _checksums(chunk: Payload, random: _RandomVectors) -> tuple[NDArray[np.float64], float]:
     """Return the checksums of a chunk, float64 [_CHECKSUMS], and their tolerance."""
     v, u, u_of_header = random
-    # The header's row of Z. Its entries are scaled to at most 1. The first stands for the weight, the final factor.
+    # The header's row of Z, with entries scaled to at most 1. It has a 1 in place of the weight, because the whole
+    # checksum is multiplied by the weight at the end.
     weight, loss, steps, has_metrics = chunk[:HEADER].tolist()
     header = np.array([1.0, loss / MAX_LOSS, steps / MAX_STEPS, has_metrics])
     total = u_of_header * (header @ v[:HEADER])

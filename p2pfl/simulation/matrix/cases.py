@@ -49,8 +49,11 @@ ROLES = ("anybody", "enroller", "proposer", "last", "deputy", "charge")
     enroller   the first leader of the enrollment
     proposer   the first leader of the session
     last       the member with the last place in the session
-    deputy     the member after the other victim. Each member sums one chunk, and the next one checks or replaces it.
-    charge     the member before the other victim, whose deputy that victim is
+    deputy     the member after the other victim
+    charge     the member before the other victim
+
+The last two are for cases in which two members fail, and the *other victim* is the one that was hit first. Each member
+sums one chunk. The next member is its *deputy*, who checks or replaces that sum; the one before is its *charge*.
 """
 NEED_SESSION = frozenset({"proposer", "last", "deputy", "charge"})
 """Roles that nobody has before a session begins."""

@@ -195,6 +195,7 @@ def integer_average(contributions: Sequence[Vector], members: int, added: int = 
         words = np.empty(len(vector), np.float32)
         ring.round_into(vector, WEIGHT_ONE, words)
         total += words.astype(np.int64)
-    most = len(contributions) * ring.largest
-    total = np.clip((total + added).astype(np.int32), -most, most)
+    wrapped = (total + added).astype(np.int32)  # modulo 2^32, as the masked sum is
+    largest_sum = len(contributions) * ring.largest
+    total = np.clip(wrapped, -largest_sum, largest_sum)
     return (total * (ring.step / len(contributions))).astype(np.float32)

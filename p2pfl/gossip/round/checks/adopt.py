@@ -69,7 +69,7 @@ class Adoption:
             return
         counts = Counter((each.chunk, each.digest) for each in self._vouchers(chunks))
         for (chunk, digest), count in sorted(counts.items()):
-            # False witnesses: colluders alone cannot settle a result.
+            # With more vouchers than may collude, at least one of them is honest.
             are_enough = count > context.terms.colluders
             # Ask again, because another digest of this chunk may have been settled in this loop.
             if are_enough and chunk in chunks and self._needs_settling(chunk):
@@ -87,12 +87,14 @@ class Adoption:
         has_check_ended = chunk in holdings.results.verdicts
         if has_check_ended:
             return holdings.results.is_lost(chunk)
-        # Two members may sign a result of a chunk. `spare` has a second signature while the payload is awaited.
+        # Both the chunk's aggregator and its deputy have signed a result (`spare` holds the second signature), and yet
+        # the values of neither have come.
         is_overdue = not holdings.results.has(chunk) and chunk in holdings.choice.spare
         is_disputed = chunk in holdings.results.refuted or chunk in self._rulings.doubts
+        can_find_out_no_more = self.is_signed
         # The check begins with a random challenge from each member. A false one, sent to this peer alone, would hold it
         # up until the others are rounds ahead.
-        return self.is_signed or is_overdue or is_disputed or self._rulings.lacks_challenges(chunk)
+        return can_find_out_no_more or is_overdue or is_disputed or self._rulings.lacks_challenges(chunk)
 
     def _vouchers(self, chunks: list[int]) -> set[_Voucher]:
         """Return who vouches for which result. The set is complete for these chunks."""
@@ -100,7 +102,8 @@ class Adoption:
         vouchers: set[_Voucher] = set()
         for who, adopted in context.statements.of(Adopted, self.enrolled.id).items():
             vouchers.update(self._checked_by(who, adopted))
-        # If the length of updates is limited, a right sum is not enough. Only who adopts it vouches for the lengths.
+        # Members that have added up the uploads vouch too, unless updates have a length limit (`max_update`). Adding up
+        # shows only that the sum is right, while a member that adopts it has also checked the lengths.
         if context.is_recounted and not context.terms.max_update:
             for chunk in chunks:
                 vouchers.update(self._computed(chunk))

@@ -139,8 +139,9 @@ class Exchange:
                     self._of_second_run.add(chunk)
             if key_and_signer is None:
                 continue
-            # If one center sums for the whole group, one other member computes the checksum of the center's vector.
-            if self.holdings.awaits_center():  # This peer is that member, and the vector has not come yet.
+            # In a star, one center sums for all. If this peer has to compute the checksum of the center's own vector,
+            # it waits until that vector is here.
+            if self.holdings.awaits_center():
                 continue
             key, signer = key_and_signer
             self.signers[chunk] = signer

@@ -164,11 +164,12 @@ class Recount:
         self._rulings.give_up(chunk)
 
     def _may_others_need_upload(self, chunk: int, run: int) -> bool:
-        """Return whether others may still be comparing a result. With a witness against it, all survivors do."""
+        """Return whether others may still be comparing a result, for which they need this peer's upload."""
         if self.context.deadlines.is_over(Wait.RECOUNTED, run):
             return False
         answered = self.context.statements.of(RECOUNTS[run], self.enrolled.id).keys()
-        return bool(self._witnesses(chunk)) or not answered >= set(self._recounter.recounters(chunk, run))
+        do_all_survivors_compare = bool(self._witnesses(chunk))
+        return do_all_survivors_compare or any(who not in answered for who in self._recounter.recounters(chunk, run))
 
     def _answers(self, chunk: int, run: int) -> _Answers:
         """Return what the recounters have signed about a result."""
@@ -187,10 +188,11 @@ class Recount:
     def _adopt(self, chunk: int, run: int, confirming: set[int]) -> list[Effect]:
         """Let a result count that these members have found right. If checksums contradicted it, the verdict says so."""
         context = self.context
+        # `contradicted` lists chunks, not results. After a replacement, the entry may be that of the earlier result.
         replaces_refuted_result = chunk in self.holdings.results.refuted
         overrules_checksums = chunk in self._rulings.contradicted and not replaces_refuted_result
         self._rulings.close(chunk, Verdict.AGREED if overrules_checksums else Verdict.COMPARED)
-        # Forward the confirmations, so that the others can adopt it too. A liar may have sent its own only here.
+        # Forward the confirmations, so that the others can adopt it too: a liar may have confirmed to this peer alone.
         signed = context.statements.signed(RECOUNTS[run], self.enrolled.id)
         return context.pass_on([signed[who] for who in sorted(confirming - {context.terms.me})], self.survivors)
 
@@ -210,11 +212,16 @@ class Recount:
         return is_replacement or may_have_blocked_check or is_contradicted
 
     def _are_two_dead(self, chunk: int, run: int) -> bool:
-        """Return whether two survivors other than the signer died before their checksums, or are convicted of a lie."""
+        """Return whether at least two survivors are gone: dead before they signed checksums, or convicted of a lie.
+
+        The result's signer never counts as dead. If it is convicted, the answer is no, whoever else is gone.
+        """
         context = self.context
         with_checksums = context.statements.of(CHECKSUMS[run], self.enrolled.id).keys()
         silent = self._recounter.silent(chunk, run) - with_checksums
         # A member that is already in a later round is silent, too, but not dead.
         dead = {who for who in silent if not context.is_here(who) and not context.is_ahead(who)}
         convicted = context.convictions.keys() & self.survivors
-        return self._signed(chunk).signer not in convicted and len(dead | convicted) > 1
+        if self._signed(chunk).signer in convicted:
+            return False
+        return len(dead | convicted) >= 2

@@ -105,8 +105,8 @@ class Recounter:
     def _own_results(self, chunks: Iterable[int]) -> list[int]:
         """Return the chunks whose result this peer has made itself, and so confirms without a comparison.
 
-        A signer's confirmation does not usually count. But two members may have signed the same result, and each may
-        know only its own signature. Each would then wait for the other to confirm it.
+        Nobody counts the confirmation of a result's own signer. But a chunk's aggregator and its deputy may both have
+        signed the same sum. Then each may take itself for the signer, and wait for the other to confirm it.
         """
         terms = self.context.terms
         if not terms.guards.keeps_step:  # This rule is part of `averaging.protection = 4`.

@@ -126,10 +126,11 @@ class Upload:
         context = self.context
         last_average = context.last_average
         if context.terms.may_stop and last_average is not None and not self._do_enough_share_base(enrolled):
-            # The sum would not hide the update, so this peer uploads its untrained base instead.
+            # Training may end early, and too many members may have stopped for the sum to hide this peer's update. So
+            # it uploads its untrained base instead.
             vector = last_average.copy()
             self._metrics = Metrics()
-        # The change from `origin` is what gets summed, or what gets noise.
+        # A sum of changes takes the difference from the base. In a sum of whole models, only the noise needs an origin.
         origin = context.base if self.is_change else self._public_base
         chunks = len(enrolled.aggregators)
         max_norm = self.longest
@@ -154,6 +155,7 @@ class Upload:
         """Store the masked vector that the computation of `begin` has returned, and record that the update is spent."""
         self.masked = masked
         self.clipped = masked.clipped
+        # Share the masked vector's memory. With noise it holds int32 words, which the view does not convert.
         self.vector = masked.values.view(np.float32)
         return [self._persist(session)]
 
@@ -196,7 +198,8 @@ class Upload:
         self._headers[chunk] = payload.data.cast("B")[:HEADER_BYTES].tobytes()
         # Where sums are checked, the masked vector stays for the checks, and can give the chunk again. Elsewhere the
         # chunk itself is kept, and the masked vector is dropped after the last one.
-        if not context.is_checked or self.masked is None:
+        keeps_masked_vector = context.is_checked and self.masked is not None
+        if not keeps_masked_vector:
             holdings.uploads.sent[chunk] = payload
         aggregator, deputy = enrolled.holders(chunk)
         if aggregator == context.terms.me:
