@@ -41,7 +41,8 @@ class Account(NamedTuple):
     """What one member pays and gets. Amounts are in hundredths of the members' currency.
 
     Attributes:
-        share: its fraction of what is left of the fees after all costs, 0 to 1.
+        share: its fraction of all contributions, 0 to 1, by which the fees that are left after all costs are divided.
+            If nobody has contributed, it is 0, and `settle` divides them otherwise.
         cost: what it gets for its rounds.
         fee: what it pays in.
         payment: its balance; positive if it receives money.

@@ -84,8 +84,8 @@ class Received:
     """A message without a payload arrived.
 
     Attributes:
-        has_more: whether a `Received` or `Computed` follows at once. If this input has no effects of its own, the
-            machine may then just note it, and find out what follows from all of them at the last one.
+        has_more: whether the next input, a `Received` or `Computed`, is queued already. If this input has no effects of
+            its own, the machine may then put off its next steps until the last of the queued inputs.
     """
 
     peer: PeerId
@@ -127,8 +127,8 @@ class Trained:
     Attributes:
         loss: the mean loss, to be reported to the others; None if noise protects single examples.
         steps: how many steps were made. There are fewer than planned if the time ran out.
-        ended_in: the round in which training has ended for all, if the last average says so, nobody objects, and all
-            members can pass over the remaining rounds; else None.
+        ended_in: the round in which the members have stopped training early. It is None until the last average shows
+            that they have stopped, that nobody objects, and that all can skip the remaining rounds.
     """
 
     round: Round

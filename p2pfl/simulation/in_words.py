@@ -35,7 +35,7 @@ def tell(
 
 
 def _tell_entry(entry: dict[str, Any], peer: str | None, round: int | None, everything: bool) -> Iterator[str]:
-    if "case" in entry:
+    if "case" in entry:  # the first line of a simulated run
         yield f"seed {entry['seed']}, mix {entry['mix']}: {entry['peers']} peers, groups of {entry['group']}"
     elif "event" in entry:
         yield from _tell_event(entry, round)
@@ -43,15 +43,25 @@ def _tell_entry(entry: dict[str, Any], peer: str | None, round: int | None, ever
         what = _as_call(entry["fault"].pop("fault"), entry["fault"])
         yield f"{entry['t']:10.3f}  {'FAULT' if entry['begins'] else 'healed'} {what}"
     elif "lost" in entry:
-        shown = everything or not _is_routine(entry["lost"])
-        if shown and peer in (None, entry["from"], entry["to"]) and _is_about_round(entry["lost"], round):
-            yield f"{entry['t']:10.3f}  lost from {entry['from']} to {entry['to']}: {_message(entry['lost'])}"
+        yield from _tell_lost_message(entry, peer, round, everything)
     elif peer in (None, entry["peer"]):
-        answers = [each for each in entry["out"] if everything or not _is_routine(each)]
-        shown = everything or bool(answers) or not _is_routine(entry["in"])
-        if shown and any(_is_about_round(each, round) for each in (entry["in"], *answers)):
-            yield f"{entry['t']:10.3f}  {entry['peer']}  {_input(entry['in'])}"
-            yield from (f"{'':12}    -> {_effect(each)}" for each in answers)
+        yield from _tell_step(entry, round, everything)
+
+
+def _tell_lost_message(entry: dict[str, Any], peer: str | None, round: int | None, everything: bool) -> Iterator[str]:
+    message = entry["lost"]
+    is_worth_telling = everything or not _is_routine(message)
+    if is_worth_telling and peer in (None, entry["from"], entry["to"]) and _is_about_round(message, round):
+        yield f"{entry['t']:10.3f}  lost from {entry['from']} to {entry['to']}: {_message(message)}"
+
+
+def _tell_step(entry: dict[str, Any], round: int | None, everything: bool) -> Iterator[str]:
+    """Yield a peer's input, which is the entry's `in`, and below it the effects, its `out`."""
+    effects = [each for each in entry["out"] if everything or not _is_routine(each)]
+    is_worth_telling = everything or bool(effects) or not _is_routine(entry["in"])
+    if is_worth_telling and any(_is_about_round(each, round) for each in (entry["in"], *effects)):
+        yield f"{entry['t']:10.3f}  {entry['peer']}  {_input(entry['in'])}"
+        yield from (f"{'':12}    -> {_effect(each)}" for each in effects)
 
 
 def _tell_event(entry: dict[str, Any], round: int | None) -> Iterator[str]:

@@ -73,8 +73,11 @@ def write_ranges(vector: Floats, base: Floats, range_count: int, *, is_first: bo
 def _exponent_steps(needed: NDArray[np.float64], present: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return what a member adds to the exponents of the `present` ranges, to move them toward those that it needs.
 
-    The step is linear in the needed range. So the members' steps cancel when the present range is the mean of their
-    needs. A mean of logarithms would ignore a single member whose changes are much larger than the others'.
+        step = min(needed / present, MAX_EXPONENT_STEP) - 1
+
+    That is 0 if the present range is the needed one, and -1, which halves the range, if nothing has changed. The step
+    is linear in the needed range. So the members' steps cancel when the present range is the mean of their needs. A
+    mean of logarithms would ignore a single member whose changes are much larger than the others'.
     """
     return np.clip(needed / present - 1.0, -1.0, MAX_EXPONENT_STEP - 1.0)
 
@@ -127,7 +130,8 @@ def _model_units(base: Floats, range_count: int, first: int, last: int) -> Float
     """Return `units` for values of the model: each range, repeated for its values from `first` to `last`."""
     model_size = len(base) - range_count
     stored_ranges = base[model_size:]
-    # The ranges that these values may belong to. One at the edge may have none of them, and is repeated 0 times.
+    # Range r begins at the value r * model_size // range_count. Solving that for r gives the ranges that these values
+    # may belong to. Because of the rounding, one at the edge may have none of them, and is repeated 0 times.
     first_range = first * range_count // model_size
     end_range = min(range_count, last * range_count // model_size + 1)
     bounds = np.clip(_span_bounds(model_size, range_count, first_range, end_range), first, last)

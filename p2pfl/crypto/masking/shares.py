@@ -156,7 +156,7 @@ def recover(shares: Sequence[Share], threshold: int, dealer: PeerId) -> bytes:
         raise LocalError(f"{threshold} shares are needed, got {len(shares)}")
     points = [(share.index, share.value) for share in shares[:threshold]]
     secret = _interpolate(points, 0)
-    is_too_long = secret >= 1 << 8 * SECRET_BYTES
+    is_too_long = secret.bit_length() > 8 * SECRET_BYTES
     if is_too_long or any(_interpolate(points, s.index) != s.value for s in shares[threshold:]):
         raise RemoteError("dealt shares that contradict each other", dealer)
     return secret.to_bytes(SECRET_BYTES, "big")
@@ -227,16 +227,19 @@ def _evaluate(polynomial: Sequence[int], at: int) -> int:
 
 
 def _interpolate(points: Sequence[tuple[int, int]], at: int) -> int:
-    """Return the value at `at` of the polynomial through the points, by Lagrange's formula."""
+    """Return the value at `at` of the polynomial through the points (x, y), by Lagrange's formula.
+
+    That is the sum over the points of: y times the product of (at - other_x) / (x - other_x) over the other points.
+    """
     total = 0
-    for place, value in points:
-        above = value
-        below = 1
-        for other, _ in points:
-            if other != place:
-                above = above * (at - other) % PRIME
-                below = below * (place - other) % PRIME
-        total += above * pow(below, -1, PRIME)
+    for x, y in points:
+        numerator = y
+        denominator = 1
+        for other_x, _ in points:
+            if other_x != x:
+                numerator = numerator * (at - other_x) % PRIME
+                denominator = denominator * (x - other_x) % PRIME
+        total += numerator * pow(denominator, -1, PRIME)
     return total % PRIME
 
 

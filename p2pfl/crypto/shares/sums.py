@@ -49,6 +49,7 @@ class MaskedSums:
         self._sums = 0
         """How many `Pool` and `Ask` have drawn their masks."""
         other_holders = [peer for peer in pairs if roles.holds and peer < roles.holders]
+        # Both members of a pair name the lower place as the `sender`, so that they get the same stream.
         self._opening_streams = {
             peer: pairs[peer].stream("open", sender=min(peer, roles.place)) for peer in other_holders
         }

@@ -65,7 +65,8 @@ class Contributor:
         state = self._state
         base_of_steps = self._training.end(trained, now)
         update_length = self._bounds.note_update(trained, base_of_steps, state.carried)
-        has_statistics = self._statistics.are_due(base_of_steps)  # From the initial model, a peer computes them.
+        # A model of a table that begins from the initial model computes its statistics, and makes no steps.
+        has_statistics = self._statistics.are_due(base_of_steps)
         if has_statistics and not trained.steps:
             self._statistics.are_computed = True
         # An update that misses its round usually goes into a later one. But if members may stop early, or if it has
@@ -106,7 +107,8 @@ class Contributor:
         # If changes are compressed to 8 bits, the vector ends with the ranges to which they are scaled (`scales.py`).
         if state.masks is not None and state.masks.ranges:
             sent = sent if sent.flags.writeable else sent.copy()
-            write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == plan.all_member_rounds)
+            first_training_round = plan.all_member_rounds  # The rounds before it only sum statistics.
+            write_ranges(sent, part.of(base), state.masks.ranges, is_first=state.round == first_training_round)
         session.trained(sent, now, Metrics(trained.loss, trained.steps))
 
     def offer_untrained(self, session: Session, now: Seconds) -> None:
@@ -116,7 +118,8 @@ class Contributor:
         """
         state = self._state
         base = state.carried.base
-        if session.terms.after_training:  # the ordinary case
+        agrees_on_base = session.terms.after_training  # False in the two cases below, though training is over there too
+        if agrees_on_base:
             is_masked_round = self._plan.masks_in(state.round, state.masks) is not None
             if is_masked_round and state.round > 0:  # Cut off what is beyond the sum's range, as in `_contribute`.
                 base, _ = self._bounds.sendable(base)

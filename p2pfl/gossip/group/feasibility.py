@@ -248,11 +248,13 @@ def _combining_faults(charter: Charter) -> list[str]:
     """Return why the groups are too large, in a training that has too many members for one sum and combines groups.
 
     Combining allows groups of up to twice `averaging.group_size`. Larger ones arise only with `regroup = never`, which
-    builds each group from *cohorts*, fixed sets of members that cannot be split.
+    builds each group from *cohorts*, fixed sets of members that cannot be split. And the *committee* that computes the
+    final average must be large enough for a sum.
     """
     size = charter.averaging.group_size
     _, largest = group_sizes(len(charter.members), charter.averaging)
-    if largest > 2 * size or min_survivors(charter) >= 2 * size:
+    committee_size = 2 * size - 1
+    if largest > 2 * size or min_survivors(charter) > committee_size:
         return [
             f"averaging.regroup is never, whose cohorts make groups of up to {largest} members, too many for "
             f"averaging.group_size {size}; raise it"

@@ -36,9 +36,9 @@ class OutdatedMember:
     def note_round(self) -> None:
         """Note that this peer enters `state.round`, and whether it has skipped training rounds on the way."""
         state = self._state
-        has_skipped_training = state.round > self._last_entered + 1 and self._last_entered < state.last_training
-        if has_skipped_training:
-            self._last_skipped = Round(min(state.round - 1, state.last_training))
+        previous_training_round = min(state.round - 1, state.last_training)
+        if self._last_entered < previous_training_round:
+            self._last_skipped = Round(previous_training_round)
         self._last_entered = state.round
 
     def must_ask(self) -> bool:

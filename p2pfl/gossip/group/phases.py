@@ -145,6 +145,7 @@ class Phases:
         effects, next_phase = self._syncing.go_on(now)
         if next_phase is State.SYNCING:
             return effects
+        # `state.round` is the round that this peer would enter next, so its model counts as that of the round before.
         if next_phase is State.LEAVING:
             return [*effects, self._adopt(state.round - 1), *self._leave(now)]
         state.round = Round(max(state.round, state.front))

@@ -95,12 +95,11 @@ class Sessions:
         """Note which members of the group have missed the round, so that later rounds wait less for them."""
         state = self._state
         me = state.plan.me
-        # Absent members are not to blame if this peer sat the round out, or if the round ended without a sum before
-        # this peer itself was ready. The second rule holds only in groups, from level 4 of `averaging.protection` on.
-        has_second_rule = session.terms.forwards
-        has_no_sum = session.survivors is None
-        is_cut_short = has_second_rule and has_no_sum and not session.took_part(me)
-        is_absence_excused = is_cut_short or has_sat_out
+        # Absent members are not to blame if this peer sat the round out, or if the round was *cut short*: it ended
+        # without a sum before this peer itself was ready.
+        is_cut_short = session.survivors is None and not session.took_part(me)
+        # The latter excuses them only where uploads are forwarded: in groups, from `averaging.protection = 4` on.
+        is_absence_excused = has_sat_out or (is_cut_short and session.terms.forwards)
         for who in session.terms.group:
             if who == me:
                 continue

@@ -17,10 +17,12 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.deadlines import LONGEST_SUM, REPEATS
 
 LAST_STAGES = 2
-"""Stages in which a peer asks two members for an average that must be there by now, if it ever will. A guess."""
+"""How many more stages a peer searches once a group's sum is over or cannot succeed: time to ask two members. A
+guess."""
 LONGEST_HOLD = 40
 """The longest wait for a group that is still summing, as a multiple of `deadlines.round`. In tests, one liar delayed a
-group for 23. An honest member's own deadlines end its sum, so this matters only with more liars than may collude."""
+group by 23 times that deadline. An honest member's own deadlines end its sum, so this matters only with more liars than
+may collude."""
 
 
 class SourceSearch:
@@ -102,7 +104,9 @@ class SourceSearch:
         else:
             deadlines.cancel_short()
 
-        if is_summing and not are_most_ahead:  # The members that seem to be missing may only lack links with this peer.
+        # A group that is summing may have enough members, though too few have a link with this peer. So the short
+        # deadline does not count then, unless most members have gone on to a later round.
+        if is_summing and not are_most_ahead:
             return now >= deadlines.usual
         return now >= min(deadlines.usual, deadlines.short)
 

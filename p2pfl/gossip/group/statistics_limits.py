@@ -63,8 +63,9 @@ class StatisticsLimits:
         """
         if self._layout is None or self._local_values is None:
             return average
-        # The first table statistics are between -1 and 1, so they may move by 1 in any case.
-        always_allowed = max(bound.radius(age), float(self.awaits_first(before)))
+        # The first table statistics replace zeros by values between -1 and 1, so they may move by 1 in any case.
+        move_to_first_values = 1.0 if self.awaits_first(before) else 0.0
+        always_allowed = max(bound.radius(age), move_to_first_values)
         whole = part.put(before.base, average)
         allowed = self._layout.allowed(before.base, self._local_values, age, always_allowed)
         distances = self._layout.distances(whole, before.base)

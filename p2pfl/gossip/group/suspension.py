@@ -102,7 +102,7 @@ class Suspensions:
         """
         if not session.terms.may_stop:
             return False
-        if self._previous_far_digest is None:
+        if self._previous_far_digest is None:  # The previous round had no far average.
             return True
         # If enough members began this round from the previous far average, it was not far for them. Then this peer's
         # bound is merely narrower than theirs, and nothing has failed.
@@ -116,14 +116,15 @@ class Suspensions:
 
     def _note_losses(self, session: Session, suspects: set[int]) -> list[Effect]:
         """Let `Losses` blame one of the suspects, if there are any."""
-        # The session's members; none if it failed so early that this peer has not confirmed any upload.
+        # A session counts as a sum of its members only if it got as far as this peer's acknowledgement of the uploads.
         members = session.findings.acknowledged_for
+        counts_as_sum = bool(members)
         has_vote_failed = session.survivors is None
         if has_vote_failed:
             # All peers must blame the same member, or their next vote would fail as well. So only one suspect is kept,
             # whom all choose by the same rule.
             suspects = self._losses.turn_after_split(suspects) - {self._plan.me}
-        if has_vote_failed and members:
+        if has_vote_failed and counts_as_sum:
             self._lift_suspensions(session.terms)
         suspension = self._losses.note(members, suspects)
         if suspension is None:

@@ -43,7 +43,7 @@ class Bounds:
         self.missed = 0
         self.steps = OwnSteps(plan.norm_bound, initial)
         self._plan = plan
-        # A second limit, on the distance from the initial model. It grows by `shares` training steps in each round.
+        # A second limit, on the distance from the initial model. With `shares=1`, it grows by one step in each round.
         self._total_bound = TotalBound(initial, plan.max_step, plan.rounds, shares=1.0) if plan.max_step else None
         self._after_training: Vector | None = None
         """This peer's model at the end of training; None before."""

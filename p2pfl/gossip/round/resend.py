@@ -70,7 +70,8 @@ class Resend:
         uploader's position in place of a chunk's number.
         """
         holdings = self.holdings
-        if not holdings.summing or position >= len(holdings.enrolled.members):
+        has_begun_to_sum = bool(holdings.summing)
+        if not has_begun_to_sum or position >= len(holdings.enrolled.members):
             return []
         who = holdings.enrolled.members[position]
         upload = holdings.uploads.hashed.get((STAR_CHUNK, who))
@@ -80,7 +81,8 @@ class Resend:
         """Send a result, unless it is another member's and this peer doubts it."""
         holdings = self.holdings
         chunk = want.chunk
-        is_doubted = chunk in self.rulings.doubts and chunk not in holdings.summing
+        is_summed_here = chunk in holdings.summing
+        is_doubted = chunk in self.rulings.doubts and not is_summed_here
         if not holdings.results.has(chunk) or is_doubted or not self.pull.may_answer_want(sender, want, holdings, now):
             return []
         results = holdings.results

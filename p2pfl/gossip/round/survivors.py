@@ -36,12 +36,16 @@ def shared(
 ) -> tuple[int, ...]:
     """Return the survivors that follow from these acknowledgements: the members that are in all of them.
 
-    There are two exceptions. If two or more aggregators have no list in `lists`, those aggregators do not survive,
-    since one of them may have held the only copy of another one's chunk. And `anonymity_sets` drops each member whose
-    update could be worked out from the sum, because too few of the other survivors are sure to upload a secret vector.
+    There are two exceptions:
+
+    * If two or more aggregators have no list in `lists`, only members with a list survive. Those aggregators may be
+      gone, and then what they have uploaded to each other is lost.
+    * `anonymity_sets` drops each member whose update could be worked out from the sum, because too few of the other
+      survivors are sure to upload a secret vector.
     """
     in_all_lists = [who for who in members if all(who in each for each in lists.values())]
-    if len(aggregators) - len(lists) >= 2:
+    aggregators_without_list = len(aggregators) - len(lists)
+    if aggregators_without_list >= 2:
         in_all_lists = [who for who in in_all_lists if who in lists]
     return anonymity_sets.hidden(in_all_lists)
 
@@ -138,7 +142,7 @@ def is_summable(
     aggregator, deputy = pair(aggregators, chunk)
     gone = {who for who in survivors if who not in alive}
     by_aggregator = aggregator in alive and gone <= lists.get(aggregator, set())
-    # At first, the only member that sends this chunk to the deputy is the aggregator itself.
+    # Until it takes over, the deputy gets this chunk only from the aggregator. Its list says whether that has come.
     held_by_deputy = {aggregator} & lists.get(deputy, set())
     by_deputy = deputy in alive and gone <= held_by_deputy
     return by_aggregator or by_deputy

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
-LENGTHS = 0, 4, 16, 64
+SUSPENDED_SUMS = 0, 4, 16, 64
 """For how many sums a member is suspended after its first loss, its second, and so on. A guess. A single accident has
 no consequence, and a member that always withholds its upload can spoil only one round in 65."""
 FORGIVEN = 64
@@ -76,7 +76,7 @@ class Losses:
             return None
         who = min(sorted(causes), key=self._losses_of)
         earlier_losses = self._losses_of(who)
-        sums = LENGTHS[min(earlier_losses, len(LENGTHS) - 1)]
+        sums = SUSPENDED_SUMS[min(earlier_losses, len(SUSPENDED_SUMS) - 1)]
         self._records.pop(who, None)  # so that its new record is the last one
         self._records[who] = _Record(earlier_losses + 1, suspended_sums=sums)
         return Suspension(who, sums) if sums else None
@@ -87,7 +87,8 @@ class Losses:
     def end(self) -> None:
         """End all suspensions, because a session found no survivors: a suspended member cannot have caused that."""
         for record in self._records.values():
-            record.suspended_sums = min(record.suspended_sums, record.sums_since)
+            if record.is_suspended:  # Shorten the suspension to the sums that the member has missed already.
+                record.suspended_sums = record.sums_since
 
     def turn_after_split(self, causes: set[int]) -> set[int]:
         """Narrow the `causes` of a split vote down to one member to blame; to none if there are none.

@@ -95,11 +95,12 @@ class MaskedAccusation:
             return self._conviction(accuser, Lie.COMPLAINT)
         roster = self.setting.roster
         session = self.enrolled.id
-        shared = agreement.shared_secret(complaint.mask_key, dealer.mask_key)
-        pair_key = pair_mask_key(suite, shared, session, roster[accuser], roster[accused])
-        wrap = agreement.shared_secret(complaint.wrap_key, dealer.wrap_key)
+        # Open the deal as the complainer did, with the two secrets on which its keys and the dealer's agree.
+        mask_secret = agreement.shared_secret(complaint.mask_key, dealer.mask_key)
+        pair_key = pair_mask_key(suite, mask_secret, session, roster[accuser], roster[accused])
+        wrap_secret = agreement.shared_secret(complaint.wrap_key, dealer.wrap_key)
         try:
-            self.setting.open_deal(accused, deal, accuser, pair_key, wrap)
+            self.setting.open_deal(accused, deal, accuser, pair_key, wrap_secret)
         except RemoteError:
             return self._conviction(accused, Lie.DEAL)
         return self._conviction(accuser, Lie.COMPLAINT)
@@ -130,9 +131,12 @@ class MaskedAccusation:
         members = self.enrolled.members
         self._verify_session(deal.session)
         # Right shares would not match another member's advert, which would frame the dealer.
-        if advertised.signer != who or len({each.signer for each in returned}) != len(returned):
+        is_advert_of_another = advertised.signer != who
+        has_holder_twice = len({each.signer for each in returned}) != len(returned)
+        if is_advert_of_another or has_holder_twice:
             raise Malformed("sent a proof with the advert of another member, or shares twice")
-        if any(len(part) != len(members) for part in (deal.of_seed, deal.of_key)):
+        # For each of its two secrets, a right deal has a commitment to the share of every member.
+        if any(len(commitments) != len(members) for commitments in (deal.of_seed, deal.of_key)):
             return self._conviction(who, Lie.DEAL)
         by_holder = {each.signer: content_as(ReturnedShares, each) for each in returned}
         for content in by_holder.values():

@@ -88,14 +88,14 @@ class Comparisons:
         return State.COMPUTING in self._states.values()
 
     def advance(
-        self, chunk: int, run: int, masks: tuple[Mask, ...], store_own_upload: Callable[[int], list[Effect]]
+        self, chunk: int, run: int, leftover: tuple[Mask, ...], store_own_upload: Callable[[int], list[Effect]]
     ) -> list[Effect]:
         """Collect the uploads of a chunk, and start the computation once they are here.
 
         Args:
             chunk: the chunk's number.
             run: the number of the run, from 0.
-            masks: what must be added to the sum of masked uploads to unmask it.
+            leftover: the masks that must be added to the sum of masked uploads to unmask it.
             store_own_upload: puts this peer's own upload of a chunk into the holdings, by work in the background.
         """
         context = self.context
@@ -111,7 +111,8 @@ class Comparisons:
             return []
         if context.masks is None:
             return self._compare_plain(chunk, run)
-        return self._compare_masked(chunk, run, context.masks.of(self.enrolled.base), masks)
+        mask_terms = context.masks.of(self.enrolled.base)
+        return self._compare_masked(chunk, run, mask_terms, leftover)
 
     def _fetch_uploads(self, chunk: int) -> None:
         """Have the survivors asked for their uploads. `stages/pull.py` sends all requests, at each `Wait.REPEAT`."""
@@ -136,7 +137,7 @@ class Comparisons:
         """Return the signed result of a chunk."""
         return self.context.statements.signed(Result, self.enrolled.id)[chunk]
 
-    def _compare_masked(self, chunk: int, run: int, terms: MaskTerms, masks: tuple[Mask, ...]) -> list[Effect]:
+    def _compare_masked(self, chunk: int, run: int, mask_terms: MaskTerms, leftover: tuple[Mask, ...]) -> list[Effect]:
         """Add up the masked uploads of a chunk, once at most one is missing. Give up if more stay missing."""
         context = self.context
         holdings = self.holdings
@@ -155,12 +156,12 @@ class Comparisons:
             (uploader,) = missing
             digests = committed[uploader].digests  # one for each chunk, unless the uploader lies
             commitment_to_missing = digests[chunk] if chunk < len(digests) else b""
-        layout = Layout(context.terms.parameters, len(enrolled.aggregators), terms.bits)
-        ring = terms.ring(len(enrolled.members))
+        layout = Layout(context.terms.parameters, len(enrolled.aggregators), mask_terms.bits)
+        ring = mask_terms.ring(len(enrolled.members))
         result = np.asarray(holdings.results.unchecked[chunk], np.uint8)
         uploaders = [who for who in self.survivors if who not in missing]
         uploads = [np.asarray(holdings.uploads.hashed[chunk, who].payload, np.uint8) for who in uploaders]
-        task = partial(is_sum, terms, ring, layout, chunk, result, uploads, masks, commitment_to_missing)
+        task = partial(is_sum, mask_terms, ring, layout, chunk, result, uploads, leftover, commitment_to_missing)
         return self._start(chunk, run, task, input_bytes=(len(uploads) + 1) * result.nbytes)
 
     def _may_still_come(self, uploaders: set[int], run: int) -> bool:

@@ -47,7 +47,7 @@ ADOPTION_STAGES = 9
 
 
 def are_measured(context: Context, enrolled: Enrolled, bases: Mapping[int, bytes]) -> bool:
-    """Return whether the members of a session have the base in common from which updates are measured.
+    """Return whether a session's updates are measured: their length has a limit, and all announced bases are equal.
 
     Args:
         context: what the round's stages share.
@@ -200,7 +200,8 @@ class Lengths:
                 self._accuse(who)
                 return self._fail()
             projection = add_up([by_chunk[chunk] for chunk in adoptable])
-            # A part can look longer than the whole. That proves no lie, so the member only counts as silent.
+            # Projections of chunks can cancel, so that of some chunks can be longer than that of all. That proves no
+            # lie, so the member only counts as silent.
             if not self._is_too_long(projection):
                 usable[who] = projection
         of_sum = measurement.of_sum(adoptable)

@@ -107,13 +107,14 @@ class ResultChoice:
         """Return whether so many members have begun to check a deputy's result that one of them must be honest.
 
         A member begins a check by signing a `Challenge`. Its timeouts may be much shorter than this peer's, so this
-        peer must join in now, or its checksums would come too late. Only charters with `keeps_step` have this rule.
+        peer must join in now, or its checksums would come too late. The rule holds from `averaging.protection = 4` on.
         """
         terms = self._context.terms
         challenges = self._context.statements.of(Challenge, self._enrolled.id)
-        checkers = [who for who in self._enrolled.members if who in challenges]
-        count = sum(has_digest_of(challenges[who].digests, content) for who in checkers)
-        return terms.guards.keeps_step and count > max(1, terms.colluders)
+        challengers = [who for who in self._enrolled.members if who in challenges]
+        checking_this_result = sum(has_digest_of(challenges[who].digests, content) for who in challengers)
+        possible_liars = max(1, terms.colluders)  # Even where nobody colludes, one member may lie.
+        return terms.guards.keeps_step and checking_this_result > possible_liars
 
     def set_aside(self, chunk: int) -> None:
         """Make a chunk's signed result the spare one, so that the other signer's can take its place."""

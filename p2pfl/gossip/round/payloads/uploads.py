@@ -66,14 +66,15 @@ class Uploads:
         commitments = self._context.statements.of(Commitments, self._enrolled.id).get(uploader)
         if commitments is None or len(commitments.digests) != len(self._enrolled.aggregators):
             return None
-        # Without this comparison, an uploader could give the two holders of a chunk different values.
+        # Without this comparison, an uploader could send different values to the two members that may sum a chunk.
         is_right = commitments.digests[chunk] == commitment
         if self._context.are_headers_signed:  # A chunk begins with a header of a few numbers, such as its weight.
             headers = self._context.statements.of(Headers, self._enrolled.id).get(uploader)
             if headers is None:
                 return None
             header = payload.data.cast("B")[:HEADER_BYTES]
-            is_right = is_right and headers.headers[chunk : chunk + 1] == (header.tobytes(),)
+            signed_header = headers.headers[chunk] if chunk < len(headers.headers) else None  # A liar may sign too few.
+            is_right = is_right and signed_header == header.tobytes()
         return is_right
 
     def is_whole(self, chunk: int, uploader: int) -> bool:

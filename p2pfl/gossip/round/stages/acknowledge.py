@@ -74,8 +74,11 @@ def _set_deadlines(holdings: Holdings) -> None:
         others_done_in += forwarding_seconds(chunk_bytes)
     deadlines.set(Wait.CERTIFY, others_done_in + voting_stages(holdings.enrolled) * deadlines.longest_stage)
     if forwards:
-        # After a request to forward, a member awaits acknowledgements and a better proposal for two stages each.
-        deadlines.put_off(Wait.CERTIFY, holdings.forwarding.answered_at + 5 * deadlines.longest_stage)
+        # Once its request to forward is answered, a member may wait two stages for acknowledgements, and two for a
+        # better proposal. Its vote then takes one more to arrive.
+        stages_to_last_vote = 2 + 2 + 1
+        last_vote_at = holdings.forwarding.answered_at + stages_to_last_vote * deadlines.longest_stage
+        deadlines.put_off(Wait.CERTIFY, last_vote_at)
 
 
 def voting_stages(enrolled: Enrolled) -> int:
