@@ -93,10 +93,11 @@ class CipherState:
             raise OutOfTurn("all nonces of this connection are used; open a new connection")
         return _nonce(self._nonce)
 
-    def _count(self, sealed: int) -> None:
+    def _count(self, sealed_bytes: int) -> None:
+        """Go on to the next nonce, and add a record to `used`. `sealed_bytes` is its length with the tag."""
         self._nonce += 1
-        # The tag fills one block, and encrypting it takes another.
-        self._used += -(-sealed // _BLOCK_BYTES) * _BLOCK_BYTES + _BLOCK_BYTES
+        record_blocks = (sealed_bytes + _BLOCK_BYTES - 1) // _BLOCK_BYTES  # rounded up
+        self._used += (record_blocks + 1) * _BLOCK_BYTES  # Encrypting the tag takes one more block.
 
 
 class ChannelKeys(NamedTuple):
@@ -226,7 +227,7 @@ def _nonce(number: int) -> bytes:
 
 def _key_pair(suite: Suite, private: bytes) -> Any:
     public = suite.agreement.public_key(private)
-    return _Keys(private, public, public)
+    return _Keys(private=private, public=public, public_bytes=public)
 
 
 # The rest of this file gives the suite's algorithms the interfaces that the package `noise` expects.

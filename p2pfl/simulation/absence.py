@@ -23,9 +23,9 @@ BEGIN = 3.0
 PEERS, GROUP, AWAY, ROUNDS = 24, 8, 7, 70
 """The number of peers, the size of a group, how many peers are away (29 %), and the number of rounds with training.
 The rounds outlast the absences, so that the peers that return last still take part in some."""
-SECONDS = 6.0
-"""The absences go on for `SECONDS` times the number of rounds, in virtual seconds. A round takes about 9 seconds while
-peers are away, and one second afterwards."""
+SECONDS_PER_ROUND = 6.0
+"""The absences end after so many virtual seconds for each round of the run. A round takes about 9 seconds while peers
+are away, so about a third of the rounds is left when all are back. Those rounds take one second each."""
 MEAN_AWAY = 10.0
 """The mean time for which a peer is away, in virtual seconds: some rounds."""
 
@@ -80,7 +80,7 @@ def absence_network(seed: int, *, lasting: bool, rounds: int = ROUNDS, log: bool
     if lasting:
         faults = lasting_absences(seed, PEERS, AWAY)
     else:
-        faults = absences(seed, PEERS, AWAY, SECONDS * rounds, MEAN_AWAY)
+        faults = absences(seed, PEERS, AWAY, SECONDS_PER_ROUND * rounds, MEAN_AWAY)
     case = Case(seed, "none", faults, peers=PEERS, group=GROUP, rounds=rounds, masked=True)
     return standard_network(case, strict=False, log=log)
 

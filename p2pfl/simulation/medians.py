@@ -67,7 +67,8 @@ class MeansComputed(AveragesComputed):
     rounds: frozenset[int] = frozenset()
     is_masked = True
     _TRIED = 1024
-    """How many sets of groups are tried, the largest first: all sets of 10 groups, or all but two of 32."""
+    """How many sets of groups are tried, the largest first. Of 10 groups, that is every set. Of 32 groups, it includes
+    every set that lacks at most two."""
 
     def _checkpoint(self, peer: PeerView, checkpoint: Checkpoint) -> None:
         base = checkpoint.base
@@ -81,9 +82,10 @@ class MeansComputed(AveragesComputed):
         """Yield the weighted mean, float64 [parameters], over each set of a round's groups, the largest sets first."""
         sessions = self._complete_sessions(round)
         averages = np.array([session.average() for session in sessions])
-        # A group's weight is the first 32-bit word of its sum, which `results` has in chunks.
-        word = "<u4" if self.is_masked else "<f4"
-        weights = np.array([np.frombuffer(session.results[0].data, word, 1)[0] for session in sessions], np.float64)
+        # A group's weight is the first 32-bit word of the first chunk of its sum.
+        first_chunks = [session.results[0].data for session in sessions]
+        weight_type = "<u4" if self.is_masked else "<f4"
+        weights = np.array([np.frombuffer(chunk, weight_type, count=1)[0] for chunk in first_chunks], np.float64)
         groups = range(len(sessions))
         sets = chain.from_iterable(combinations(groups, size) for size in range(len(groups), 0, -1))
         for chosen in map(list, islice(sets, self._TRIED)):

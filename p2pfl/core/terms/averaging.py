@@ -157,8 +157,9 @@ class AveragingTerms(Settings):
             self._check_norm_check()
 
     def _check_norm_check(self) -> None:
-        protection = self.protection or PROTECTION  # Any level will do. Without one, the error advises the highest.
-        needed = {"masks": "on", "audit": "full", "protection": protection, "weights": "equal"}
+        # Any level of protection will do, so the one that is set passes. If none is, the error advises the highest.
+        needed_protection = PROTECTION if self.protection is None else self.protection
+        needed = {"masks": "on", "audit": "full", "protection": needed_protection, "weights": "equal"}
         for key, value in needed.items():
             if getattr(self, key) != value:
                 raise ValueError(f"defense = norm-check needs {key} = {value}; set it, or remove defense")

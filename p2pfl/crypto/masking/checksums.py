@@ -13,13 +13,18 @@ They are multiplied by two random matrices, modulo 2^b:
 
 P is linear in x. So the sum of the members' checksums must equal the checksum of the sum.
 
-**Probability of missing an error.** Let E be the difference between the claimed and the correct sum, and 2^k the
-highest power of two that divides all its entries. Then E_ij / 2^k is odd for some i, j. If (row E)_j = 0 modulo 2^b for
-a row of A, the other entries of the row determine the lowest min(8, b - k) bits of its entry i. The rows are
-independent, so Y(E) = 0 with probability at most 2^(-CHECKSUMS min(8, b - k)). The same argument holds for B.
-Together the probability is at most 2^(1 - CHECKSUMS). That is the worst case, an error only in the highest bit of the
-words, which a single row misses half of the time. An odd error in words of 32 bits is missed with a probability of
-about 2^-128.
+**Probability of missing an error.** Let the matrix E be the claimed sum minus the correct one. It is missed if A E = 0,
+or if B maps A E to 0. Let 2^k be the highest power of two that divides all entries of E, so that some entry E_ij is 2^k
+times an odd number.
+
+1. For a row a of A, entry j of a E is a_i E_ij plus terms without a_i. Whatever these terms are, it is 0 modulo 2^b for
+   at most one value of a_i modulo 2^(b - k).
+2. a_i has 8 random bits, so it has that value with a probability of at most 2^-m, where m = min(8, b - k).
+3. The rows are independent, so A E = 0 with a probability of at most 2^(-CHECKSUMS m). The same argument holds for B.
+
+The worst case is m = 1, an error only in the highest bit of the words. Each matrix then misses it with a probability of
+at most 2^-CHECKSUMS, which makes 2^(1 - CHECKSUMS) for both. An odd error in words of 32 bits has m = 8, and is missed
+with a probability of about 2^-128.
 
 **Speed.** A single matrix with a random word for each word of x would cost more than everything else. With two
 matrices, x is read once and A is small. `checksum_product.py` computes Y, which is nearly all the work.
@@ -49,7 +54,7 @@ CHECKSUMS = 16
 """With 16 rows, each wrong sum goes unnoticed with a probability of at most 2^-15."""
 CHECKSUM_BYTES = HEADER_BYTES + 4 * CHECKSUMS
 """The length of what `checksums` returns for a chunk."""
-_MIN_WIDTH, _USUAL_WIDTH = 16, 512
+_MIN_WIDTH, _MAX_WIDTH = 16, 512
 """The limits of W. Measured: 256 to 1024 are equally fast. Small chunks have shorter rows, so that B does not become
 much larger than the chunk."""
 
@@ -120,7 +125,7 @@ def _width(count: int) -> int:
     """Return W for a chunk of `count` words. It is a multiple of 4, so that B's rows begin at cipher blocks."""
     for_64_rows = count // 64
     multiple_of_4 = for_64_rows - for_64_rows % 4
-    return max(_MIN_WIDTH, min(_USUAL_WIDTH, multiple_of_4))
+    return max(_MIN_WIDTH, min(_MAX_WIDTH, multiple_of_4))
 
 
 def words_of(chunk: Bytes) -> Source:

@@ -21,7 +21,7 @@ from p2pfl.crypto.keyring import Signer, verify_statement
 
 DOMAIN = "p2pfl/ledger-entry/1"
 """The prefix of what is signed, so that an entry's signature is valid for no other purpose."""
-_JOB_CHARTER_VERSION = 1
+JOB_CHARTER_VERSION = 1
 """A job's charter never changes, so it has only this version."""
 
 
@@ -74,8 +74,8 @@ def charter_name(job: str) -> str:
 def commitment_for(job: str, signer: Signer) -> str:
     """Return a member's commitment to its salt for a job."""
     name = charter_name(job)
-    salt = salt_of(signer.identity, name, _JOB_CHARTER_VERSION)
-    return commitment_to(salt, name, _JOB_CHARTER_VERSION, signer.identity.peer_id)
+    salt = salt_of(signer.identity, name, JOB_CHARTER_VERSION)
+    return commitment_to(salt, name, JOB_CHARTER_VERSION, signer.identity.peer_id)
 
 
 def charter_values(

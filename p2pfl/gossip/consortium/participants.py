@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import Approve, Propose, Sign, Start
 from p2pfl.crypto.charter.beacon import commitment_to
-from p2pfl.gossip.consortium.entries import charter_name
+from p2pfl.gossip.consortium.entries import JOB_CHARTER_VERSION, charter_name
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
 
 
@@ -61,9 +61,10 @@ def valid_starts(ledger: Ledger, job: JobEntries) -> list[Participants]:
         signs_of.setdefault(sign.start, []).append((entry.author, sign))
     for entry, start in job.of(Start, job.proposer):
         members = dict(approvals[each] for each in start.approvals if each in approvals)
-        # All approvals that it names are here, are by different members, and are enough.
-        is_whole = len(members) == len(start.approvals) >= proposal.min_members
-        if is_whole and job.proposer in members and members.keys() <= invited:
+        # There are fewer members than approvals if an approval is not here, or if two are by the same member.
+        has_member_for_each_approval = len(members) == len(start.approvals)
+        are_enough = len(members) >= proposal.min_members
+        if has_member_for_each_approval and are_enough and job.proposer in members and members.keys() <= invited:
             valid.append(Participants(entry.id, members, _signs(ledger, job, signs_of.get(entry.id, ()), members)))
     return sorted(valid, key=lambda each: each.start)
 
@@ -81,7 +82,8 @@ def _signs(
             continue
         # The members' salts together seed the random draw of the job's groups. Each member has committed to its salt in
         # its approval. If it could sign with another one, it could choose the groups.
-        if commitment_to(bytes.fromhex(sign.salt), name, 1, member.peer_id) == members[author].commitment:
+        commitment = commitment_to(bytes.fromhex(sign.salt), name, JOB_CHARTER_VERSION, member.peer_id)
+        if commitment == members[author].commitment:
             by_charter.setdefault(sign.charter, {}).setdefault(author, sign)
     if not by_charter:
         return {}

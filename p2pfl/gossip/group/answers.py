@@ -31,8 +31,8 @@ ROUNDS_AHEAD = 2
 """The number of rounds after this peer's own of which statements are kept."""
 PAST_ROUNDS = 2
 """The number of past rounds that others can ask about."""
-MAX_EARLY = 8
-"""The number of statements of one later round that are kept from one member."""
+MAX_EARLY = 8 * ROUNDS_AHEAD
+"""The number of statements that are kept from one member, for all later rounds together."""
 
 # What answers cost of the asker's budget, in messages.
 CATCH_UP_PROOF_COST = MESSAGE_BURST / 8
@@ -104,11 +104,11 @@ class PastRounds:
 
     def _send_proof(self, place: int, want: Want, now: Seconds) -> list[Effect]:
         """Send the proof of the newest average that this peer has, unless it is older than the member asks for."""
-        of_committee = self.last
-        newest = self._newest_release() if of_committee is None else of_committee.released.round
+        final = self.last  # If the committee's final average is here, it is sent in place of a session's.
+        newest = self._newest_release() if final is None else final.released.round
         if newest < want.round or not self._members.may_send(place, now, CATCH_UP_PROOF_COST):
             return []
-        proof = self._sessions[newest].output.proof() if of_committee is None else of_committee.released.proof
+        proof = self._sessions[newest].output.proof() if final is None else final.released.proof
         return [Send(self._plan.roster[place], Proof(self._plan.charter, newest, proof))] if proof else []
 
     def _send_committees_average(self, place: int, want: Want, now: Seconds, values: Payload) -> list[Effect]:
@@ -203,7 +203,7 @@ class EarlyStatements:
         """Keep a statement if it is of the two kinds that open a round. Others are of no use before it has begun."""
         early = self._statements.setdefault(place, [])
         opens_round = isinstance(statement.content, Advert | Enrollment)
-        if opens_round and len(early) < MAX_EARLY * ROUNDS_AHEAD and statement not in early:
+        if opens_round and len(early) < MAX_EARLY and statement not in early:
             early.append(statement)
 
     def take(self, round: Round) -> Iterable[tuple[int, Statement]]:

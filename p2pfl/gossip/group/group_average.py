@@ -18,8 +18,10 @@ from p2pfl.gossip.round.chunks import bounds
 from p2pfl.gossip.round.release import Released
 
 _WINDOW = 1 << 18
-"""No further chunk is requested once so many values (1 MiB) are under way or in memory. But two chunks always fit."""
-_AT_ONCE = 4
+"""No further chunk is requested once so many values (1 MiB) are under way or in memory."""
+_MIN_WINDOW_CHUNKS = 2
+"""So many chunks always fit into that window, however large they are."""
+_MAX_COMING = 4
 """How many chunks are requested at a time: a link queues so many payloads, and drops further ones."""
 
 
@@ -120,7 +122,8 @@ class GroupAverage:
 
     def _has_room(self, transfer: Transfer) -> bool:
         sizes = self.sizes()
-        return len(transfer.coming) < _AT_ONCE and (len(sizes) < 2 or sum(sizes) < _WINDOW)
+        has_room_in_window = len(sizes) < _MIN_WINDOW_CHUNKS or sum(sizes) < _WINDOW
+        return len(transfer.coming) < _MAX_COMING and has_room_in_window
 
     def add_part(self, transfer: Transfer, chunk: int, values: Vector, weight: int) -> None:
         """Keep a verified chunk's `values`, float32 [its size]. `weight` is what it states as the group's weight."""
@@ -151,9 +154,13 @@ class GroupAverage:
         self.parts = {first: part for first, part in self.parts.items() if first + len(part) > index}
 
     def end_transfer(self, combined: int) -> None:
-        """Forget the source, and keep the parts that follow the first `combined` values without a gap."""
+        """Forget the source. The next one has to send everything from the first missing value on.
+
+        The first `combined` values are not missing: they have been combined with those of the other groups already.
+        """
         self.transfer = None
         self.requested = combined
         while (part := self.part_at(self.requested)) is not None:
             self.requested += len(part)
+        # The parts beyond that gap will be sent again.
         self.parts = {first: part for first, part in self.parts.items() if first < self.requested}

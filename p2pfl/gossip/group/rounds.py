@@ -157,7 +157,8 @@ class Rounds:
         """Note that the checkpoint is on the disk. Its vectors come back as views of the file, which save memory."""
         state = self._state
         pause = self._pause()
-        if written.base is not None:  # the average; the model is that plus an update that is in no sum yet
+        # The model is carried as two vectors: the last average (`base`), and what training has added (`update`).
+        if written.base is not None:
             state.carried = replace(state.carried, base=read_only(written.base))
         if written.update is not None:
             state.carried = replace(state.carried, update=read_only(written.update))

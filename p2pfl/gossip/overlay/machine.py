@@ -207,7 +207,7 @@ class PeerMachine:
         effects: list[Effect] = [Emit(LinkChanged(self._state.name(peer), up=True)), ping]
         if self._state.phase is State.LINKING:
             return effects + self._state.report_standings() + self._begin_if_ready(now)
-        # It keeps step again once an update of the current round arrives.
+        # Rounds do not wait for this neighbor until it has sent an update in time again.
         neighbor.in_step = False
         effects += self._update_bypasses(now)
         # Send again what the neighbor has missed while it had no link.

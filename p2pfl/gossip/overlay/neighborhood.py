@@ -154,6 +154,7 @@ class Neighborhood:
             return self.weights[peer]
         # This peer may be linked with the member by an edge of the graph, by bypasses, or by both.
         bypass_weight = self.weights[peer] - self._plan.weights.get(peer, 0.0)
+        # With the factor min(1, ratio), both ends of a bypass preserve the weighted mean; see `mixing.bypasses`.
         return self._edge_weight(peer, ratio) + bypass_weight * min(1.0, ratio)
 
     def _edge_weight(self, peer: PeerId, ratio: float) -> float:
@@ -170,10 +171,12 @@ class Neighborhood:
             Effects that end the extra links no longer needed (`Forsake`) and dial the new ones (`Seek`). None if the
             same members are dead as before.
         """
-        limit = now - PATIENCE * self._plan.deadlines.silence
+        dead_if_lost_before = now - PATIENCE * self._plan.deadlines.silence
         watched = self._sought.union(self._plan.weights)
         dead = frozenset(
-            peer for peer in watched if not self.members[peer].linked and self.members[peer].lost_at < limit
+            peer
+            for peer in watched
+            if not self.members[peer].linked and self.members[peer].lost_at < dead_if_lost_before
         )
         if dead == self._dead:
             return None

@@ -46,7 +46,7 @@ class Finding(NamedTuple):
     """What the checksums say of a result.
 
     Attributes:
-        verdict: the result's verdict, unless it is contradicted.
+        verdict: how far the result could be checked. It applies only if `is_consistent` is True.
         is_consistent: False if the checksums contradict the result.
     """
 
@@ -124,7 +124,7 @@ def verdict_of(
     witness: int | None,
     survivors: Sequence[int],
     products: Mapping[int, Products],
-    result: bytes | None,
+    result_checksum: bytes | None,
 ) -> Finding | None:
     """Compare the sum of the survivors' checksums with the checksum of the result.
 
@@ -136,7 +136,7 @@ def verdict_of(
         survivors: the members whose vectors are in the sum.
         products: by member, what it has published in this run. That has its own checksums (`products`) and those that
             it computed as a witness (`witnessed`), each as a list by chunk.
-        result: the checksum of the result; None until it is computed.
+        result_checksum: the checksum of the result; None until it is computed.
 
     Returns:
         None while statements are missing. The verdict is `INCOMPLETE` if one has come, but lacks this chunk's checksum.
@@ -153,11 +153,13 @@ def verdict_of(
         if len(summand) != CHECKSUM_BYTES:
             return Finding(Verdict.INCOMPLETE, is_consistent=True)
         summands.append(summand)
-    if len(summands) < len(survivors) or result is None:
+    if len(summands) < len(survivors) or result_checksum is None:
         return None
     rests_on_signers_word = signer in survivors and not bound
-    are_equal = add_up_to(summands, result) if bits is None else add_up(bits, summands) == result
-    return Finding(Verdict.UNBOUND if rests_on_signers_word else Verdict.PASSED, are_equal)
+    verdict = Verdict.UNBOUND if rests_on_signers_word else Verdict.PASSED
+    if bits is None:  # Checksums of a sum in the clear are floats, which are compared with a tolerance.
+        return Finding(verdict, is_consistent=add_up_to(summands, result_checksum))
+    return Finding(verdict, is_consistent=add_up(bits, summands) == result_checksum)
 
 
 def is_own_part_missing(

@@ -59,9 +59,9 @@ class Context:
     Attributes:
         terms: what the charter fixes for this peer's group in this round.
         masks: how vectors are masked; None if they are summed in the clear.
-        base: this peer's base, float32 [parameters], as needed to compute a change. None if whole models are summed.
-        last_average: this peer's base, as needed to compare it with the others' bases. None if members do not compare
-            them. They do if they sum changes, prove the length of updates, may stop training, or have finished it.
+        base: this peer's base, float32 [parameters], if members sum changes from it; None if they sum whole models.
+        last_average: the same vector, but kept in more cases: whenever members compare their bases. They do if they sum
+            changes, prove the length of updates, may stop training, or have finished it. Otherwise None.
         base_digest: the hash of `last_average` for this peer's advert. None until a worker has computed it; empty if
             there is no `last_average`.
         statements: all signed statements of the round.

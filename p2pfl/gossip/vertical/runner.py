@@ -138,8 +138,11 @@ class Runner:
 
     def _report_progress(self, work: Work) -> None:
         if work.text:
-            tasks = len(work.tasks) if len(work.tasks) > 1 else 0  # A single task has no progress to count.
-            self._progress(work.text, work.done + len(self._tasks.results), work.total or tasks)
+            done = work.done + len(self._tasks.results)
+            total = work.total  # With 0, the display shows no count.
+            if not total and len(work.tasks) > 1:
+                total = len(work.tasks)
+            self._progress(work.text, done, total)
 
     def _begin_tasks(self, work: Work) -> list[Effect]:
         """Give the driver as many further tasks as `MAX_WORK` allows."""

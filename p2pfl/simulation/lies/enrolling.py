@@ -275,7 +275,7 @@ class OutOfTurn(Session):
             return super().advance(now, expected, lagging)
         # Keep the time and the attempt up to date as `Session.advance` does, and sign the advert without sending it.
         context.deadlines.now = now
-        enroll._follow_attempts()
+        enroll._go_to_later_attempt()
         effects: list[Effect] = [each for each in enroll.advertise() if not isinstance(each, Send)]
         adverts = context.statements.signed(Advert, self.attempt)
         has_all_adverts = adverts.keys() >= {terms.me, *expected}

@@ -108,7 +108,8 @@ def _liar_of(plan: Plan, default: int) -> int:
     case = _case(plan)
     match plan.role:
         case "enroller":  # the first to propose who takes part in the round's sum
-            return min(range(plan.members), key=lambda place: leader_rank(case, Round(plan.round), 0, place))
+            attempt = 0
+            return min(range(plan.members), key=lambda place: leader_rank(case, Round(plan.round), attempt, place))
         case "proposer":  # the first to propose whose uploads are summed
             return _first_proposer(plan)
         case "last":
@@ -181,10 +182,10 @@ def kills(seed: int, members: int, place: int) -> list[Plan]:
     There is a case for a crash after each effect. A record gives two, since it may or may not have reached the disk.
     """
     plans = []
-    for effects, stage in enumerate(_stages_of_first_round(seed, members, place), 1):
-        plans.append(Plan(seed, members, round=0, kill=Kill(place, effects, kept=False)))
+    for effects_done, stage in enumerate(_stages_of_first_round(seed, members, place), start=1):
+        plans.append(Plan(seed, members, round=0, kill=Kill(place, effects_done, kept=False)))
         if stage in RECORDS:
-            plans.append(Plan(seed, members, round=0, kill=Kill(place, effects, kept=True)))
+            plans.append(Plan(seed, members, round=0, kill=Kill(place, effects_done, kept=True)))
     return plans
 
 
@@ -196,7 +197,7 @@ def _stages_of_first_round(seed: int, members: int, place: int) -> Iterator[str]
         if isinstance(entry, StepEntry) and entry.place == place:
             for effect in entry.effects:
                 match stage_of(effect, place):
-                    case (stage, 0):
+                    case (stage, round) if round == 0:
                         yield stage
 
 

@@ -132,7 +132,7 @@ def test_a_center_that_makes_a_leaf_look_silent_loses_only_its_own_star(monkeypa
             if self.terms.center != LIAR:
                 return super()._run_stages()
             self._enroll.began = None
-            self._enroll._follow_attempts()
+            self._enroll._go_to_later_attempt()
             return []
 
     monkeypatch.setitem(LIES, "hide", Way("", hide, Stays))

@@ -82,8 +82,8 @@ def test_members_that_were_told_another_ready_do_not_sum_alone(monkeypatch):
 
 @pytest.mark.long
 def test_a_few_do_not_sum_whatever_holds_the_others_back(monkeypatch):
-    follow = Enroll._follow_attempts
-    monkeypatch.setattr(Enroll, "_follow_attempts", lambda self: self.context.terms.me in CHOSEN and follow(self))
+    follow = Enroll._go_to_later_attempt
+    monkeypatch.setattr(Enroll, "_go_to_later_attempt", lambda self: self.context.terms.me in CHOSEN and follow(self))
     monkeypatch.setitem(LIES, "feign", Way("", session=FeignsUpload))
     assert min(sizes(run(Case(3, "none", None, 8, 8, 2, masked=True, protection=4), "feign")[1])) >= 6
 

@@ -94,8 +94,10 @@ class Rulings:
         """Record the verdict on a chunk, and hand its result on to be decoded."""
         results = self.holdings.results
         doubt = self.doubts.pop(chunk, None)
+        # A lost chunk stays lost, unless `settle` adopts it. Passing the checksums is not enough: `lengths.py` marks
+        # even a correct sum as lost if an update in it exceeds the allowed norm.
         if results.is_lost(chunk) and verdict is not Verdict.SETTLED:
-            return  # The sum may be right, but `lengths.py` has found an update in it that exceeds the allowed norm.
+            return
         if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
             signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
             results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
@@ -114,8 +116,8 @@ class Rulings:
     def give_up(self, chunk: int) -> None:
         """End a recount that has not confirmed the result. If the signer may be to blame, the chunk is summed anew."""
         is_signer_suspect = chunk in self.contradicted or chunk in self.withheld
-        is_replacement = chunk in self.holdings.results.refuted
-        if not is_signer_suspect or is_replacement:
+        was_refuted_before = chunk in self.holdings.results.refuted  # A chunk is summed anew only once.
+        if not is_signer_suspect or was_refuted_before:
             self.close(chunk, Verdict.LOST)
             return
         signer = self._exchange.signer(chunk)

@@ -86,8 +86,8 @@ class CommonBase:
         """Return whether this peer may sign that it adopts the common base. It always may if that is its own base.
 
         Where members expect liars (`checks_all`), a peer with another base signs, too, once an honest member has. So
-        the honest members need no liar's signature to reach T. A liar could show its signature to one of them only, who
-        would then end with the base while the others go on to a sum.
+        the honest members reach T by themselves. If they needed a liar's signature, the liar could send it to only one
+        of them. That member would end with the base, while the others went on to a sum.
         """
         terms = self.context.terms
         return self.is_own or (terms.checks_all and self._has_honest_adopter(self._base))

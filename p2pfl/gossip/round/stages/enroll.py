@@ -135,7 +135,7 @@ class Enroll:
         """
         if self.attempt == 0:
             self._note_lagging(expected, lagging)
-        if self.enrolled is not None or self._follow_attempts():
+        if self.enrolled is not None or self._go_to_later_attempt():
             return []
         return self._leading.advance(expected, self._try_again)
 
@@ -208,7 +208,7 @@ class Enroll:
             self._await_uploads(enrolled)
             return effects
         # If a member has uploaded, the session has begun for it. Then a later attempt must not draw this peer away.
-        if not readiness.has_credible_upload(enrolled) and self._follow_attempts():
+        if not readiness.has_credible_upload(enrolled) and self._go_to_later_attempt():
             return effects
         if readiness.is_in_vain(enrolled):
             effects += self._try_again()
@@ -249,8 +249,8 @@ class Enroll:
         self._go_to(self.attempt + 1)
         return self.advertise()
 
-    def _follow_attempts(self) -> bool:
-        """Go to a later attempt if more members than can collude are in it; return whether there is one."""
+    def _go_to_later_attempt(self) -> bool:
+        """Go to a later attempt if more members than can collude are in it; return whether this peer has gone."""
         for attempt in range(MAX_ATTEMPTS - 1, self.attempt, -1):
             # Colluders alone must not be able to draw this peer out of a session that is about to begin.
             if len(self.context.statements.signed(Advert, attempt)) > self.context.terms.colluders:

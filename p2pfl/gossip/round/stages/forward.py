@@ -47,10 +47,12 @@ class Forward:
         `longest_stage`.
         """
         deadlines = self.context.deadlines
-        # This peer's wait for uploads includes two of its own stages. Another member's may have two longest ones.
-        without_own_stages = deadlines.latest(Wait.COLLECT) - 2 * deadlines.stage
-        # Besides these two, it takes one stage to fetch the upload, and one to ask and answer.
-        seconds = without_own_stages + 4 * deadlines.longest_stage
+        # Each member waits for uploads as long as training and transfers take, and then for two of its own stages.
+        upload_stages = 2
+        training_and_transfers = deadlines.latest(Wait.COLLECT) - upload_stages * deadlines.stage
+        # A third member then needs one stage to fetch the upload, and asking it and getting its answer take another.
+        forwarding_stages = 2
+        seconds = training_and_transfers + (upload_stages + forwarding_stages) * deadlines.longest_stage
         chunk_bytes = self.enrolled.format.size(0)
         return deadlines.now + seconds + forwarding_seconds(chunk_bytes)
 
@@ -82,8 +84,7 @@ class Forward:
         data = self.enrolled.format.read(payload)
         commit = self.holdings.uploads.commitment_to
         # The role notes that this copy is being hashed, so that it does not ask for it again meanwhile.
-        is_third_member = sender == uploader
-        if is_third_member:
+        if _is_fetched_for_another(sender, uploader):
             self._fetching.hashing.add((offered.chunk, uploader))
         else:
             self._asking.hashing.add((sender, offered.chunk, uploader))
@@ -95,8 +96,12 @@ class Forward:
         copy = None
         if commitment is not None and self.holdings.uploads.is_committed(chunk, uploader, data, commitment):
             copy = Hashed(data, commitment)
-        is_third_member = sender == uploader
-        if is_third_member:
+        if _is_fetched_for_another(sender, uploader):
             return self._fetching.forward(chunk, uploader, copy)
         self._asking.take_copy(sender, chunk, uploader, copy)
         return []
+
+
+def _is_fetched_for_another(sender: int, uploader: int) -> bool:
+    """Return whether this peer gets a copy as a third member. Only in that role does it ask the uploader itself."""
+    return sender == uploader

@@ -40,8 +40,10 @@ class Proposals:
     def own(self, lists: Acknowledgements) -> tuple[tuple[int, ...], Survivors]:
         """Return this peer's own proposal: the aggregators whose lists it would count, and the `best` survivors."""
         here = frozenset(filter(self.context.is_here, self.enrolled.members))
-        # The order that breaks ties does not follow from the session's id, which the last member to enroll can choose.
-        lot = partial(self.context.rank, b"acknowledged") if self.context.terms.guards.draws_lots else None
+        # Ties between lists are broken by a random order of the members that all share. It is drawn with a fixed label,
+        # and not with the session's id, which the last member to enroll can choose.
+        draws_lots = self.context.terms.guards.draws_lots
+        tie_break_key = partial(self.context.rank, b"acknowledged") if draws_lots else None
         members = self.enrolled.members
         aggregators = self.enrolled.aggregators
         return largest(
@@ -50,7 +52,7 @@ class Proposals:
             aggregators,
             here,
             self._anonymity_sets,
-            lot=lot,
+            lot=tie_break_key,
             withholders=self.holdings.forwarding.withholders,
         )
 
@@ -76,8 +78,8 @@ class Proposals:
 
     def is_unfair(self, survivors: Survivors, best: Survivors) -> bool:
         """Return whether survivors exclude a member needlessly: it is here, and `best` has it and is no smaller."""
-        is_left_out = any(self.context.is_here(who) for who in best if who not in survivors)
-        return self.context.terms.forwards and is_left_out and len(survivors) <= len(best)
+        omits_member_that_is_here = any(self.context.is_here(who) for who in best if who not in survivors)
+        return self.context.terms.forwards and omits_member_that_is_here and len(survivors) <= len(best)
 
     def is_worse(self, proposed: Survivors, best: Survivors, lists: Acknowledgements) -> bool:
         """Return whether proposed survivors are worse than the best ones that this peer finds."""
