@@ -177,7 +177,8 @@ class Charter(BaseCharter):
     def hides_failures(self) -> bool:
         """Whether a member must go on training even with unusable data, because a failure would tell others about it.
 
-        Noise on the sums promises that only with version 3 of the task `tabular`, which reads each row by itself.
+        That is so with `hides_examples`. With noise on the sums, it is so only for version 3 of the task `tabular`,
+        which reads each row by itself.
         """
         return self.hides_examples or (self.task.is_tabular_3 and self.budget is not None)
 

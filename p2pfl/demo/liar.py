@@ -31,7 +31,7 @@ from p2pfl.node.charter.membership import reveal_salt
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.simulation.liars import LIES
-from p2pfl.simulation.lies.salts import suiting
+from p2pfl.simulation.lies.salts import rigged_charter
 
 DEMO_LIES = (
     *("salts", "keys", "few", "omit", "select", "shun", "shares", "share", "slander"),
@@ -110,7 +110,7 @@ def try_salts(federation: LocalFederation, liar: str, draw: random.Random) -> st
     for home in others:
         reveal_salt(home, charter)
     victim = others[0].config.name
-    rigged = suiting(charter, peers[liar], peers[victim], draw)
+    rigged = rigged_charter(charter, peers[liar], peers[victim], draw)
     refusals: list[str] = []
     for home in others:
         try:

@@ -6,7 +6,7 @@ whose last average b is k rounds old adopts
     b + min(1, k L / |a - b|) (a - b)
 
 in place of an average a. So whatever members contribute or sign, they move its model by at most L in a round. An
-average that is more than four bounds away is *far*: it is almost certainly false, and moves the model by only k C / 4.
+average that is more than four bounds away is *far*: it is almost certainly false, and moves the model by only k L / 16.
 
 `group/bounds.py` and `overlay/bounds.py` apply this, together with `own_steps.py` (if the charter gives no C),
 `statistics_bound.py` (for buffers such as those of batch norm) and `total_bound.py` (for a whole run).
@@ -48,16 +48,16 @@ class NormBound:
         step: C, the largest L2 norm by which a member moves its model in a round, with noise and rounding. If the
             charter gives no C, this is only the noise and rounding, and `OwnSteps` measures the rest.
         values: how many values at the start of a vector are the model. Others, such as losses, are not limited.
-        has_statistics: whether the vector has table statistics.
+        has_table_statistics: whether the vector has table statistics.
         local_steps: the number of training steps in a round, for `OwnSteps`; 0 if the charter gives C.
         has_tracker: whether the second half of a vector is a *tracker*, the estimate of the mean gradient that
             gradient tracking keeps. A false one would stay in that algorithm's corrections for ever.
-        statistics: where the vector has statistics of either kind; None if it has none.
+        statistics: where the vector has statistics, None if nowhere. `has_table_statistics` says of which kind.
     """
 
     step: float
     values: int
-    has_statistics: bool = False
+    has_table_statistics: bool = False
     local_steps: int = 0
     has_tracker: bool = False
     statistics: Statistics | None = None
@@ -85,7 +85,7 @@ class NormBound:
     def _with_errors(cls, charter: Charter, step: float, values: int) -> "NormBound":
         """Return the bound for a step that is longer by what rounding and noise add to an average."""
         error_norm = _error_of_one_value(charter) * math.sqrt(values)
-        return cls(step + error_norm, values, has_statistics=charter.task.all_member_rounds > 0)
+        return cls(step + error_norm, values, has_table_statistics=charter.task.all_member_rounds > 0)
 
     def radius(self, rounds: float) -> float:
         """Return k L for so many rounds."""
@@ -94,7 +94,7 @@ class NormBound:
     @property
     def running(self) -> Statistics | None:
         """Where the vector has running statistics; None if it has none."""
-        return None if self.has_statistics else self.statistics
+        return None if self.has_table_statistics else self.statistics
 
     def length(self, vector: Vector, base: Vector) -> float:
         """Return the L2 norm of the step between two vectors, float32 [parameters], to three digits.
@@ -129,10 +129,10 @@ def _error_of_one_value(charter: Charter) -> float:
 
 def step_toward(average: Vector, last: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
     """Return what a peer adopts of an average, and how many bounds that was away; see `clipped` for the arguments."""
-    adopted, distance = clipped(average, last, radius, values)
-    if distance > FAR:
+    adopted, radii_away = clipped(average, last, radius, values)
+    if radii_away > FAR:
         adopted, _ = clipped(adopted, last, FAR_SHARE * radius, values)
-    return adopted, distance
+    return adopted, radii_away
 
 
 def clipped(vector: Vector, center: Vector, radius: float, values: int | None = None) -> tuple[Vector, float]:
@@ -152,10 +152,15 @@ def clipped(vector: Vector, center: Vector, radius: float, values: int | None = 
         distance = math.sqrt(squared_distance(vector[:values], center[:values]))
     if distance <= radius:
         return vector, distance / radius
-    # Rounded down to 12 bits, because processors may add up the distance in another order.
-    digits, exponent = math.frexp(radius / distance)
-    share = math.ldexp(math.floor(digits * 4096), exponent - 12)
+    # Processors may add up the distance in different orders, so its last bits can differ between members.
+    share = _rounded_down(radius / distance, bits=12)
     moved = weighted_sum([center, vector], [1.0 - share, share])
     if values is not None:
         moved[values:] = vector[values:]
     return moved, distance / radius
+
+
+def _rounded_down(value: float, bits: int) -> float:
+    """Return a positive number with only its highest `bits` significant bits."""
+    mantissa, exponent = math.frexp(value)  # value = mantissa * 2^exponent, with 0.5 <= mantissa < 1
+    return math.ldexp(math.floor(mantissa * 2**bits), exponent - bits)

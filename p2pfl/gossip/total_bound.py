@@ -11,13 +11,15 @@ After t rounds, let each update have an L2 norm of at most C. The updates move a
 * t C N f. Each of the N members has made at most t updates. Each enters one sum, in which it has a share of at most f.
   Later averages of averages do not enlarge that share.
 
-Noise and rounding errors are added to that. It holds for every group, whichever average a member had before.
+Noise and rounding errors are added to that. The bound holds for every group, whichever average a member had before.
 
 Under `averaging.defense = "group-median"`, members take the median of the groups' averages, value by value. That
-doubles the bound, and the noise adds up over all rounds. The reason: let u_g be what a round adds to the average of
-group g. If a value of a median over m averages exceeds its earlier extreme by d, then at least m / 2 of the u_g have
-added d or more to that value. So the extremes grow by a norm of at most sqrt(2 / m * sum |u_g|^2). Since m is over half
-of all groups, that is below 2 max |u_g|.
+doubles the bound, and the noise adds up over all rounds. To see why, let u_g be what a round adds to the average of
+group g, and let each median be over at least m of the G groups, where m > G / 2:
+
+1. Suppose that value i of a median lies d_i outside the range that members had for this value before the round. Then at
+   least m / 2 groups have moved the value by d_i or more, so d_i^2 <= 2 / m * sum_g u_g[i]^2.
+2. Summed over all values, |d|^2 <= 2 / m * sum_g |u_g|^2 <= 2 G / m * max |u_g|^2. So |d| < 2 max |u_g|.
 """
 
 import math

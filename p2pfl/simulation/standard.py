@@ -102,7 +102,7 @@ def _beacon_with(lie: Lie, case: Case) -> bytes:
     victim = lie.against[0] if lie.against else (lie.peer + 1) % len(roster)
     honest_signers = [salts.Signer() for _ in range(len(roster) - 1)]
     draft = salts.with_salts(charter, draw)
-    signed_charter = salts.in_force(draft, roster[lie.peer], roster[victim], honest_signers, draw)
+    signed_charter = salts.charter_after_attack(draft, roster[lie.peer], roster[victim], honest_signers, draw)
     return beacon_of(signed_charter)
 
 

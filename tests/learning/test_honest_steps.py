@@ -31,7 +31,7 @@ def test_a_peer_limits_its_model_and_nothing_behind_it(tmp_path, settings, step)
     limit = peer.plan.norm_bound
     assert limit.step == pytest.approx(step, rel=0.02)
     assert limit.values == peer.federation.charter.model.parameters
-    assert limit.has_statistics == ("task" in settings)
+    assert limit.has_table_statistics == ("task" in settings)
 
 
 class Slope(Mine):

@@ -112,10 +112,10 @@ def test_nobody_who_signs_last_chooses_the_groups() -> None:
     liar, victim = charter.roster()[:2]
     draw = stream(1, "salts")
     drawn = salts.with_salts(charter, draw)
-    wanted = salts.suiting(drawn, liar, victim, draw)
+    wanted = salts.rigged_charter(drawn, liar, victim, draw)
     assert salts.meetings(wanted, liar, victim) >= 8 > salts.meetings(drawn, liar, victim), "it would pay"
     signers = [salts.Signer() for _ in range(7)]
-    assert salts.in_force(drawn, liar, victim, signers, draw) is drawn
+    assert salts.charter_after_attack(drawn, liar, victim, signers, draw) is drawn
 
 
 # Planted faults are found

@@ -34,8 +34,8 @@ from p2pfl.crypto.masking.sum_header import HEADER_BYTES, WEIGHT_ONE
 MAX_CLIPPED = 0.001
 """The largest share of values that may be clipped. A guess: if more are, the clip does not suit the model."""
 NOISE_ROOM = {8: 23, 16: 23, 32: 32}
-"""How many standard deviations of noise a word of so many bits has room for. `p2pfl.crypto.masking.gaussian` stays
-below."""
+"""By the bits of a word, how many standard deviations of noise it has room for. `p2pfl.crypto.masking.gaussian` never
+draws more than that."""
 WORDS = (32, 16, 8)
 """The sizes that a word may have, in bits."""
 _MIN_CLIP = 2.0**-64
@@ -99,8 +99,8 @@ class Ring:
         exact = self.largest_noisy
         if self.noise:
             exact = int(exact * (self.clip / (self.clip + NOISE_ROOM[self.bits] * self.noise)))
-        excess = max(0, exact.bit_length() - 24)  # A float32 holds 24 bits; the lower ones are cleared.
-        return exact >> excess << excess
+        excess_bits = max(0, exact.bit_length() - 24)  # A float32 holds only the highest 24 bits of an integer.
+        return exact - exact % 2**excess_bits
 
     @property
     def largest_noisy(self) -> int:
@@ -186,15 +186,15 @@ class Ring:
         Raises:
             LocalError: the weight is out of range.
         """
-        unit = self.step * WEIGHT_ONE / weight
+        word_value = self.step * WEIGHT_ONE / weight  # step / alpha
         if loops := compiled(values):  # The optional C extension computes the same as the code below, but faster.
-            loops.residual(values, float(self.factor(weight)), self.largest, unit)
+            loops.residual(values, float(self.factor(weight)), self.largest, word_value)
             return
         words = np.empty(min(_BLOCK, values.size), np.float32)
         for begin in range(0, values.size, _BLOCK):
             block = values[begin : begin + _BLOCK]
             self.round_into(block, weight, words[: block.size])
-            block -= words[: block.size].astype(np.float64) * unit
+            block -= words[: block.size].astype(np.float64) * word_value
 
 
 def verify_clipped(clipped: int, values: int) -> None:
@@ -253,7 +253,7 @@ def decode_into(
         raise RemoteError(f"a value is larger than the sum of {contributors} members can be")
     step = ring.step / divisor
     loops = compiled(*(each for each in (out, own, base, units) if each is not None))
-    # The C loop always measures the distance to `own`, and clips the words to a limit of 32 bits itself.
+    # The C loop needs `own`, and a limit that fits an int32. It clips the words to that limit itself.
     if loops is not None and own is not None and limit < 2**31:
         return loops.decode(words.itemsize, out, words, own, limit, step, base, units)
     if cuts_off and _exceeds(words, limit):

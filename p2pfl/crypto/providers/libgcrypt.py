@@ -39,7 +39,8 @@ _GCM = 9
 _DISABLE_SECMEM = 37
 _INITIALIZATION_FINISHED = 38
 _INITIALIZATION_FINISHED_P = 39
-_CHECKSUM = 10  # GPG_ERR_CHECKSUM of gpg-error.h; an error's source is in the bits above the lower 16
+_CHECKSUM = 10  # GPG_ERR_CHECKSUM of gpg-error.h
+_ERROR_NUMBER_MASK = 0xFFFF  # The higher bits of an error code name the library that it comes from.
 _HANDLE = ctypes.c_void_p
 _BYTES = ctypes.c_void_p
 _LENGTH = ctypes.c_size_t
@@ -171,7 +172,7 @@ class _Gcm:
         code = library.gcry_cipher_checktag(handle, bytes(sealed[length:]), TAG_BYTES)
         if code:
             target[:] = bytes(length)
-        if code & 0xFFFF == _CHECKSUM:
+        if (code & _ERROR_NUMBER_MASK) == _CHECKSUM:
             raise BadTag("an encrypted message does not decrypt")
         _verify(code)
 
@@ -194,6 +195,7 @@ class _Counter:
         target = bytes_of(out)
         library = self._context.library
         handle = self._context.handle
+        # `first_counter` refuses an offset inside a block. It must get to do so even if the last read ended there.
         if offset != self._next or offset % BLOCK_BYTES:
             counter = first_counter(offset)
             _verify(library.gcry_cipher_setctr(handle, counter, len(counter)))
@@ -201,7 +203,6 @@ class _Counter:
         for start in range(0, len(target), len(_ZEROS)):
             piece = target[start : start + len(_ZEROS)]
             _verify(library.gcry_cipher_encrypt(handle, _writable(piece), len(piece), _ZEROS, len(piece)))
-        # If this read ended inside a block, no valid offset equals this one, and the next read sets the counter.
         self._next = offset + len(target)
 
 
@@ -212,7 +213,7 @@ def _verify(code: int) -> None:
         RuntimeError: the call failed. With valid lengths this does not happen.
     """
     if code:
-        raise RuntimeError(f"libgcrypt failed with error {code & 0xFFFF}")
+        raise RuntimeError(f"libgcrypt failed with error {code & _ERROR_NUMBER_MASK}")
 
 
 def _writable(view: memoryview) -> object:

@@ -57,8 +57,9 @@ class Engine:
         suite: the ciphers and hashes that the charter names.
         charter: the charter's hash.
         entropy: returns the given number of secret random bytes.
-        secret: the seed of the random last bits that a `SumRequest` gives to real numbers. Only this member knows it.
-            Attempts with the same secret and the same inputs open the same values. By default it is new.
+        secret: a seed that only this member knows; by default a new one. A `SumRequest` sums floats as long integers,
+            whose lowest bits are drawn from this seed, because zeros there would show the size of the smallest float.
+            Attempts with the same seed and the same inputs open the same values.
 
     Attributes:
         chain: the hash chain so far. If two members' chains differ, they no longer run the same computation.

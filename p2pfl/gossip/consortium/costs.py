@@ -31,7 +31,7 @@ Cost = Mapping[str, float]
 RHO = "rho"
 """The key of a study's rho. It holds against the *colluders*, members who pool what they know, their noise included."""
 HONEST = "honest"
-"""The key of the number of members who do not collude. If all others did, rho would be so many times as large."""
+"""The key of the number of members who do not collude. Rho times this number holds against all other members."""
 COLLUDERS = "colluders"
 """In the conditions of a study's approval: the fewest colluders against which the member wants its noise to hold."""
 
@@ -124,7 +124,10 @@ def share_left(costs: Iterable[Cost], budget: float) -> float:
     trainings = trainings_epsilon(listed)
     if trainings is None or trainings >= budget:
         return 0.0
-    return max(0.0, rho_for(budget - trainings) - studies_spent(listed).rho) / rho_for(budget)
+    # Studies add up in rho, so the share is one of rho, and not of epsilon.
+    rho_for_studies = rho_for(budget - trainings)
+    rho_left = max(0.0, rho_for_studies - studies_spent(listed).rho)
+    return rho_left / rho_for(budget)
 
 
 def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float) -> None:

@@ -1,8 +1,8 @@
 """Says what a member's peer has to do next for a job, from the *ledger*: the members' signed entries about jobs.
 
 After the invited have approved a job, its proposer writes a *start*, which names those who take part. Once all of these
-have signed the job's charter, the job is *in force*, and they run it. Each writes an *end* when it is over for it, also
-if it will never run it. docs/design/consortium.md gives the reason for each rule.
+have signed the job's charter, the job is *in force*, and they run it. A member writes an *end* when its run is over, or
+when it will never run the job. docs/design/consortium.md gives the reason for each rule.
 """
 
 from enum import Enum, auto
@@ -59,7 +59,8 @@ def next_duty(ledger: Ledger, job: JobEntries, me: str, now: float, *, has_begun
 def _duty_before_start(ledger: Ledger, job: JobEntries, status: JobStatus, me: str, now: float) -> Duty | None:
     """Return what a member that has approved a job has to do while the job has no valid start."""
     if not status.state.is_open:
-        has_signed = job.first(Sign, me) is not None  # Then others may count on it.
+        # Others may count on a member that has signed, so it must tell them that it will not run the job.
+        has_signed = job.first(Sign, me) is not None
         return Duty.LAPSE if has_signed else None
     if is_stale(job, me, now):
         return Duty.LAPSE

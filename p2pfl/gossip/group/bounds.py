@@ -162,7 +162,7 @@ def _is_false_table_average(average: Vector, base: Vector, part: ModelPart, boun
 
     Such an average is dropped. Table statistics change each value by at most 1, and n values by at most sqrt(n).
     """
-    if not bound.has_statistics:
+    if not bound.has_table_statistics:
         return False
     values = _model_values(part, bound)
     _, radii_away = clipped(average, part.of(base), radius + math.sqrt(values), values)

@@ -37,7 +37,7 @@ class CommonCause:
         self._level = 0
         self._good_sums = 0
         """How many sums of groups with a suspect there were since the last spoiled one."""
-        self._paused_until = 0
+        self._lifted_until = 0
         """Before this round, a suspect is suspended only if it is the sole one; see `note_void`."""
 
     @property
@@ -47,8 +47,8 @@ class CommonCause:
     def suspended(self, terms: Terms) -> tuple[int, ...]:
         """Return who is suspended in a round: one member or none. Peers that saw the same sums draw the same one."""
         is_served = self._good_sums >= self._suspension_length
-        is_paused = len(self._suspects) > 1 and terms.round < self._paused_until
-        if is_served or is_paused:
+        is_lifted = len(self._suspects) > 1 and terms.round < self._lifted_until
+        if is_served or is_lifted:
             return ()
         present = self._suspects.intersection(terms.group)
         if not present:
@@ -57,13 +57,13 @@ class CommonCause:
         return (drawn,)
 
     def note_void(self, terms: Terms) -> None:
-        """Note a round that ended without a sum. If a suspect was suspended in it, pause the suspensions.
+        """Note a round that ended without a sum. If a suspect was suspended in it, lift the suspension for a while.
 
         A suspension is counted in sums. If it hits an honest suspect, the liar may be able to prevent all further sums,
-        and without the pause that suspension would never end.
+        and that suspension would never end.
         """
         if self.suspended(terms):
-            self._paused_until = terms.round + FORGIVEN
+            self._lifted_until = terms.round + FORGIVEN
 
     def note(self, terms: Terms, survivors: Collection[int], *, is_spoiled: bool) -> Report | None:
         """Count a sum of the members `survivors`. Return a report if it leads to a long suspension of few suspects."""

@@ -34,11 +34,12 @@ class Goodbyes:
 
     def say(self, place: int) -> list[Effect]:
         """Send a member the evidence, and then the goodbye."""
-        # A goodbye names this peer's last round. Without the common average, it names at most the last round with
-        # training, because a later one would say that this peer holds that average.
-        next_round = self._state.round
-        has_common_average = self._state.carried.released >= self._plan.rounds
-        last_round = next_round - 1 if has_common_average else min(next_round, self._plan.rounds) - 1
+        last_round = self._state.round - 1
+        last_training_round = self._plan.rounds - 1
+        has_common_average = self._state.carried.released > last_training_round
+        if not has_common_average:
+            # A goodbye that names a round after the training would say that this peer holds the common average.
+            last_round = min(last_round, last_training_round)
         self._reminded.discard(place)
         messages: list[Message] = [*self._evidence(), Bye(self._plan.charter, Round(max(0, last_round)))]
         return [Send(self._plan.roster[place], message) for message in messages]
@@ -73,7 +74,7 @@ class Goodbyes:
 
     def is_awaited(self, now: Seconds) -> bool:
         """Return whether this peer should stay: a member that has not said goodbye is linked, or was heard lately."""
-        if self._members.present_count > 0:
+        if self._members.present_count > 0:  # A shortcut: these members are linked, and have not said goodbye.
             return True
         staying = (member for _, member in self._members.items() if member.left_after is None)
         return any(member.linked or now < member.heard_at + self.linger for member in staying)

@@ -27,8 +27,8 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session import Session
 
 MIN_GROUPS, MAX_GROUPS = 5, 32
-"""How many groups a median is taken over. With five, two may contain a liar, or one may and two fail. With more than 32
-a peer would receive too much; groups can be large enough for any consortium to have fewer."""
+"""How many groups a median is taken over. Five groups tolerate liars in two of them, or in one if two other groups
+fail. With more than 32 a peer would receive too much; any consortium can have fewer, by making its groups larger."""
 COMBINED = "median"
 """The `WorkKey.step` of the computation that combines values."""
 
@@ -159,12 +159,12 @@ class GroupMedian:
         members = sorted(who for group in counted for who in group.survivors)
         return members, sum(group.weight for group in counted)
 
-    def end(self, outcome: Outcome, *, has_left: bool) -> tuple[Vector | None, Outcome, list[Effect]]:
+    def end(self, outcome: Outcome, *, has_sent_update: bool) -> tuple[Vector | None, Outcome, list[Effect]]:
         """Return the median, and how the round ended with it.
 
         Args:
             outcome: how the sum of this peer's own group ended.
-            has_left: whether this peer may have sent its update, so that it must not send it again.
+            has_sent_update: whether this peer may have sent its update, so that it must not send it again.
 
         Returns:
             The median, float32 [parameters], or None if too few groups announced an average; the outcome; and a note if
@@ -172,7 +172,7 @@ class GroupMedian:
         """
         median = self._result.values if self._is_result_complete else None
         if median is None:
-            outcome = Outcome.VOID if has_left else Outcome.SKIP
+            outcome = Outcome.VOID if has_sent_update else Outcome.SKIP
         elif outcome is not Outcome.FULL:
             outcome = Outcome.LATE  # This peer adopts a result, although its own update may not be in it.
         notes = self._notes_on_missing_groups(has_result=median is not None)

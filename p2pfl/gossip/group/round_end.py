@@ -90,7 +90,7 @@ class RoundEnd:
         takes_median_or_mean = state.median.round is not None
         if takes_median_or_mean:
             has_sent_update = session.spent
-            choice = _Choice(*state.median.end(outcome, has_left=has_sent_update))
+            choice = _Choice(*state.median.end(outcome, has_sent_update=has_sent_update))
         confirmation = self._confirmation_of_base(session)
         if confirmation is None:
             return choice

@@ -35,7 +35,7 @@ class StatisticsLimits:
         self._local_values = None if self._layout is None else self._layout.of(initial)
         """The statistics after this peer's last local steps, float64 [statistics]. Their size sets the limit."""
         self._jumps = Jumps(0 if self._local_values is None else len(self._local_values))
-        self._is_table = bound is not None and bound.has_statistics
+        self._is_table = bound is not None and bound.has_table_statistics
         # A model that continues an earlier training has its table statistics from the start.
         begins_with_statistics = self._local_values is not None and self._local_values.any()
         self._initial_without_statistics = initial if self._is_table and not begins_with_statistics else None

@@ -109,7 +109,7 @@ class Syncing:
     def _after_collecting(self, round: Round, now: Seconds) -> tuple[list[Effect], State]:
         """Adopt the median or mean of the collected averages, if there is one, and decide what follows."""
         state = self._state
-        median, _, notes = state.median.end(Outcome.LATE, has_left=False)  # This peer sent no update in that round.
+        median, _, notes = state.median.end(Outcome.LATE, has_sent_update=False)
         if median is not None:
             adopted, _ = self._bounds.step(median, round, state.carried)
             state.carried = Carried(read_only(adopted), state.carried.update, round)

@@ -2,9 +2,9 @@
 
 A *session* is the sum of one round. It begins once all its members have enrolled and are ready. If one stays silent,
 the others wait for a deadline and enroll again, which is another *attempt*. After each round, `suspension.py` calls
-`Unready.note`, which counts the attempts that each member has made fail. After 2 such failures, this peer *pauses* the
-member for 4 rounds: it leaves the member out of the first attempt. Each further failure doubles the pause, and each sum
-that the member takes part in forgives a part of a failure.
+`Unready.note`, which counts the attempts that each member has made fail. At a failure that takes the count above 1,
+this peer *pauses* the member: it leaves the member out of the first attempt, for 4 rounds after 2 failures. Each
+further failure doubles the pause, and each sum that the member takes part in forgives a part of a failure.
 
 Silence cannot be proven, and a bad link looks the same. So nobody is accused, and the member still gets the averages.
 Each peer keeps its own records, and peers need not agree. A pause takes effect only if the session's leader and as many

@@ -58,10 +58,11 @@ class OwnModel:
         """Continue with the model that was saved before a restart."""
         self.vector = checkpoint.base
         self.mixed = checkpoint.mixed
-        # Count the rounds since `released`, the last average that the checkpoint records, as missed. Peers on a fixed
-        # graph record none (-1), so these are all training rounds so far.
-        last_trained = min(checkpoint.round, self._state.plan.rounds) - 1
-        self.bounds.missed = max(0, last_trained - checkpoint.released)
+        # Each training round that is not known to have had an average counts as missed. That is all of them here,
+        # because `adopt` leaves `released`, the round of the last average, at -1 in its checkpoints.
+        rounds_trained = min(checkpoint.round, self._state.plan.rounds)
+        rounds_known_averaged = checkpoint.released + 1
+        self.bounds.missed = max(0, rounds_trained - rounds_known_averaged)
         self.bounds.steps.resume(initial, checkpoint)
 
     def take_trained(self, trained: Trained) -> None:

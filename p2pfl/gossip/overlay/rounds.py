@@ -187,9 +187,10 @@ class Rounds:
         neighbors = self._state.neighborhood.members
         updates = [neighbors[peer].updates[self._state.round] for peer in result.heard]
         reports = [update.agreement for update in updates]
-        # Peers replace a neighbor that seems dead by links to others. But it may still run, with another model. So the
-        # neighbors of the original graph count here, which are the keys of `plan.weights`.
-        has_heard_all = set(self._plan.weights) <= set(result.heard)
+        # Peers replace a neighbor that seems dead by links to others. But that neighbor may still run, with another
+        # model. So it is not enough to have heard its replacements.
+        original_neighbors = set(self._plan.weights)
+        has_heard_all = original_neighbors <= set(result.heard)
         self._settling = self._settling.after_round(result.spread, reports, has_heard_all)
 
     def is_settled(self) -> bool:

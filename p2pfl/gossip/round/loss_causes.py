@@ -56,7 +56,8 @@ def _causes_of_split_votes(context: Context, holdings: Holdings) -> set[int]:
     enrolled = holdings.enrolled
     voted = [set(vote.survivors) for vote in context.statements.of(Vote, enrolled.id).values()]
     in_some_vote = {who for who in enrolled.members if any(who in survivors for survivors in voted)}
-    disputed = in_some_vote - in_some_vote.intersection(*voted)
+    in_every_vote = in_some_vote.intersection(*voted)
+    disputed = in_some_vote - in_every_vote
     causes: set[int] = set()
     for aggregator, received in acknowledged(context.statements, enrolled.id).items():
         for uploader in disputed - received:
@@ -80,7 +81,7 @@ def _causes_of_lost_chunks(context: Context, holdings: Holdings, survivors: set[
         # An aggregator that has signed a result must have had all uploads, whatever it acknowledged.
         if (chunk, aggregator) not in summed and aggregator in received_by:
             causes |= survivors - received_by[aggregator]
-        # If the aggregator fails, its own upload would go with it. So it must give that to the deputy in advance.
+        # The deputy can replace a failed aggregator only with the aggregator's own upload, which is due in advance.
         if aggregator in survivors and deputy in received_by and aggregator not in received_by[deputy]:
             causes.add(aggregator)
     return causes

@@ -56,8 +56,10 @@ def certificate_of(context: Context, enrolled: Enrolled, *, is_member: bool) -> 
     if not context.terms.guards.proves_lies:
         return first
     second = Certificate.find(enrolled, context.statements.of(SecondVote, enrolled.id))
-    if second is None or first is None or not is_member:
-        return second or first
+    if second is None:
+        return first
+    if first is None or not is_member:
+        return second
     dropped = set(first.survivors).difference(second.survivors)
     return second if dropped <= context.self_convicted else first
 

@@ -58,8 +58,9 @@ class Bounds(Check):
         if peer.timer_count() > self._timers:
             raise InvariantViolated(f"{peer.name} has {peer.timer_count()} timers; {self._timers} are allowed")
         self._steps += 1
-        if self._steps % 8:
-            return  # Counting takes time, and what is too large now is still too large a few steps later.
+        # Counting takes time, so only each eighth step does it. What is too large is still so a few steps later.
+        if self._steps % 8 != 0:
+            return
         if (held := peer.held()) > self._held:
             raise InvariantViolated(f"{peer.name} holds {held} things; {self._held} are allowed")
         if (queued := peer.undelivered()) > self._undelivered:

@@ -134,7 +134,7 @@ def forge(liar: Liar, effects: list[Effect]) -> list[Effect]:
             return [effect]
         false_keys = bytes(reversed(content.keys))
         forged = resigned(liar, message, replace(content, keys=false_keys))  # signed with the liar's own key
-        other_member = statement.signer ^ 1  # a neighbor in the list of members
+        other_member = statement.signer ^ 1  # swaps the places 0 and 1, 2 and 3, and so on
         misattributed = replace(forged.statement, signer=other_member)
         return [effect, Send(effect.peer, replace(forged, statement=misattributed))]
 

@@ -60,14 +60,16 @@ def meetings(charter: Charter, one: PeerId, other: PeerId) -> int:
     return sum(any(pair <= set(group) for group in plan.groups(Round(round))) for round in range(plan.rounds))
 
 
-def suiting(charter: Charter, liar: PeerId, victim: PeerId, draw: random.Random) -> Charter:
+def rigged_charter(charter: Charter, liar: PeerId, victim: PeerId, draw: random.Random) -> Charter:
     """Try `TRIES` salts for the liar. Return the charter under which it shares a group with its victim most often."""
     name = next(member.name for member in charter.members if member.peer_id == liar)
     tried = (with_salt(charter, name, draw.randbytes(32)) for _ in range(TRIES))
     return max(tried, key=lambda each: meetings(each, liar, victim))
 
 
-def in_force(charter: Charter, liar: PeerId, victim: PeerId, signers: Iterable[Signer], draw: random.Random) -> Charter:
+def charter_after_attack(
+    charter: Charter, liar: PeerId, victim: PeerId, signers: Iterable[Signer], draw: random.Random
+) -> Charter:
     """Play the attack, and return the charter that all have signed in the end: the draft, if the attack fails.
 
     Args:
@@ -80,7 +82,7 @@ def in_force(charter: Charter, liar: PeerId, victim: PeerId, signers: Iterable[S
     others = list(signers)
     if not _all_sign(others, charter):
         raise ValueError("honest members refuse the first version of a charter")
-    rigged = suiting(charter, liar, victim, draw)
+    rigged = rigged_charter(charter, liar, victim, draw)
     return rigged if _all_sign(others, rigged) else charter
 
 

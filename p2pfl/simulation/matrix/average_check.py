@@ -91,11 +91,14 @@ class AverageCheck:
         if place in faulty or self.plan.lie in _SPLITTING or are_too_few_left or self.is_unprovable(survivors):
             return True
         # A faulty aggregator can always cost its chunk: the deputy may be too late, or the signed sum may be wrong.
-        causes = {members[chunk]}
+        aggregator = members[chunk]
+        causes = {aggregator}
         if self.plan.lie in _AGAINST_AGGREGATOR:
-            causes.add(members[(chunk + 1) % len(members)])
-        if self.plan.lie == "starve":  # The liar withholds its part of the next member's chunk.
-            causes.add(members[chunk - 1])
+            deputy = members[(chunk + 1) % len(members)]
+            causes.add(deputy)
+        if self.plan.lie == "starve":  # That liar withholds its upload from the member that follows it in the list.
+            before_aggregator = members[chunk - 1]
+            causes.add(before_aggregator)
         return not causes.isdisjoint(faulty)
 
     def is_unprovable(self, survivors: Sequence[int]) -> bool:

@@ -2,7 +2,7 @@
 
 A peer's machine, its protocol logic, asks for each by an effect, and gets the answer as an input. Training and
 computing are really done at once, but the answer is delivered only after the virtual time that they would take. It is
-dropped if the peer has crashed by then, and so has another *incarnation*.
+dropped if the peer has crashed by then. Its `incarnation`, a number that changes with each crash, shows that.
 """
 
 import math

@@ -107,7 +107,7 @@ def test_beside_a_far_neighbor_the_honest_one_still_counts(round, false):
 
 
 def test_first_statistics_are_adopted_whole_or_not_at_all():
-    limited, possible = bounds(NormBound(0.01, 10, has_statistics=True)), np.ones(10, np.float32)
+    limited, possible = bounds(NormBound(0.01, 10, has_table_statistics=True)), np.ones(10, np.float32)
     assert limited.step(FAR, Round(0), Carried(ZEROS))[0] is ZEROS
     assert limited.step(possible, Round(1), Carried(ZEROS, released=Round(0)))[0] is possible
     assert 0.98 < limited.step(ZEROS, Round(2), Carried(possible, released=Round(1)))[0].min() < 1

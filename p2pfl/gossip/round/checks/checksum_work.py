@@ -72,9 +72,12 @@ def _own_upload(
 ) -> OwnUpload | None:
     """Return the inputs for the checksum of this peer's upload; None if the witness publishes that in its place.
 
-    Each pair of survivors shares a mask. This peer hides its checksum with *pads* from those masks, which cancel in the
-    sum of all checksums. But the witness cannot take the signer's pairwise masks off. To cancel these, each other
-    survivor *keeps* its mask with the signer on its chunk, in place of a pad.
+    Each pair of survivors shares a mask, which hides their checksums and cancels in the sum of all. Usually the mask
+    gives a short *pad*, which one of the two adds to its checksum, and the other subtracts.
+
+    The masks shared with the signer are the exception. The witness cannot take them off the signer's upload, so the
+    checksum that it publishes includes them. To cancel that, each other survivor computes its own checksum over a chunk
+    that *keeps* the mask shared with the signer.
     """
     survivors = holdings.survivors
     witness = holdings.other_holder(chunk, signer)

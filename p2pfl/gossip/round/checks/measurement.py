@@ -41,6 +41,7 @@ def make_projector(
     key = suite.hkdf(common_seed, enrolled.id, canonical(["p2pfl/lengths/1", suite.name]), suite.key_bytes)
     layout = Layout(context.terms.parameters, len(holdings.chunks), masks.bits)
     ring = masks.ring(len(enrolled.members))
+    # This only encodes the base like an upload. `Projector` reads it without the masks.
     base_words = MaskedVector(suite, ring, layout, base, WEIGHT_ONE, secrets.shared(enrolled.members))
     return Projector(suite, layout, key, base_words)
 

@@ -134,7 +134,8 @@ class StarRecount:
         layout = Layout(context.terms.parameters, chunk_count, terms.bits)
         result = np.asarray(self.holdings.results.unchecked[CHUNK], np.uint8)
         uploads = [np.asarray(upload.payload, np.uint8) for upload in shown]
-        # The own upload is not shown. The result less the others must match this peer's commitment to it.
+        # This peer's own upload is not among `uploads`. So `is_sum` subtracts the others from the result, and compares
+        # the rest with `own_commitment`.
         task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own_commitment)
         input_bytes = (len(uploads) + 1) * result.nbytes
         return Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, input_bytes)
@@ -244,8 +245,9 @@ class StarRecount:
         """
         survivors = self.certificate.survivors
         backers = len({*leaves, self._center}.intersection(survivors))
-        # Two such sets share at least 2 * backers - n members, and one of those must be honest.
-        return 2 * backers - len(survivors) > self.context.terms.colluders
+        # Two sets of so many survivors must share an honest member, who does not back two results.
+        least_overlap = 2 * backers - len(survivors)
+        return least_overlap > self.context.terms.colluders
 
     def _awaits_leaves(self, agreeing: set[int]) -> bool:
         """Return whether this peer, the center, keeps the uploads for leaves that may still compare them."""

@@ -61,7 +61,8 @@ class Asking:
         """Ask for an upload, and make the round wait until even the slowest honest third member will have answered."""
         deadlines = self.context.deadlines
         self._asked.add((chunk, uploader))
-        deadlines.set(Wait.FORWARD, self.holdings.forwarding.answered_at - deadlines.now)
+        answers_due_at = self.holdings.forwarding.answered_at
+        deadlines.set(Wait.FORWARD, answers_due_at - deadlines.now)
         await_askers(self.holdings)  # puts off the proposal of whose uploads are summed
         return self._ask_thirds(chunk, uploader)
 

@@ -64,7 +64,8 @@ class Unmask:
         """
         context = self.context
         are_reveals_overdue = context.deadlines.is_due(Wait.REVEALS)
-        if self.masks is not None and not are_reveals_overdue:  # All that may be left is to return shares, later.
+        # Once this peer has the masks, it may still have to return shares for others, but not before the deadline.
+        if self.masks is not None and not are_reveals_overdue:
             return []
         if not self._may_reveal(voted):
             return []
@@ -130,7 +131,8 @@ class Unmask:
         without_valid_reveal = self._secrets.recovery.silent(reveals)
         for who in reveals.keys() & without_valid_reveal:
             self.context.statements.forget(type(reveals[who]), self.certificate.enrolled.id, who)
-            self._tried_with = _Counts()  # The true reveal will leave the counts as they were.
+            # With the true reveal in place of this one, `_find_masks` would see the same counts, and not try again.
+            self._tried_with = _Counts()
 
     def _accuse_dealers(self) -> list[Effect]:
         """Prove that silent members dealt false shares, and vote to go on without those of them that are in the sum."""
