@@ -61,9 +61,12 @@ def cutoff_for(wanted: str, classes: int, held_out: Callable[[], ScoredRows]) ->
     rule, _, argument = wanted.partition("=")
     value = _number(argument)
     if rule == "cost" and 0 < value < math.inf:
-        # Elkan 2001, "The Foundations of Cost-Sensitive Learning", equation 2, with costs of errors only.
+        # A missed positive costs `value` times as much as a false alarm. So an alarm pays if p * value >= 1 - p.
+        # See Elkan 2001, "The Foundations of Cost-Sensitive Learning", equation 2.
         return Cutoff(1 / (1 + value), wanted)
-    if wanted != "balanced" and not (rule in {"sensitivity", "share"} and 0 < value <= 1):
+    is_rule_with_fraction = rule in {"sensitivity", "share"} and 0 < value <= 1
+    is_rule_for_rows = wanted == "balanced" or is_rule_with_fraction
+    if not is_rule_for_rows:
         raise InvalidConfig(
             f"--cutoff {wanted}: must be a probability from 0 to 1, balanced, sensitivity=0.9, share=0.1 or cost=5, "
             "with a number of your own"

@@ -54,7 +54,7 @@ def begin_charter(home: Home, tell: Callable[[str], None], absent: Collection[st
     old_charter: BaseCharter | None = load_any_charter(home.charter_path) if home.charter_path.exists() else None
     home = switch_to_next_charter(home)
     charter = load_any_charter(home.charter_path)
-    old_members: tuple[str, ...] = ()  # known only if this peer has just left their version
+    old_members: tuple[str, ...] = ()  # of the previous version; empty unless this call has changed the version
     if charter != old_charter:
         old_members = () if old_charter is None else old_charter.names()
         note(f"{charter.name}: version {charter.version} is in force, with {', '.join(charter.names())}")

@@ -66,7 +66,7 @@ def _points(model: Linear, columns: Mapping[str, ColumnTerms]) -> Table:
         factor = weight * input.scale
         points[always] -= factor * input.center
         points[name, _rule(input.kind, input.at, columns[name])] += factor
-        if input.reads_number:  # A missing number counts as the mean, so it gets back what the line above took.
+        if input.reads_number:  # A missing number counts as f = center, so it must cancel what "always" has got for it.
             points[name, IS_MISSING] += factor * input.center
 
     places = {name: place for place, name in enumerate(["", *names])}

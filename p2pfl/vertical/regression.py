@@ -10,7 +10,8 @@ model. The sum of all parts for a row is its *margin*: the log odds, or the pred
 3. Each partner gets the coefficients of its scores, which give its part. The value of that part is its *total score*.
 4. If the job asks for monotone bins, each member moves its weights to the nearest monotone ones.
 
-A gradient shows something of the labels, so `label_limits.py` limits its length, and the size of single residuals.
+A gradient shows something of the labels, so `label_limits.py` limits its *length*, the number of its entries, and the
+size of single residuals.
 A `Script` is a generator that yields what to send, to receive, or to compute in another thread (`computed`).
 """
 
@@ -41,7 +42,7 @@ from p2pfl.vertical.start import Start, start_from, targets_of, with_fitted_cons
 
 MAX_SCORE = 1e6
 """The largest score that a partner may send in a step. An honest one stays below 45,000, even with 2,000 standardized
-inputs of a million people, because a direction has length 1."""
+inputs of a million people, because a direction has the Euclidean norm 1."""
 OWN_BIN_DIVISOR = 20
 """The label holder's smallest bin has its rows divided by this, clipped to between `OWN_BIN_ROWS` and `BIN_PEOPLE`."""
 FITTED_SCORE_FACTOR = 100
@@ -185,6 +186,7 @@ def _margins_with(
 
     The result is made monotone like the joint model, so that the two differ only in the missing partner.
     """
+    # For a numeric target, scores are in the target's unit. Dividing by its deviation takes that unit out.
     factor = FITTED_SCORE_FACTOR if sample.is_logistic else FITTED_SCORE_FACTOR / start.targets.y.std()
     training_scores = factor * np.array(list(training_totals.values()))
     held_out_scores = factor * np.concatenate([held_out_totals[partner] for partner in training_totals])

@@ -110,7 +110,8 @@ def holder_sums(
     Raises:
         Malformed: the table names a place that it does not have.
     """
-    is_known, places, encrypted = _parse_records(values, turn.entries(is_partner=False), reader.size)
+    partners_entries = turn.entries(is_partner=False)  # The flag only says that `turn` is the label holder's.
+    is_known, places, encrypted = _parse_records(values, partners_entries, reader.size)
     asks_partner = ~turn.is_own  # bool [trees, levels]
     sums = []
     for batch in _batches(turn, len(values)):

@@ -81,6 +81,7 @@ def _weight_cap(person_weights: Array) -> float:
         cap = float(sums_of_rest[j] / (MIN_CLASS_PEOPLE - j))
         if falling[j] <= cap:
             return cap
+    # The last j is MIN_CLASS_PEOPLE - 1. Then c = S, which none of the others can exceed.
     return float(sums_of_rest[MIN_CLASS_PEOPLE - 1])
 
 
@@ -99,13 +100,13 @@ def bins_of(cells: Array, levels: int, person_of_row: Array) -> Array:
     rules = inputs_of(cells[None], [levels], BIN_PEOPLE, MAX_CUTS, person_of_row)
     is_missing = np.isnan(cells)
     bins = np.zeros(len(cells), np.int8)
-    for number, rule in enumerate(rules, 1):  # Cuts come in rising order, so a number ends in the bin of its last.
-        if rule.kind == "from":
-            bins[cells >= rule.at] = number
+    for bin_of_rule, rule in enumerate(rules, 1):
+        if rule.kind == "from":  # Cuts come in rising order, so a cell ends in the bin of the highest that it reaches.
+            bins[cells >= rule.at] = bin_of_rule
         elif rule.kind == "level":
-            bins[cells == rule.at] = number
+            bins[cells == rule.at] = bin_of_rule
         else:
-            bins[is_missing] = number
+            bins[is_missing] = bin_of_rule
     has_bin_for_missing = any(rule.kind == "missing" for rule in rules)
     if not levels and rules and not has_bin_for_missing:
         bins[is_missing] = np.bincount(bins[~is_missing]).argmax()

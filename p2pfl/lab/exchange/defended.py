@@ -54,46 +54,46 @@ class Robust:
         del spare
         matrix = self._schedule.at(round)
         blocks = list(diagonal(matrix, self._n))  # for each seed, the slice of its peers and their matrix [n, n]
-        vectors = []
-        for vector in request.vectors:
-            rows = rows_of(space, vector)  # [seeds * n, P]
+        combined = []
+        for flat in request.vectors:
+            vectors = rows_of(space, flat)  # [seeds * n, P]
             with np.errstate(over="ignore", invalid="ignore"):  # An attacker's vector need not be finite.
-                results = [self._of_seed(rows[peers], weights) for peers, weights in blocks]
-            vectors.append(flat_of(space, np.concatenate(results)))
+                results = [self._of_seed(vectors[peers], weights) for peers, weights in blocks]
+            combined.append(flat_of(space, np.concatenate(results)))
         if not request.scalars:
-            return Request(tuple(vectors), ())
+            return Request(tuple(combined), ())
         mixer = Mixer(matrix, space.device, space.dtype)
         scalars = tuple(mixer.mix_scalars(scalar) for scalar in request.scalars)
-        return Request(tuple(vectors), scalars)
+        return Request(tuple(combined), scalars)
 
-    def _of_seed(self, rows: Floats, weights: NDArray[np.float64]) -> Floats:
+    def _of_seed(self, vectors: Floats, weights: NDArray[np.float64]) -> Floats:
         """Return the results of one seed's peers, [n, P], given their vectors, [n, P], and the matrix, [n, n]."""
         if isinstance(self._rule, MedianOfGroups):
-            return _median_of_groups(self._rule, rows, weights)
+            return _median_of_groups(self._rule, vectors, weights)
         if not isinstance(self._rule, Pool):
-            return self._of_peers(rows, weights, np.arange(len(rows)))
+            return self._of_peers(vectors, weights, np.arange(len(vectors)))
         # Under a `Pool`, peers with equal rows of the matrix get equal results. So compute one peer for each such row.
         _, representatives, representative_of = np.unique(weights, axis=0, return_index=True, return_inverse=True)
-        results = self._of_peers(rows, weights, representatives)
+        results = self._of_peers(vectors, weights, representatives)
         return results[representative_of.reshape(-1)]
 
-    def _of_peers(self, rows: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64]) -> Floats:
+    def _of_peers(self, vectors: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64]) -> Floats:
         """Return the results of the m given `peers`, [m, P].
 
         A peer's *degree* is the number of vectors that it combines. Peers of equal degree are computed in batches.
         """
-        results = rows[peers]  # A peer that hears nobody keeps its vector.
+        results = vectors[peers]  # A peer that hears nobody keeps its vector.
         degrees = (weights[peers] != 0).sum(1)
         for degree in np.unique(degrees[degrees > 1]).tolist():
             of_degree = np.flatnonzero(degrees == degree)
-            batch_size = max(1, MAX_VALUES // (degree * rows.shape[1]))
+            batch_size = max(1, MAX_VALUES // (degree * vectors.shape[1]))
             for start in range(0, len(of_degree), batch_size):
                 batch = of_degree[start : start + batch_size]
-                results[batch] = self._neighborhoods(rows, weights, peers[batch], degree)
+                results[batch] = self._neighborhoods(vectors, weights, peers[batch], degree)
         return results
 
     def _neighborhoods(
-        self, rows: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64], degree: int
+        self, vectors: Floats, weights: NDArray[np.float64], peers: NDArray[np.int64], degree: int
     ) -> Floats:
         """Return the results of m peers that combine `degree` vectors each, [m, P]."""
         _, columns = np.nonzero(weights[peers])
@@ -101,18 +101,18 @@ class Robust:
         members = columns.reshape(len(peers), degree)
         member_weights = np.take_along_axis(weights[peers], members, axis=1)  # [m, degree]
         if isinstance(self._rule, Pool):
-            return self._rule.pool(rows[members], member_weights)
+            return self._rule.pool(vectors[members], member_weights)
         # This rule gets the peer's own vector separately, so its copy among the members must have no weight.
         weights_of_others = np.where(members == peers[:, None], 0.0, member_weights)
-        return self._rule.aggregate(rows[peers], rows[members], weights_of_others)
+        return self._rule.aggregate(vectors[peers], vectors[members], weights_of_others)
 
 
-def _median_of_groups(rule: MedianOfGroups, rows: Floats, weights: NDArray[np.float64]) -> Floats:
+def _median_of_groups(rule: MedianOfGroups, vectors: Floats, weights: NDArray[np.float64]) -> Floats:
     """Return the median of the groups' averages for all members of groups. Peers in no group keep their vectors."""
     labels = groups_of(weights)  # [n]: a number for each peer's group; -1 for a peer in no group
     is_in_group = labels >= 0
-    averages = [rows[labels == label].mean(0) for label in np.unique(labels[is_in_group])]
-    results = rows.copy()
+    averages = [vectors[labels == label].mean(0) for label in np.unique(labels[is_in_group])]
+    results = vectors.copy()
     if averages:
         results[is_in_group] = rule.pool(np.stack(averages), np.full(len(averages), 1 / len(averages)))
     return results

@@ -99,7 +99,8 @@ def make_trainer(
     verify_terms(task, training, averaging, example_noise is not None)
     if algorithm is not None and algorithm.plain:
         task = with_plain_steps(task)
-    # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number.
+    # A `LoopTask` loads its own data, so it seems to have no examples unless it reports their number. With noise, the
+    # task is never a `LoopTask`, and a member that really has no examples may take part.
     lacks_example_count = example_noise is None and not len(data.train)
     if averaging.weights == "samples" and lacks_example_count:
         raise refusal(

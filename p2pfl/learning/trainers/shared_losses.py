@@ -87,9 +87,11 @@ class SharedLosses:
 
     def can_all_leave(self, vector: Vector) -> bool:
         """Return whether some members have stopped, and all of these can skip the remaining rounds."""
-        nearly_all_stopped = NEARLY_ALL * vector[END_MARK]
+        stopped = vector[END_MARK]  # This and the next two are shares of all members, times the unit.
         able_to_leave = -vector[CAN_LEAVE]
-        return bool(nearly_all_stopped > LEAST_SHARE * self._unit and able_to_leave >= nearly_all_stopped)
+        needed = NEARLY_ALL * stopped
+        have_some_stopped = needed > LEAST_SHARE * self._unit
+        return bool(have_some_stopped and able_to_leave >= needed)
 
     def _sums_and_counts(self, vector: Vector) -> tuple[Vector, Vector]:
         """Return writable views of the sums and of the counts, each float32 [rounds]."""

@@ -217,9 +217,11 @@ def _squared_gradients(errors: Sequence[Rounded], inputs: Sequence[Input]) -> Fl
 
 def _longest_squares(weights: Sequence[Floats], inputs: Sequence[Input], probabilities: Floats) -> Floats:
     """Return the squared length of the longest gradient that any class would give each row, [n]."""
-    if len(probabilities) == 2:  # Both gradients have one direction, and the less likely class has the longer one.
-        likelier = probabilities.max(0)
-        return _squared_gradients(_backward(weights, inputs, np.stack([likelier, -likelier])), inputs)
+    if len(probabilities) == 2:
+        # With the probabilities (p0, p1), the last layer's error is (-p1, p1) for class 0, and (p0, -p0) for class 1.
+        # Its sign does not change the length, so the larger probability gives the longer gradient.
+        larger = probabilities.max(0)
+        return _squared_gradients(_backward(weights, inputs, np.stack([larger, -larger])), inputs)
     squares = _squares_in_last_two_layers(weights, inputs, probabilities)
     if len(weights) <= 2:
         return np.asarray(squares.max(0))

@@ -75,8 +75,8 @@ class Consortium:
     ) -> None:
         self._saves_memory = saves_memory
         self._file = LedgerFile(self._current_home(Path(folder)), saves_memory=saves_memory)
-        self._config = self._file.home.path.absolute() / self._file.home.file
-        self._settings = self._config.read_bytes()
+        self._config_path = self._file.home.path.absolute() / self._file.home.file
+        self._config_bytes = self._config_path.read_bytes()
         """The content of `peer.toml` when `_file` was opened."""
         self._signer = signer
         self._person = ""
@@ -94,13 +94,13 @@ class Consortium:
     @property
     def file(self) -> LedgerFile:
         """The member's ledger and settings as they are now."""
-        settings = self._config.read_bytes()
+        config_bytes = self._config_path.read_bytes()
         # Open the folder anew if `peer.toml` has changed, as it also does with a new version of the charter; if a
         # notebook has changed the working directory, which breaks relative paths; or if the ledger was replaced.
-        has_changed_directory = self._file.home.path.absolute() != self._config.parent
-        if settings != self._settings or has_changed_directory or self._file.is_replaced:
-            self._file = LedgerFile(self._current_home(self._config), saves_memory=self._saves_memory)
-            self._settings = settings
+        has_changed_directory = self._file.home.path.absolute() != self._config_path.parent
+        if config_bytes != self._config_bytes or has_changed_directory or self._file.is_replaced:
+            self._file = LedgerFile(self._current_home(self._config_path), saves_memory=self._saves_memory)
+            self._config_bytes = config_bytes
         self._file.person = self._person if self._file.home.config.page.record_names else ""
         self._file.refresh()
         return self._file
@@ -147,7 +147,7 @@ class Consortium:
     def job(self, prefix: str, patience: float = 0.0) -> "JobHandle":
         """Return the job whose id begins with `prefix`; wait up to `patience` seconds for its proposal to arrive.
 
-        It also waits while this member's peer is not up, since that may be starting.
+        It waits even if this member's peer is not up, since the peer may be starting.
 
         Raises:
             InvalidConfig: no job has such an id, or more than one.
@@ -218,10 +218,10 @@ class Consortium:
         invited = None if members is None else list(members)
         named = {"dataset": dataset, "members": invited, "min_members": min_members, "title": title, "note": note}
         arguments = keys | {key: value for key, value in named.items() if value is not None}
-        common, of_kind, job_folder = job_settings(job, settings or {}, arguments)
+        common, of_kind, folder_of_files = job_settings(job, settings or {}, arguments)
         earlier = continues.id if isinstance(continues, JobHandle) else continues
         request = JobRequest(
-            values=of_kind, beside=job_folder, continues=earlier, options=options or {}, **dict(common)
+            values=of_kind, beside=folder_of_files, continues=earlier, options=options or {}, **dict(common)
         )
         if like is not None:
             original = self.file.find(like.id if isinstance(like, JobHandle) else like)

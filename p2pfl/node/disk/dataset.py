@@ -1,8 +1,8 @@
 """One of a member's data sets, as `peer.toml` describes it. `Home.dataset` reads it.
 
-A data set is a table in that file with three kinds of keys: `TABLE_KEYS` say where the data is, the fields of
-`DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the *task*, the code that defines
-a training's model and loads its data.
+A data set is a section of that file with three kinds of keys: `TABLE_KEYS` say where its table of data is, the fields
+of `DatasetLimits` restrict what jobs may reveal of it, and any other key is passed on to the *task*, the code that
+defines a training's model and loads its data.
 """
 
 import os
@@ -28,7 +28,7 @@ class Dataset:
     """One of a member's data sets.
 
     Attributes:
-        name: its name in `peer.toml`; `default` for the table `[data]`.
+        name: its name in `peer.toml`; `default` for the section `[data]`.
         data: what a task or the reader of tables gets, like `Home.data`.
         limits: what jobs may reveal of it.
     """
@@ -81,12 +81,12 @@ def pop_limits(values: dict[str, Any]) -> dict[str, Any]:
     return {key: values.pop(key) for key in keys if key in values}
 
 
-def misspelled_limits(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def misspelled_limits(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield (key, limit) for each key of a data set that looks like a limit, but would have no effect."""
     limits = DatasetLimits.model_fields.keys() - {*NOISE_KEYS}
-    for key in sorted(table.keys() - limits):
+    for key in sorted(values.keys() - limits):
         for limit in get_close_matches(key.strip().lower(), limits, n=1, cutoff=LIKE_A_LIMIT):
             yield key, limit
-        is_table_of_limits = key.lower() in ("limits", "limit", "privacy") and isinstance(table[key], Mapping)
-        if is_table_of_limits:  # Limits in a nested table have no effect.
-            yield from ((f"{key}.{limit}", limit) for limit in limits if limit in table[key])
+        is_section_of_limits = key.lower() in ("limits", "limit", "privacy") and isinstance(values[key], Mapping)
+        if is_section_of_limits:  # Limits in a nested section have no effect.
+            yield from ((f"{key}.{limit}", limit) for limit in limits if limit in values[key])

@@ -114,7 +114,8 @@ def _work_findings(home: Home, charter: BaseCharter | None, environment: Environ
 
         of_disk = [training_checks.disk_finding(home, charter, environment)]
         of_data = [*training_checks.training_findings(home, charter, environment)]
-        of_data += dataset_findings(home, [*home.config.datasets])
+        further_datasets = [*home.config.datasets]  # without `[data]`, which the training reads
+        of_data += dataset_findings(home, further_datasets)
     else:
         of_disk = [standing_checks.disk_finding(home, environment)]
         of_data = [*dataset_findings(home, home.dataset_names())]

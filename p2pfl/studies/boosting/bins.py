@@ -22,7 +22,7 @@ MAX_BINS = 255
 BLOCK = 1 << 16
 """Cells that numpy counts at a time: they stay in the cache, and their sums are exact in float64."""
 COUNTS = 2
-"""The column of a histogram that counts rows. Columns 0 and 1 sum their gradients and hessians."""
+"""A histogram has three sums for each bin: of gradients, of hessians, and at this index the count of rows."""
 
 try:  # An optional extension in C makes histograms faster.
     compiled: Any = import_module("p2pfl.studies.boosting._histogram")
@@ -156,7 +156,7 @@ class Binned:
             block = rows[begin : begin + rows_per_block]
             bin_of_cell = (self.by_row.take(block, 0) + starts).ravel()  # [block * columns]
             gradients_and_hessians = slopes.take(block, 0).T.astype(float)  # [2, block]
-            for position, by_row in enumerate(gradients_and_hessians):
-                by_cell = np.repeat(by_row, columns)
+            for position, slope_of_row in enumerate(gradients_and_hessians):
+                by_cell = np.repeat(slope_of_row, columns)
                 sums[:, position] += np.bincount(bin_of_cell, weights=by_cell, minlength=len(sums)).astype(np.int64)
             sums[:, COUNTS] += np.bincount(bin_of_cell, minlength=len(sums))

@@ -87,7 +87,8 @@ class Compare(Study):
         """Return the tests of each column, and each group's count, mean and deviation."""
         group_rows, notes = yield from self.groups(member, rows)
         if len(group_rows) < 2:
-            advice = LOWER_MIN_ROWS if notes else "name another column with --by"
+            has_small_groups = bool(notes)  # The only note so far names the groups that are left out.
+            advice = LOWER_MIN_ROWS if has_small_groups else "name another column with --by"
             raise NoAnswer(f"only one value of {self.by!r} has enough rows; {advice}")
         groups = yield from self._described_groups(member, group_rows)
         tests = yield from _tests_table(member, groups)

@@ -183,7 +183,8 @@ class Survival(Study):
         self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Counts]
     ) -> Sums[dict[str, Estimate]]:
         """Return the estimates of each group that has enough events."""
-        levels = [level for level in groups if HIDDEN_COUNT not in counts[level] and counts[level].all_events]
+        without_hidden_count = [level for level in groups if HIDDEN_COUNT not in counts[level]]
+        levels = [level for level in without_hidden_count if counts[level].all_events]
         if not levels:
             raise self._too_few_events()
         follow_ups = [groups[level] for level in levels]

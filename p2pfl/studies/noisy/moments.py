@@ -73,7 +73,8 @@ def limits_of(histogram: Histogram, closer: Histogram | None, sum_deviation: flo
     else:
         center, spread = histogram.center, histogram.spread
         needed_reach = _reach_of_long_tails(histogram)
-    # With this reach, the noise in the mean is a fifth of its sampling error.
+    # The mean of n rows has the noise reach * sum_deviation / n, and the sampling error spread / sqrt(n). With this
+    # reach, the noise is a fifth of the sampling error.
     affordable_reach = 0.2 * spread * math.sqrt(math.fsum(histogram.rows)) / sum_deviation
     reach = max(needed_reach, affordable_reach, SMALLEST)
     return Limits(rounded(center - reach, reach / 10), rounded(center + reach, reach / 10))
@@ -138,14 +139,17 @@ def _moments_of(sums: Array, deviations: Array, limits: Limits) -> Moments:
     mean = sum_of_u / rows
     variance = sum_of_squares / rows - mean**2
 
+    # The mean's derivatives by the sums of u and of 1 are (1, -mean) / rows.
     # Noise can make the variance too small, even negative. So the sampling error takes it as at least its noise.
     mean_error = math.sqrt(max(variance, squares_noise) / rows + u_noise**2 + (mean * rows_noise) ** 2)
     mean_estimate = Estimate(np.array(limits.center + limits.reach * mean), np.array(limits.reach * mean_error))
 
+    # The variance's derivatives by the sums of u², u and 1 are (1, -2 mean, mean² - variance) / rows.
     variance_deviation = math.hypot(squares_noise, 2 * mean * u_noise, (variance - mean**2) * rows_noise)
     if variance < STANDS_OUT * variance_deviation:
         return Moments(mean_estimate, None)
-    # The squares are at most about 1, so their variance is at most about their mean.
+    # `variance` is the mean of the values (u - mean)². These are at most about 1, so their own variance is at most
+    # about their mean. That bounds the squared sampling error by variance / rows.
     variance_error = math.sqrt(variance / rows + variance_deviation**2)
     scale = limits.reach**2
     return Moments(mean_estimate, Estimate(np.array(scale * variance), np.array(scale * variance_error)))

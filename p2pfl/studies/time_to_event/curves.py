@@ -89,7 +89,8 @@ def incidence_curve(group: FollowUp, table: LifeTable, status: int) -> Sums[Curv
     on_survival = _influence_on_log_survival(table)
     by_status = -incidence * on_survival.by_status
     by_status[status] += per_event
-    direct = _Influence(-per_event * events / table.at_risk - incidence * on_survival.at_risk, by_status)
+    on_step_by_being_at_risk = -per_event * events / table.at_risk  # the step's derivative by the number at risk
+    direct = _Influence(on_step_by_being_at_risk - incidence * on_survival.at_risk, by_status)
     variance = yield from _variance(group, table, incidence, direct)
     return _curve(table, events, incidence, variance)
 
@@ -104,12 +105,16 @@ def _curve(table: LifeTable, events: Array, share: Array, variance: Array) -> Cu
     """Return a curve with its intervals. They are on the scale log(-log), and so stay between 0 and 1."""
     with np.errstate(all="ignore"):  # The shares 0 and 1 have no interval.
         error = np.sqrt(np.maximum(variance, 0))
+        # log(-log(share)) has the error `error / |share * log(share)|`. Adding x to it turns share into share ** e^x.
         power = np.exp(-critical_value() * error / (share * np.log(share)))
         return Curve(table.times, events, table.at_risk, share, error, share**power, share ** (1 / power))
 
 
 def _influence_on_log_survival(table: LifeTable) -> _Influence:
-    """Return the derivatives of log(1 - events / at risk) at each point; 0 where nobody is left."""
+    """Return the derivatives of log(1 - d / n) at each point, for d events among n at risk; 0 where nobody is left.
+
+    The derivative by d is -1 / (n - d). That by n is (d / n) / (n - d).
+    """
     share_left = _share_left(table)
     per_event = -1 / np.where(share_left > 0, share_left * table.at_risk, np.inf)
     by_status = np.array([np.zeros_like(per_event), per_event, per_event])  # censored, event, competing

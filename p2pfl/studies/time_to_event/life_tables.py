@@ -100,7 +100,7 @@ def _effective_at_risk(group: FollowUp, ends: Array) -> Array:
     curve from 0.8 to 0.6 make it lose a quarter, so n is 40.
 
     A member computes n from the curve of its own rows. With few events that is uncertain, so it is averaged with the
-    rows at risk in the middle of the interval: the first has the weight of the number of events, and the second 1.
+    number at risk in the middle of the interval. In that average, n counts once for each event, and that number once.
     """
     interval_of_row = ends.searchsorted(group.time)
     has_event = (group.status != CENSORED) & (interval_of_row < len(ends))
@@ -132,7 +132,10 @@ def _at_risk_by_own_curve(group: FollowUp, ends: Array, has_event: Array, events
 
 
 def _at_risk_in_the_middle(group: FollowUp, ends: Array, has_event: Array) -> Array:
-    """Return the weight at risk in the middle of each interval, if a row with an event stayed to the interval's end."""
+    """Return the weight of the rows at risk in the middle of each interval.
+
+    A row with an event counts as at risk until the end of its interval, wherever in it the event happens.
+    """
     exit_times = group.time.astype(float)
     exit_times[has_event] = ends[ends.searchsorted(group.time[has_event])]
     # An interval begins where the previous one ends, but not before the first row enters.

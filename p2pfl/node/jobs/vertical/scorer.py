@@ -85,14 +85,14 @@ class Scorer:
         scores = score(model, x, ids, table.problems, partial(self.asker.look_up, tell=tell, deadline=deadline))
         for row, notes in value_notes(table, model.columns).items():
             add_note(scores, [row], "; ".join(notes))
-        sound_rows = np.delete(x, list(table.problems), axis=1)  # x is [columns, rows]; `problems` is by row.
-        self._monitor_rows(sound_rows, tell)
+        rows_with_problems = list(table.problems)
+        self._monitor_rows(np.delete(x, rows_with_problems, axis=1), tell)  # x is [columns, rows]
 
         results = dict(self._columns_of(scores))
         if self.scale is not None:
             results["points"] = self.scale.points(scores.values)
         if reasons:
-            partners = len(model.widths)
+            partners = len(model.widths)  # `widths` has one entry for each partner.
             count = min(reasons, len(model.columns) + partners)
             results |= reason_columns(reasons_of_scores(model, x, scores, count), count, self.scale)
         # The ids come first. An id column is renamed if a column of the results has its name.
