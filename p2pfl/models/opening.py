@@ -61,12 +61,13 @@ def _kind_in(run: Path) -> str:
     """Return whether a path holds a `study` or a `training`, and refuse a member's part of a vertical model."""
     has_answer = (run / "answer.json").is_file() or (run / "model.json").is_file()
     is_member = (run / "peer.toml").exists()  # A member may have exported a model.json into its own folder.
-    if has_answer and not is_member and (run / "common.csv").is_file():
+    is_result_folder = has_answer and not is_member
+    if is_result_folder and (run / "common.csv").is_file():  # Only a vertical job writes this list of common ids.
         raise InvalidConfig(
             f"{run}: holds one member's part of a vertical model, which needs the partners' peers; name a member's "
             "folder and --job"
         )
-    return "study" if run.suffix == ".json" or (has_answer and not is_member) else "training"
+    return "study" if run.suffix == ".json" or is_result_folder else "training"
 
 
 def _kind_of(job: "JobHandle") -> str:

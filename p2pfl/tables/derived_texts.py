@@ -113,7 +113,8 @@ def _ends_of(breaks: Expression) -> list[float]:
     description = "two or more ascending breaks in cut(), such as cut(age, c(0, 40, 60, Inf))"
     given = constants_in(breaks, description)
     ends = [end for end in given if isinstance(end, float)]
-    if len(ends) < 2 or given != sorted(set(ends)):
+    are_ascending_numbers = given == sorted(set(ends))  # false also with a text, NA or a repeated number
+    if len(ends) < 2 or not are_ascending_numbers:
         raise InvalidConfig(f"needs {description}")
     return ends
 

@@ -85,12 +85,15 @@ def _joint_random(side: Side, members: Sequence[str]) -> Script[bytes]:
 
 
 def lead(side: Side, ids: Sequence[bytes], sizes: dict[str, Size]) -> Script[Array]:
-    """As the label holder, return the common ids' ascending indices in `ids`. In a count, only their number is true."""
+    """As the label holder, return the common ids' ascending indices in `ids`.
+
+    In a count, the partners shuffle their answers. Then the number of indices is right, but they point to any ids.
+    """
     id_counts = {partner: size.ids for partner, size in sizes.items()}
     if side.terms.has_transfer_tags:
         xor_of_shares, digests = yield from transfer_matching.look_up(side, ids, id_counts)
-        # The pseudonyms are salted hashes of the ids. The tags of this protocol would not do: they depend on an id's
-        # bin in a hash table, and so would tell a partner something about our other ids.
+        # The ids' salted hashes, `digests`, serve as pseudonyms. The keyed hashes that open the shares, the *tags*,
+        # would not do: they depend on an id's bin in a hash table, and so would tell a partner about our other ids.
         pseudonyms_by_partner = dict.fromkeys(side.partners, digests.view(PSEUDONYM_TYPE)[:, 0])
     else:
         xor_of_shares, pseudonyms_by_partner = yield from curve_matching.look_up(side, ids, id_counts)
@@ -160,7 +163,7 @@ def _places_of(common_pseudonyms: Array, own_pseudonyms: Array) -> Array:
         is_mismatch = own_second[candidates] != second
         if not is_mismatch.any():
             break
-        candidates += is_mismatch
+        candidates[is_mismatch] += 1
     places = np.sort(order[candidates])
     if (places[1:] == places[:-1]).any():
         raise Malformed("a common id is repeated, or is none of ours")

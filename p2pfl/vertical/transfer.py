@@ -72,14 +72,14 @@ def lead(side: Side, everybody: Sample, common: Sample, classes: tuple[str, ...]
     sum_counts = allotment.sums
     targets = yield from _targets(everybody, common)
     if classes:
-        target = Target(classes=(printable(classes[0]), printable(classes[1])))
+        summary = Target(classes=(printable(classes[0]), printable(classes[1])))
     else:
-        target = Target(mean=float(targets.mean()), deviation=float(targets.std()))
+        summary = Target(mean=float(targets.mean()), deviation=float(targets.std()))
     for partner in side.partners:
-        yield send_message(partner, target)
+        yield send_message(partner, summary)
     asker = ASKERS[side.terms.scheme](side, common.ids, sum_counts)  # the side of the encrypted product that has t
     yield from asker.begin()
-    standardized = (targets - target.mean) / (target.deviation or 1.0)
+    standardized = (targets - summary.mean) / (summary.deviation or 1.0)
     yield from asker.give(standardized * _scale(common.ids), list(sum_counts), "teaching")
     return sum_counts
 
@@ -96,9 +96,10 @@ def _targets(everybody: Sample, common: Sample) -> Script[Array]:
     return np.bincount(common.id_of_row, by_row) / np.bincount(common.id_of_row)
 
 
-def _scale(ids: int) -> float:
+def _scale(id_count: int) -> float:
     """Return the factor by which targets are multiplied before they are rounded and encrypted."""
-    return scale_for(ids, length=ids**0.5)  # Both sides know this length: the targets' mean square is at most 1.
+    # The standardized targets have a mean square of at most 1. So both sides know this bound on their Euclidean length.
+    return scale_for(id_count, length=id_count**0.5)
 
 
 def _teacher_predictions(everybody: Sample, common: Sample, fold: int) -> Array:
@@ -130,7 +131,7 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
         Malformed: the sums cannot be those of targets.
     """
     inputs, sum_count = yield from _agree_on_inputs(side, everybody, common)
-    target = yield from receive_message(side.terms.holder, Target)
+    summary = yield from receive_message(side.terms.holder, Target)
     components = yield from computed(_components, inputs, sum_count, everybody, common, text="preparing the columns")
     whitened = yield from computed(label_limits.whitened, components.matrix, common.persons_in(common.training), side)
     integers = whitened.matrix  # X', [sums, common ids]: the components, uncorrelated, times `UNIT`, and rounded
@@ -138,11 +139,12 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
     answerer = ANSWERERS[side.terms.scheme](side, integers)  # the side of the encrypted product that has X
     yield from answerer.begin()
     sums = (yield from answerer.take("learning")) / _scale(common.ids)
-    # By Cauchy and Schwarz, a sum is at most `UNIT` times the people. The 2 leaves room for rounding.
+    # With n common ids, a row of X' has a length of at most `UNIT` sqrt(n), and t of at most sqrt(n). So by Cauchy and
+    # Schwarz, a sum is at most `UNIT` n. The 2 leaves room for rounding.
     if np.abs(sums).max() > 2 * UNIT * common.ids:
         raise Malformed("the decrypted sums are larger than any targets allow")
-    student = yield from computed(_student, components, integers, sums, target)
-    return student, target, sum_count
+    student = yield from computed(_student, components, integers, sums, summary)
+    return student, summary, sum_count
 
 
 def _agree_on_inputs(side: Side, everybody: Sample, common: Sample) -> Script[tuple[tuple[Input, ...], int]]:
@@ -174,16 +176,17 @@ def _components(inputs: tuple[Input, ...], sum_count: int, everybody: Sample, co
     return _Components(inputs, axes, with_ones(axes.T @ matrix_of(inputs, common.x)))
 
 
-def _student(components: _Components, integers: Array, sums: Array, target: Target) -> Linear:
+def _student(components: _Components, integers: Array, sums: Array, summary: Target) -> Linear:
     """Return the regression on the unknown targets t, given `sums`, which is `integers @ t`."""
-    # Any targets with the same sums give the same regression. So take the solution y that has the least norm.
+    # Any targets with the same sums give the same regression. So take the y with X'y = sums that has the least norm.
+    # That is y = X multipliers, where X'X multipliers = sums. `integers` is X'.
     is_summed = integers.any(0)  # An id whose column is all zeros is in no sum.
     multipliers, *_ = np.linalg.lstsq(gram(integers), sums)
     y = multipliers @ integers[:, is_summed]
-    targets = Targets(y, target.classes is not None, np.ones(len(y)))
+    targets = Targets(y, summary.classes is not None, np.ones(len(y)))
     weights, _ = fit(components.matrix[:, is_summed], targets, l2=STUDENT_L2)
     # Undo the standardizing of the targets, and convert the weights of components into those of inputs.
-    weights = weights * target.deviation
-    intercept = float(weights[0]) + target.mean
+    weights = weights * summary.deviation
+    intercept = float(weights[0]) + summary.mean
     input_weights = components.axes @ weights[1:]
     return Linear(inputs=components.inputs, weights=tuple(input_weights.tolist()), intercept=intercept)

@@ -63,16 +63,16 @@ class Bounded:
         reply = self._exchange(round, request, space, spare)
         averages = space.rows(reply.vectors[0]).cpu().numpy()
         last, ages = self._last_averages(round, sent)
-        seeds = list(zip(seed_slices(len(sent), len(self._total_bounds)), self._total_bounds, strict=True))
+        rows_and_bounds = list(zip(seed_slices(len(sent), len(self._total_bounds)), self._total_bounds, strict=True))
         parameters = averages.shape[1]
 
         # Apply the bound for a round, and then the bound for the run.
-        radii = np.concatenate([ages[rows] * _radius_per_round(bound, parameters) for rows, bound in seeds])
+        radii = np.concatenate([ages[rows] * _radius_per_round(bound, parameters) for rows, bound in rows_and_bounds])
         distances = np.linalg.norm(averages - last, axis=1)
         limited = averages.copy()
         for peer in np.flatnonzero(distances > radii).tolist():
             limited[peer] = self._pulled_back(peer, averages[peer], last[peer], float(radii[peer]), sent, round)
-        for rows, bound in seeds:
+        for rows, bound in rows_and_bounds:
             _limit_for_run(limited[rows], bound, Round(round))
 
         # A peer that got back what it sent has averaged with nobody, so its last average grows older.
@@ -145,7 +145,8 @@ def total_bounds_of(
         min_summands = max(min_masked(terms.colluders), scenario.privacy.survivors or 0)
         rounding = Ring(32, min(scenario.peers, MAX_GROUP), terms.clip).step
         clip = terms.clip
-    # How many updates' worth all peers together can move an average in a round, if each is in such a small group.
+    # `shares` limits the sum of the weights with which all peers' updates of a round enter averages. In groups, each
+    # has a weight of at most 1 / `min_summands`. On a graph, the weights in an average sum to 1.
     shares = scenario.peers / min_summands if grouped else 1.0
     deviation_in_average = 0.0 if noise is None else noise.deviation / min_summands**0.5
     return [

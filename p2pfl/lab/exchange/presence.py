@@ -34,7 +34,7 @@ class Presence:
         missed: the probability that a peer trains but misses the exchange.
         leave: the probability that a peer leaves before a round.
         rejoin: the probability that a peer that has left returns before a round.
-        parts: the number of parts into which the network is split. Their sizes differ by at most one.
+        parts: the number of sides into which the network is split. Their sizes differ by at most one.
         split: the first round in which the network is split.
         heal: the first round in which it is whole again.
     """
@@ -67,7 +67,7 @@ class Presence:
         return self.complete and not self._split_rounds
 
     def sides(self, round: int) -> NDArray[np.int64] | None:
-        """Return each peer's part of the network in a round, int64 [n]; None if the network is not split."""
+        """Return each peer's side in a round, int64 [n]; None if the network is not split."""
         return self._sides if round in self._split_rounds else None
 
     def working(self, round: int) -> Bools:
@@ -80,12 +80,12 @@ class Presence:
         return is_present
 
     def reached(self, round: int) -> Bools:
-        """Return which peers average with others in a round, bool [n]. They are a part of those that take part."""
+        """Return which peers average with others in a round, bool [n]. They are a subset of the working ones."""
         working = self.working(round)
         return working & (self._draw("missed", round) >= self._missed) if self._missed else working
 
     def parts(self, round: int) -> list[NDArray[np.int64]]:
-        """Return the peers that can average with each other in a round: a group for each part of the network.
+        """Return the peers that can average with each other in a round: a group for each side, or one for all.
 
         A peer that is away is a group of its own.
         """
@@ -117,8 +117,8 @@ class Presence:
         return self._is_present
 
     def _draw(self, name: str, round: int) -> NDArray[np.float64]:
-        # RandomState's numbers are the same with every version of numpy (NEP 19).
         """Return a uniform number in [0, 1) for each peer, from the seed, the purpose `name` and the round."""
+        # RandomState's numbers are the same with every version of numpy (NEP 19).
         return np.random.RandomState(derived(self._seed, name, round) % 2**32).random_sample(self.peers)
 
 
@@ -147,7 +147,7 @@ class Present:
         return self.schedule.period if self.presence.is_fault_free else None
 
     def at(self, round: int) -> Rows:
-        """Return a matrix. `round` counts the matrices, of which each round of training uses `steps`."""
+        """Return the matrix with the number `round`. A schedule counts matrices; a round of training uses `steps`."""
         matrix = self.schedule.at(round)
         training_round = round // self.steps
         sides = self.presence.sides(training_round)
@@ -166,7 +166,7 @@ def among(
         rows: the sparse matrix of all peers. Peer i gives the weight `rows.weights[i, j]` to the vector of peer
             `rows.indices[i, j]`; both arrays are [n, k].
         is_reached: which peers are not away, bool [n].
-        sides: each peer's part of a split network, int64 [n]. Peers of different parts do not reach each other.
+        sides: each peer's side of a split network, int64 [n]. Peers on different sides do not reach each other.
         grouped: whether each row is scaled to sum to 1 again. Otherwise lost weights go to the diagonal.
         column: whether the columns of the matrix sum to 1, and not its rows.
     """

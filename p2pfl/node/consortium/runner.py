@@ -147,7 +147,9 @@ class Runner:
             return None
         self._deaths += 1
         is_restart_useless = code == FINAL
-        if is_restart_useless or (self._deaths > RESTARTS and self._fetchable_result is None):
+        has_no_restart_left = self._deaths > RESTARTS
+        # Without a restart left, the job still goes on if `run` can fetch its result from the others.
+        if is_restart_useless or (has_no_restart_left and self._fetchable_result is None):
             outcome = "failed" if code in _ERROR_CODES else "crashed"
             return failed_end(self._job.id, outcome, self._cause_of_death(code))
         # The log does not get the problem's text: that may quote data, and logs are often sent elsewhere.

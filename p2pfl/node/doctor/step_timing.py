@@ -105,6 +105,7 @@ def _time_steps(
     seconds = environment.stopwatch() - started
     if trained.steps < _TIMED_STEPS:  # This round also computed statistics. Its time is taken as that of one step.
         return _Timing(seconds, seconds * terms.local_steps, trained.loss)
+    # The trainer reads the clock before each step but the first, and not after the last.
     before_middle_step, after_middle_step = readings[-2:]
     step = after_middle_step - before_middle_step
     once_a_round = max(0.0, seconds - _TIMED_STEPS * step)  # such as copying the model

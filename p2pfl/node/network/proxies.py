@@ -69,19 +69,20 @@ class Proxy:
             InvalidConfig: it is not such a URL. The message begins with `where`. It does not contain the URL, which may
                 have a password.
         """
-        scheme, _, rest = url.partition("://") if re.match(r"\w+://", url) else ("http", "", url)
+        has_scheme = re.match(r"\w+://", url) is not None
+        scheme, rest = url.split("://", 1) if has_scheme else ("http", url)
         # People do not escape their passwords, and `urlsplit` would end the host at a # or / in one.
-        login, at, place = rest.rpartition("@")
+        login, at_sign, host_and_port = rest.rpartition("@")
         try:
-            parts = urlsplit(f"{scheme}://{place}")
-            usual = PORTS[parts.scheme]
-            port = parts.port or usual
+            parts = urlsplit(f"{scheme}://{host_and_port}")
+            default_port = PORTS[parts.scheme]  # raises for any other scheme
+            port = parts.port or default_port
         except (ValueError, KeyError) as error:
             raise InvalidConfig(f"{where}: not the URL of an HTTP proxy; write one like http://proxy:8080") from error
         if not parts.hostname or parts.path not in ("", "/"):
             raise InvalidConfig(f"{where}: not the URL of an HTTP proxy; write one like http://proxy:8080")
         credentials = ""
-        if at:
+        if at_sign:
             user, _, password = login.partition(":")
             pair = f"{unquote(user)}:{unquote(password)}"
             credentials = f"Basic {base64.b64encode(pair.encode()).decode()}"
@@ -160,11 +161,12 @@ def _variable(environment: Mapping[str, str], name: str) -> str:
 def _covers(rule: str, name: str, ip: ipaddress.IPv4Address | ipaddress.IPv6Address | None, port: int) -> bool:
     """Return whether an entry of `no_proxy` covers a host."""
     if with_port := re.fullmatch(r"(\[.*\]|[^:]*):([0-9]{1,5})", rule):
-        return int(with_port[2]) == port and _covers(with_port[1], name, ip, port)
+        rule_host, rule_port = with_port.groups()
+        return int(rule_port) == port and _covers(rule_host, name, ip, port)
     rule = rule.lower().removeprefix("*").strip(".")
     if not rule:
         return False
-    with suppress(ValueError):
+    with suppress(ValueError):  # The rule is a name, and no IP address or network.
         network = ipaddress.ip_network(rule.strip("[]"), strict=False)
         return ip is not None and ip.version == network.version and ip in network
     return name == rule or name.endswith(f".{rule}")

@@ -37,6 +37,7 @@ def errors_of(
     if options.has_sandwich:
         return (yield from _sandwich_errors(member, likelihood, by_row, maximum, options, rows, residual_df))
     if not likelihood.family.has_dispersion:
+        # The fit has divided the sample weights by their mean, which multiplied the covariance by that mean.
         return Errors(maximum.covariance / options.mean_weight)
     inverse, squares = yield from _expected_information(likelihood, by_row)
     dispersion = float(squares / residual_df) if residual_df > 0 else math.nan
@@ -62,7 +63,7 @@ def _sandwich_errors(
         bread, _ = yield from _expected_information(likelihood, by_row)
     elif options.member_intercepts:
         # Each member's own intercept is not among the parameters. Centering the columns accounts for its estimation.
-        curvatures = sample_weights * by_row.weight
+        curvatures = sample_weights * by_row.weight  # `weight` is minus the second derivative of the log likelihood.
         columns = centered(columns, curvatures)
     scores = columns * (sample_weights * by_row.score)  # each row's gradient, [parameters, rows]
     # Weights or clusters could single out rows, so with either, `sandwich` applies further rules of disclosure.
@@ -78,9 +79,12 @@ def _sandwich_errors(
 def _expected_information(likelihood: Likelihood, by_row: RowLikelihoods) -> Sums[tuple[Array, Array]]:
     """Return the inverse of the expected information, as R uses it, and the sum of the squared Pearson residuals.
 
-    In the families with a dispersion, each row has the expected weight 1, and its score is its Pearson residual.
+    In the families with a dispersion, each row has the expected curvature 1, and its score is its Pearson residual.
     """
-    columns, weights = likelihood.z, likelihood.weights
-    gram, squares = yield from add_up("dispersion", (columns * weights) @ columns.T, weights @ by_row.score**2)
+    columns = likelihood.z
+    sample_weights = likelihood.weights
+    own_gram = (columns * sample_weights) @ columns.T
+    own_squares = sample_weights @ by_row.score**2
+    gram, squares = yield from add_up("dispersion", own_gram, own_squares)
     root, _ = whitening_basis(gram)  # root @ root.T is the inverse of `gram`
     return times(root, root.T), squares

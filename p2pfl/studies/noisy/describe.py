@@ -95,8 +95,9 @@ class NoisyDescribe(NoisyStudy[Describe]):
         limits, moments = yield from self._limited_moments(gate, numbers, histograms, groups)
 
         # Step 3 takes the rest of the budget. `gate.multiplier` gives the noise of one count for a share of the budget.
+        # A row adds 1 to one count of each column. So its vector has the length sqrt(columns), which scales the noise.
         expected_noise = gate.multiplier(gate.left) * math.sqrt(len(columns))
-        # The cells divide a bin's rows among them, so a bin needs more rows if there are more cells.
+        # A bin's rows are spread over the cells, and each cell should have `BIN_DEVIATIONS` times the noise.
         rows_per_bin = BIN_DEVIATIONS * (expected_noise * groups.cells.size)
         edges = {name: _bin_edges(histograms[name], limits[name], rows_per_bin) for name in numbers}
         to_count = [_cells_to_count(column, edges.get(column.name), groups.cells) for column in columns]
@@ -135,6 +136,8 @@ class NoisyDescribe(NoisyStudy[Describe]):
         closer = yield from closer_look(gate, CLOSER_SHARE / len(numbers), numbers, histograms)
         weight_of_both_steps = MOMENTS_WEIGHT * len(numbers) + len(self.terms.columns)
         budget_share = gate.left * MOMENTS_WEIGHT * len(numbers) / weight_of_both_steps
+        # The noise that the sum of a number over all rows will have. Its variance grows with the numbers, which divide
+        # the budget among them, and with the cells, each of which adds noise of its own.
         noise = gate.multiplier(budget_share) * math.sqrt(len(numbers) * groups.cells.size)
         limits = {name: limits_of(histograms[name], closer.get(name), noise) for name in numbers}
         moments = yield from noisy_moments(gate, budget_share, numbers, limits, groups)
@@ -190,7 +193,7 @@ def _cells_to_count(column: Column, edges: Array | None, groups: Cells) -> Cells
     """
     if edges is None:
         bin_of_row, bins = column.values, len(column.levels)
-    else:
+    else:  # `cells_between` gives -1 up to the first edge, which is bin 0 here.
         bin_of_row, bins = cells_between(edges, column.values) + 1, len(edges) + 1
     width = bins + 1
     place_of_row = np.where(np.isnan(column.values), bins, bin_of_row)

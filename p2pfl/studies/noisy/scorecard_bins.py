@@ -92,7 +92,8 @@ def _weighted_bins(counted: CountedColumn, bin_of_cell: Array, class_rows: Array
     deviations = counted.deviation * np.sqrt(np.bincount(bin_of_cell))  # [bins]; each cell adds its noise
     # A bin whose rows may be nothing but noise counts as empty, and has the weight 0.
     is_filled = counts.sum(1) > STANDS_OUT * math.sqrt(2) * deviations
-    # Pseudo-counts draw the weights toward 0. They are in the ratio of the classes, and one deviation in the rarer.
+    # Each bin gets made-up rows: as many of the rarer class as the noise's deviation, and of the other class in
+    # proportion to its size. Alone they would give the weight 0, so they draw the weights of small bins toward 0.
     pseudo_counts = counted.deviation * class_rows / class_rows.min()
 
     # Both functions take counts [..., bins, 2], because `estimate_of` calls the second with many simulated tables.

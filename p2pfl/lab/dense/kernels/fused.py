@@ -47,9 +47,10 @@ def fits(task: Task, model: nn.Module, pool: Examples) -> bool:
     widths = _widths(model)
     targets = pool.targets
     has_classes = targets.dtype == torch.int64 and targets.ndim == 1
-    is_perceptron = bool(widths)
-    is_flat = is_perceptron and (pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten)
-    return is_flat and has_classes and int(targets.min()) >= 0 and int(targets.max()) < widths[-1]
+    if not widths:  # It is no perceptron.
+        return False
+    gets_flat_inputs = pool.inputs.ndim == 2 or type(next(model.children())) is nn.Flatten
+    return gets_flat_inputs and has_classes and int(targets.min()) >= 0 and int(targets.max()) < widths[-1]
 
 
 class FusedKernel(Kernel):
@@ -74,16 +75,19 @@ class FusedKernel(Kernel):
         widths = _widths(model)
         order = layout(model)
         classes = widths[-1]
-        self._classes = math.ceil(classes / LANES) * LANES  # with the padding
+        self._padded_classes = math.ceil(classes / LANES) * LANES
         # A `Block` says how a tensor is stored: hidden weights transposed (`swapped`), and the head with the padding.
         *hidden, head_weight, head_bias = zip(order.names, order.shapes, strict=True)
         self.blocks = (
             *(Block(name, shape, stored=shape[::-1], swapped=len(shape) == 2) for name, shape in hidden),
-            *(Block(name, shape, stored=(self._classes, *shape[1:])) for name, shape in (head_weight, head_bias)),
+            *(
+                Block(name, shape, stored=(self._padded_classes, *shape[1:]))
+                for name, shape in (head_weight, head_bias)
+            ),
         )
-        self._widths = [*widths[:-1], self._classes]
+        self._widths = [*widths[:-1], self._padded_classes]
         self._inputs = pool.inputs.reshape(len(pool), -1).contiguous()
-        self._padding = torch.zeros(self._classes, device=pool.inputs.device)
+        self._padding = torch.zeros(self._padded_classes, device=pool.inputs.device)
         self._padding[classes:] = PADDED_LOGIT
         self._buffers: dict[tuple[int, int], _Buffers] = {}
 
@@ -155,7 +159,7 @@ class FusedKernel(Kernel):
                 deltas=deltas,
                 inputs=values[0].view(peers * batch, -1),
                 flat_logits=deltas[-1].view(-1),
-                offsets=torch.arange(peers * batch, device=device) * self._classes,
+                offsets=torch.arange(peers * batch, device=device) * self._padded_classes,
                 minus_ones=torch.full((peers * batch,), -1.0, device=device),
                 ones=torch.ones(peers, 1, batch, device=device),
             )
@@ -170,7 +174,7 @@ class _Buffers:
         values: the inputs of each layer, [m, B, in].
         deltas: the gradients of the summed loss with respect to each layer's outputs, [m, B, out].
         inputs: a view of the first layer's inputs, [m * B, in].
-        flat_logits: a view of the last of the deltas, [m * B * classes].
+        flat_logits: a view of the last of the deltas, [m * B * padded classes].
         offsets: where each example starts in `flat_logits`, [m * B].
         minus_ones: -1 for each example, [m * B].
         ones: 1 for each example, [m, 1, B].
@@ -273,6 +277,7 @@ def _widths(model: nn.Module) -> list[int]:
     if len(modules) != 2 * len(linear) - 1 or any(type(module) is not nn.ReLU for module in modules[1::2]):
         return []
     trainable = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    # The model's tensors must be just a weight and a bias for each linear layer, with none shared or frozen.
     are_distinct_and_trained = len(trainable) == len(layout(model).names) == 2 * len(linear)
     if not are_distinct_and_trained or has_hooks(model):
         return []

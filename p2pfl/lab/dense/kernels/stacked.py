@@ -81,7 +81,7 @@ class StackedKernel(Kernel):
             values: Tensor = self._pool.inputs[batches]  # [m, B, features]
         else:
             images = self._pool.inputs[batches.t()]  # [B, m, channels, height, width]
-            values = channels_last(images.flatten(1, 2))
+            values = channels_last(images.flatten(1, 2))  # [B, m * channels, height, width], for grouped convolutions
         for layer, (start, end) in zip(self._layers, self._param_ranges, strict=True):
             values = layer.forward(values, params[start:end], len(batches))
         return values
