@@ -175,7 +175,8 @@ def _has_lost_most(member: StudyMember, grouping: Grouping, group_counts: Array)
     has_rows = evenest.any(1)
     before = information_value(evenest[has_rows], class_sizes)
     after = information_value(group_counts)
-    return before - after > max(after, WEAK)
+    lost = before - after
+    return lost > after and lost > WEAK
 
 
 def _binning(cells: _Cells, is_filled: Array, group_of_cell: Array, group_counts: Array, is_monotone: bool) -> Binning:
@@ -251,7 +252,9 @@ def _range_label(low: float, high: float) -> str:
 def _limit_text(edge: float, sign: str, sign_for_float_below: str) -> str:
     """Return one limit of a range. An edge just above a round number is written with that: "> 3", not ">= 3.00…04"."""
     below = math.nextafter(edge, -math.inf)
-    is_round = below == 0 or len(repr(below)) + 5 < len(repr(edge))  # Other neighbors differ by a digit or two.
-    if is_round:
+    # Neighboring floats are about equally long when printed, unless one is round: 3.0 and 3.0000000000000004.
+    digits_saved = len(repr(edge)) - len(repr(below))
+    is_below_round = below == 0 or digits_saved > 5
+    if is_below_round:
         return f"{sign_for_float_below} {below:.15g}"
     return f"{sign} {edge:.15g}"

@@ -207,13 +207,14 @@ class NumberReader:
         return rows_text(self.numbers_of_rows[rows])
 
 
-def _with_dates_as_years(column: NumberColumn, span: Span | None, notation: str | None) -> NumberColumn:
+def _with_dates_as_years(column: NumberColumn, span: Span | None, declared_notation: str | None) -> NumberColumn:
     """If the column holds dates, turn numbers such as 20240702 or 45475 (a spreadsheet's count of days) into years."""
-    if column.notation == "date":
-        # Dates that were written as text are years already. Only cells that were written as numbers remain.
+    has_dates_as_text = column.notation == "date"
+    if has_dates_as_text:
+        # Parsing has made years of these already. Only cells that were written as numbers remain.
         is_year = column.values < 10_000
         return replace(column, values=np.where(is_year, column.values, as_years(column.values)))
-    if notation == "date" or (notation is None and are_dates(column.values, span)):
+    if declared_notation == "date" or (declared_notation is None and are_dates(column.values, span)):
         years = as_years(column.values)
         if not np.array_equal(years, column.values, equal_nan=True):
             return replace(column, values=years, notes=(*column.notes, DATES_NOTE), notation="date")

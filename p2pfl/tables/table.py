@@ -135,9 +135,11 @@ def read_table(
     """
     file = _raw_columns(path, terms, options, texts, given, every_row=every_row)
     # In rows to score, a ragged row is no fault of the file. It comes back below, as a row with a problem.
-    columns = replace(file, ragged=()) if every_row and len(file) else file
-    read = read_each(columns, terms, lambda column: column)
-    faults = list(shape_faults(columns, sorted(terms)))
+    # Only if no other row is left do the ragged ones stay a fault, since they explain why.
+    excuses_ragged_rows = every_row and len(file) > 0
+    file_to_check = replace(file, ragged=()) if excuses_ragged_rows else file
+    read = read_each(file_to_check, terms, lambda column: column)
+    faults = list(shape_faults(file_to_check, sorted(terms)))
     for column in read:
         faults += column.faults
     _refuse_faults(path, faults, every_row=every_row)
@@ -150,7 +152,7 @@ def read_table(
         rows=len(file) + len(absent),
         columns={each.name: _with_absent(each.column, absent) for each in read},
         texts=cells if compact else {name: list(each) for name, each in cells.items()},
-        notes=notes_of(columns, read),
+        notes=notes_of(file_to_check, read),
         problems=absent.problems(faults),
     )
 

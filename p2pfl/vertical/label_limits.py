@@ -177,12 +177,15 @@ def _limit_for(sample: Sample) -> _Limit:
     y, weights = sample.y[sample.training], sample.weights[sample.training]
     person_of_row = sample.persons_in(sample.training)
     # A person whose weight dwarfs the others' would be all that the sums show, whatever its label.
-    people = _effective_count(np.bincount(person_of_row, weights) / np.bincount(person_of_row))
+    mean_weight_of_person = np.bincount(person_of_row, weights) / np.bincount(person_of_row)
+    people = _effective_count(mean_weight_of_person)
     rarer = rarer_count(y, weights, person_of_row)
-    sums = min(people // PEOPLE_FOR_A_SUM, rarer // RARE_FOR_A_SUM)
+    limit_by_people = people // PEOPLE_FOR_A_SUM
+    limit_by_rarer_label = rarer // RARE_FOR_A_SUM
+    sums = min(limit_by_people, limit_by_rarer_label)
 
     text = f"the limits on labels allow {counted(sums, 'sum')} over {people:,} people in training"
-    if sums == people // PEOPLE_FOR_A_SUM:
+    if limit_by_people <= limit_by_rarer_label:
         advice = "find more common people"
     elif sample.is_logistic:
         text += f" ({rarer:,} with the rarer label)"
@@ -207,15 +210,15 @@ def capped_residuals(residuals: Array, person_of_id: Array, sums: int) -> Array:
     squares of the others add up to S, then k c² = MAX_SIGNAL² (j c² + S), and so c² = S / (k / MAX_SIGNAL² - j).
     """
     sizes = np.bincount(person_of_id, np.abs(residuals))  # [people]
-    # These three arrays are indexed by j: the largest square that is not capped, S, and the divisor of the formula.
-    squares = np.sort(sizes)[::-1] ** 2
-    of_rest = np.cumsum(squares[::-1])[::-1]
-    divisors = sums / MAX_SIGNAL**2 - np.arange(len(squares))
-    is_rest_below_cap = squares * divisors <= of_rest
-    capped = int(np.argmax(is_rest_below_cap))  # The least such j.
-    if not capped:
+    # The formula is tried for every j at once, so the next four arrays are indexed by j.
+    squares = np.sort(sizes)[::-1] ** 2  # At j stands the largest square that is not capped.
+    uncapped_totals = np.cumsum(squares[::-1])[::-1]  # S, the sum of squares[j:]
+    divisors = sums / MAX_SIGNAL**2 - np.arange(len(squares))  # k / MAX_SIGNAL² - j
+    is_rest_below_cap = squares * divisors <= uncapped_totals  # squares[j] <= c², times the divisor
+    capped_people = int(np.argmax(is_rest_below_cap))  # The least such j.
+    if not capped_people:
         return residuals
-    cap = np.sqrt(of_rest[capped] / divisors[capped])
+    cap = np.sqrt(uncapped_totals[capped_people] / divisors[capped_people])
     factors = np.divide(cap, sizes, out=np.ones(len(sizes)), where=sizes > cap)
     return np.asarray(residuals * factors[person_of_id])
 

@@ -75,11 +75,11 @@ class Question(Settings):
 class Turn(Settings):
     """One member's part of the trees that the label holder has grown with one partner. There may be no tree.
 
-    All nodes at one level of a tree ask the same question. Bit k of a row's leaf index is its answer at level k.
+    All nodes at one depth of a tree ask the same question. Bit k of a row's leaf index is its answer at depth k.
 
     Attributes:
-        questions: [trees][levels]; None where the question is the other member's.
-        leaves: [trees][2 ** levels], this member's shares. Both members' shares add up to the values, modulo 2 ** 32.
+        questions: [trees][depth]; None where the question is the other member's.
+        leaves: [trees][2 ** depth], this member's shares. Both members' shares add up to the values, modulo 2 ** 32.
     """
 
     questions: tuple[tuple[Question | None, ...], ...] = ()
@@ -95,18 +95,18 @@ class Turn(Settings):
 
     @property
     def own_questions(self) -> list[Question]:
-        """The questions of this member, tree by tree and level by level."""
+        """The questions of this member, tree by tree and from the root down."""
         return [question for of_tree in self.questions for question in of_tree if question is not None]
 
     @property
     def is_own(self) -> Array:
-        """Whether each question is this member's, bool [trees, levels]."""
+        """Whether each question is this member's, bool [trees, depth]."""
         flags = [[question is not None for question in of_tree] for of_tree in self.questions]
         return np.array(flags, bool) if flags else np.zeros((0, 0), bool)
 
     @property
     def shares(self) -> Array:
-        """The `leaves` as uint32 [trees, 2 ** levels]."""
+        """The `leaves` as uint32 [trees, 2 ** depth]."""
         return np.array(self.leaves, np.uint32) if self.leaves else np.zeros((0, 1), np.uint32)
 
     def entries(self, *, is_partner: bool) -> int:

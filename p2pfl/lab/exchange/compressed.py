@@ -94,8 +94,12 @@ class Compressed:
         return dataclasses.replace(reply, vectors=tuple(results))
 
     def _updated(self, x: Floats, p: Floats, mixed_p: Floats, is_sender: NDArray[np.bool_]) -> Floats:
-        """Return x after step 3, [n, P]. Its personal values stay, and without feedback so does x of a non-sender."""
-        new_x = x + self._gamma * (mixed_p - p) if self._feedback else np.where(is_sender[:, None], mixed_p, x)
+        """Return x after step 3, [n, P]. Its personal values stay as they are."""
+        if self._feedback:
+            new_x = x + self._gamma * (mixed_p - p)
+        else:
+            keeps_own_x = ~is_sender[:, None]
+            new_x = np.where(keeps_own_x, x, mixed_p)
         return self._with_public(x.copy(), new_x[:, self._public])
 
     def _first_copies(self, xs: list[Floats]) -> list[Floats]:

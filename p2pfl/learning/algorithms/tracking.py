@@ -5,8 +5,9 @@ estimates how the mean gradient of all peers differs from its own. The correctio
 is doubly stochastic. If a single peer reset its correction, that sum would be wrong forever. So a missed round keeps
 it.
 
-A crash or a false update leaves an error in that sum. No peer can see it, and averaging the corrections would show that
-of an absent peer. With `decay`, all corrections shrink in each round, and so does the error. The price is a small bias.
+A crash or a false update leaves an error in that sum, which no peer can see. Adding up the corrections to find it would
+leak: if one peer is absent, the others' sum is minus its correction. With `decay`, all corrections shrink in each
+round, and so does the error. The price is a small bias.
 """
 
 from dataclasses import dataclass

@@ -72,13 +72,13 @@ def audit(path: Path, model: Path | None = None, codes: Sequence[str] = ()) -> A
 
 
 def _check_codes(report: Audit, file: AuditFile, codes: Sequence[str], path: Path) -> None:
-    """Compare the codes that members gave with the file's versions; leave in `report.codes` those without one."""
+    """Confirm the file's versions by the `codes` that members gave. Only unconfirmed ones stay in `report.codes`."""
     confirmed = {charter.version for charter in file.versions if any(is_code(code, charter) for code in codes)}
     present = file.versions[-1].version
     if present not in confirmed:
         raise NotVerified(f"{path}: version {present} in it has another code, so it is of other members")
     report.codes = {number: code for number, code in report.codes.items() if number not in confirmed}
-    # The member that seals could have made up such a version, with keys of its own under the others' names.
+    # The file's author, `sealed_by`, could have made up an unconfirmed version, with own keys under the others' names.
     report.findings += [
         f"no code that you gave vouches for version {number}; get its code from another member than "
         f"{file.sealed_by}, and add it with --code"

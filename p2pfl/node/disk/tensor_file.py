@@ -16,7 +16,7 @@ PIECE_BYTES = 1 << 20
 
 
 class Stored(NamedTuple):
-    """A tensor's type and shape, and the first byte of its values in the file and the one after them."""
+    """A tensor's type and shape. Its values are the bytes `[start:end]` of the file."""
 
     dtype: str
     shape: list[int]

@@ -154,8 +154,8 @@ def _verify_consent(job: OwnJob[StudyCharter]) -> None:
     exposed_others = [name for name in exposed if name in others]
     if without_consent := [name for name in exposed_others if name not in consenting]:
         # An approval cannot change, so waiting would not help.
-        condition = f"it is proposed anew (--like {job.id[:8]}), and they approve"
-        raise CannotStart(_exposure_text(without_consent, condition))
+        remedy = f"it is proposed anew (--like {job.id[:8]}), and they approve"
+        raise CannotStart(_exposure_text(without_consent, remedy))
 
 
 def _with_own_min_rows(job: OwnJob[StudyCharter]) -> Study:
@@ -180,10 +180,10 @@ def _conditions(job: OwnJob[StudyCharter], levels: Mapping[str, list[str]]) -> V
     return conditions
 
 
-def _exposure_text(names: Sequence[str], condition: str) -> str:
-    """Return the line which says that these members are exposed, and on what condition the study starts."""
+def _exposure_text(names: Sequence[str], remedy: str) -> str:
+    """Return the line which says that these members are exposed, and what must happen for the study to start."""
     flags = " ".join(f"--consent {name}" for name in names)
     return (
         f"earlier studies of this data set had other members, so the differences expose the sums of "
-        f"{' and '.join(names)}; it starts only if {condition} with {flags}"
+        f"{' and '.join(names)}; it starts only if {remedy} with {flags}"
     )

@@ -184,7 +184,9 @@ class Bounded(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to write a line."""
-        if not 0 <= record.created - self._began < PERIOD:
+        elapsed = record.created - self._began  # negative if the clock was set back
+        begins_new_period = elapsed >= PERIOD or elapsed < 0
+        if begins_new_period:
             if self._dropped:
                 record.msg, record.args = f"{self._dropped} lines before this one were left out; {_text(record)}", ()
             self._began = record.created

@@ -85,7 +85,7 @@ class Links:
         self._nursery: trio.Nursery | None = None
         self._links = {peer: Link(peer, peer in sought, versions.lowest, events) for peer in directory.members}
         self._dial_slots = trio.Semaphore(max(2, len(self._links) // LARGE))
-        """Limits how many members of a large consortium (`LARGE` or more) are dialed at the same time."""
+        """With `LARGE` members or more, limits the dials at the same time: one for each `LARGE` others, at least 2."""
         # Only to spread attempts in time; the protocol does not depend on it.
         self._jitter = random.Random(transport.identity)  # noqa: S311
         self.writer = LinkWriter(self._links, transport)

@@ -27,7 +27,7 @@ from p2pfl.studies.boosting.candidates import NO_SPLIT
 from p2pfl.studies.boosting.floor import both_pass_floor
 
 LOG_OF_SUM = (15, 13, 12, 10, 9, 8, 7, 6, 5, 4, 4, 3, 3, 2, 2, 2)
-"""log(x + y) - log(x) in sixteenths of an octave, by the quarters of an octave that y is below x."""
+"""log(a + b) - log(a) in sixteenths of an octave. Entry i is for a b that is i quarters of an octave below a."""
 
 
 class OwnSums(NamedTuple):
@@ -154,9 +154,10 @@ def _sides(roles: Roles, gradients: Array, hessians: Array, width: int) -> Circu
 
 def _log_of_sum(roles: Roles, x: Array, y: Array) -> Circuit[Array]:
     """Return log(2^x + 2^y): the larger of both, plus an entry of `LOG_OF_SUM` if they are within four octaves."""
+    # Inverting a number n gives -n - 1. Widening by one plane makes room for the sign of the difference.
     difference = yield from add(widened(x, len(x) + 1), widened(y, len(y) + 1) ^ roles.ones)  # x - y - 1
-    is_y_larger = difference[-1]
-    distance = difference[:-1] ^ is_y_larger
+    is_y_larger = difference[-1]  # or equal
+    distance = difference[:-1] ^ is_y_larger  # y - x if y is larger; else x - y - 1, which is near enough
     quarters = distance[MANTISSA - 2 : MANTISSA + 2]  # two bits on each side of the point: 0 to 15 quarter octaves
     further_bits = distance[MANTISSA + 2 :]  # all 0 if the distance is below four octaves
     larger, entry, is_near = yield from together(
@@ -183,8 +184,9 @@ def _is_allowed(roles: Roles, is_large: Array, signs: Array, directions: Array) 
 
 
 _MIDDLE_OF_OCTAVE = 1.4451808069770467
-"""2^(17/32): a step's logarithm is 1 to 16 sixteenths above its whole octaves."""
+"""2^(8.5/16). A step's logarithm is 1 to 16 sixteenths above its `step_octaves`, and 8.5 is the middle of these."""
 _MIDDLES_OF_HALF_OCTAVES = (1.25, 1.75)
+"""`logarithm` is linear within an octave, so its halves are 1 to 1.5 and 1.5 to 2 times a power of two."""
 
 
 def step_of(octaves: int, *, is_negative: bool) -> float:

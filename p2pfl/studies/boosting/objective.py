@@ -240,6 +240,7 @@ def _as_float32(values: Array) -> Array:
 
 def _power_of_two_near(size: float) -> float:
     """Return a power of two near `size`."""
-    # This rounds down. With the factor of about sqrt(2), both 0.9999 and 1.0001 give 1, in spite of rounding errors.
+    # This is the largest power of two up to 1.4 * size. Without that factor, about sqrt(2), a rounding error in a size
+    # of 1 would decide the result: 0.9999 would give 0.5, and 1.0001 would give 1.
     _, exponent = math.frexp(1.4 * size)
     return 2.0 ** (exponent - 1)

@@ -101,7 +101,9 @@ def _is_separated(gain: float, length: float) -> bool:
     The search must stop early then. In further steps, only the few rows nearest to the boundary between the classes
     would add to the sums, and so the sums would reveal these rows.
     """
-    return gain < 1e-5 and length > 1e-3 and length**2 > 1e3 * gain
+    # gain = step' information step, so gain / length² measures the curvature along the step. Flat is below 1e-3.
+    is_flat = length**2 > 1e3 * gain
+    return gain < 1e-5 and length > 1e-3 and is_flat
 
 
 def _has_converged(gain: float, length: float) -> bool:

@@ -71,11 +71,12 @@ def verify_levels(
         merging = "or if no member has many, join them with the reference by --merge-rare"
         raise NoAnswer(f"too few rows have {_listing(refused)}; {how_to_leave_out(refused, where)}, {merging}")
     # A level is also small if one member has hundreds of rows, and the others two. Merging it would distort the
-    # reference. So each member counts 1 for such a level, and the level is filled if any member has done so.
+    # reference. So each member flags the small levels in which it has many rows. Given flags in place of counts,
+    # `filled_cells_of` tells whether any member has set each.
     many = RARE_BELOW * member.min_rows
     is_large_here = [category.is_small & (category.own_counts >= many) for category in categories.values()]
-    large = yield from filled_cells_of(member, is_large_here)
-    if refused := _marked_levels(listed, large):
+    is_large_anywhere = yield from filled_cells_of(member, is_large_here)
+    if refused := _marked_levels(listed, is_large_anywhere):
         problem = f"one member has many rows with {_listing(refused)}, and the others too few, so it is not rare"
         raise NoAnswer(f"{problem}; {how_to_leave_out(refused, where)}")
 

@@ -155,7 +155,8 @@ def _rough_steps(gate: Gate, shares: Shares, sample: Sample, lengths: _RowLength
         shrunk = slope._replace(information=shrunk_toward(slope.information, identity, slope.information_noise))
         inverse = shrunk.power(-1, caution=2)  # with twice the usual floor, which shortens steps that noise drives
         step = _ROUGH_DAMPING * inverse @ shrunk.score
-        # The step is shortened if it would change a typical row's log odds by more than 1.
+        # The step is shortened if it would change a typical row's log odds by more than 1. A row x changes by x·step,
+        # and whitened rows have a mean square of about 1 / outcome_variance in every direction.
         log_odds_change = math.sqrt(step @ step / sample.outcome_variance)
         estimates = estimates + basis @ step / max(1, log_odds_change)
         basis = basis @ shrunk.power(-0.5)  # In the new basis, this information is the identity.
@@ -185,7 +186,10 @@ def _fine_steps(
 
 def _widened(least: Bounds, gate: Gate, shares: Shares, rows: float, averaged_steps: int) -> Bounds:
     """Return the `least` bounds, or wider ones if there are so many rows that the further noise hardly matters."""
+    # A mean over the rows has the noise bound * multiplier / rows, so bound = tolerable noise * rows / multiplier.
+    # For the information, which is near the identity, a noise of 0.04 is tolerable.
     information = 0.04 * rows / gate.multiplier(shares.information)
+    # For the score, averaged over the steps, it is 0.4 times the sampling error, which is 1 / sqrt(rows).
     score = 0.4 * math.sqrt(rows) / gate.multiplier(shares.score * averaged_steps)
     return Bounds(max(least.information, information), max(least.score, score))
 
@@ -215,6 +219,7 @@ def _score_covariance(
 def _sandwich(fine: _FineFit, basis: Array, mean_score_covariance: Array) -> Array:
     """Return the robust covariance of the estimates (White 1982), with the noise added to the sampling error."""
     slope = fine.slope
+    # Noise e in the score and E in the information move the last step as if the score had the noise e - E @ last_step.
     noise_variance = slope.score_noise**2 + slope.information_noise**2 * (fine.last_step @ fine.last_step)
     bread = basis @ slope.power(-1)
     meat = mean_score_covariance + noise_variance * np.eye(len(basis))

@@ -96,6 +96,8 @@ def _out_of_range(part: Part, table: Table, names: Sequence[str]) -> str:
 
 def _used_columns(part: Part) -> list[str]:
     """Return the names of the columns on which a partner's score or answers depend."""
-    readers = part.own_questions if part.score is None else part.score.inputs
-    places = {each.column for each in readers}
+    if part.score is None:  # trees
+        places = {question.column for question in part.own_questions}
+    else:
+        places = {each.column for each in part.score.inputs}
     return [name for place, name in enumerate(part.columns) if place in places]

@@ -33,8 +33,10 @@ def counted_scores(job: OwnJob[VerticalCharter]) -> int:
         return 0
     if not terms.has_trees:
         return terms.steps
-    # With this consent, the label holder sees in which leaf each person is. That shows more than any number of scores.
-    return 0 if "trees" in job.options.consent else 1
+    if "trees" in job.options.consent:
+        # The label holder may then see in which leaf each person is. That shows more than scores, so none is counted.
+        return 0
+    return 1  # The leaves stay secret, and all trees together give one score.
 
 
 def verify_consent(job: OwnJob[VerticalCharter]) -> None:
