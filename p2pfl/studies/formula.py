@@ -123,13 +123,15 @@ def parse_formula(text: str) -> Formula:
 
 def reads_as_in_0_2(text: str) -> bool:
     """Return whether release 0.2 gives a formula the same terms in the same order. It reads `a:b` as `a * b`."""
-    for before, sign in itertools.pairwise(["~", *tokens_of(text)]):
-        is_new_bracket = sign == "(" and before not in ("log", "log1p", "sqrt", "C", "cut", "offset")
-        if is_new_bracket or sign in ("-", "/", ".") or before == sign == "*":
+    calls_of_0_2 = ("log", "log1p", "sqrt", "C", "cut", "offset")
+    for previous, current in itertools.pairwise(["~", *tokens_of(text)]):
+        is_unknown_bracket = current == "(" and previous not in calls_of_0_2
+        is_double_star = previous == current == "*"
+        if is_unknown_bracket or is_double_star or current in ("-", "/", "."):  # Release 0.2 cannot parse these.
             return False
     try:
         return parse_formula(with_token_replaced(text, ":", "*")) == parse_formula(text)
-    except InvalidConfig:  # With all lower terms, they are too many.
+    except InvalidConfig:  # With * in place of each :, the formula has too many terms.
         return False
 
 
@@ -217,7 +219,7 @@ class _Parser:
         elif tokens.take("("):
             if depth == MAX_DEPTH:
                 raise InvalidConfig(f"the formula has more than {MAX_DEPTH} brackets within each other; remove some")
-            tokens.take("1", "+")
+            tokens.take("1", "+")  # Skips the intercept, so that (1 + x | column) gets the refusal below.
             terms = self._sum(depth + 1)
             if tokens.take("|"):
                 raise InvalidConfig("the formula cannot have a random slope; write (1 | column) for a random intercept")

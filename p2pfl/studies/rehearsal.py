@@ -90,7 +90,7 @@ def rehearse_rows(study: Study, tables: Mapping[str, Rows], tell: Tell = _silent
 
 
 def _tables_of_all(answers: Sequence[Answer]) -> list[Table]:
-    """Return the tables of the members' answers. Most are equal at all; those about a member itself are stacked."""
+    """Return the tables of the members' answers. Those about a member itself are stacked; the rest are the same."""
     tables = []
     for table in answers[0].tables:
         if table.is_own:
@@ -133,6 +133,7 @@ def rehearse(
         paths = [_file(each, Path(folder) / f"table {number}.parquet") for number, each in enumerate(tables, 1)]
         if len({path.resolve() for path in paths}) < len(paths):
             raise InvalidConfig("a file is named twice, so its rows would count twice; remove one")
+        # A member is named by its file's path, or "table 2" if its table came from memory.
         names = [path.stem if path.parent == Path(folder) else str(path) for path in paths]
         try:
             if study.epsilon is not None:

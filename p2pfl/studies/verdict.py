@@ -129,7 +129,8 @@ def _multiplies_three_columns(study: Study) -> bool:
     inputs = formula.inputs()  # with the offset
     has_weights = isinstance(study, WeightedStudy) and bool(study.weights)
     if has_weights or any(factor.spline for factor in inputs):
-        # The outcome and one input pick the row. A spline is both an input's interval and its value.
+        # One input is then enough. A weight is multiplied by it and by the outcome. A spline counts as two columns:
+        # between which knots the input lies, and its value.
         return True
     is_plain_linear = isinstance(study, Regression) and study.family == "linear" and not study.robust
     if is_plain_linear or isinstance(study, Mixed):

@@ -212,23 +212,24 @@ def _without_accounting(texts: Any) -> tuple[Any, NDArray[np.bool_]]:
 
 
 def _without_currency(texts: Any) -> tuple[Any, NDArray[np.str_]]:
-    """Return the texts without signs of a currency, and the name of each one's currency, or ""."""
+    """Return the texts without symbols of a currency, and the name of each one's currency, or ""."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
     bare = pc.replace_substring_regex(
         pc.replace_substring_regex(texts, _CURRENCY_BEFORE, r"\1\2"), _CURRENCY_AFTER, r"\1"
     )
-    has_sign = flags(pc.not_equal(bare, texts))
+    has_symbol = flags(pc.not_equal(bare, texts))
     currency = np.full(len(texts), "", "U3")
-    if has_sign.any():
-        signs = pc.struct_field(pc.extract_regex(texts.filter(has_sign), f"(?P<sign>{_CURRENCY})"), [0]).to_pylist()
-        names = {sign: _currency_of(sign) for sign in set(signs)}
-        currency[has_sign] = [names[sign] for sign in signs]
+    if has_symbol.any():
+        groups = pc.extract_regex(texts.filter(has_symbol), f"(?P<symbol>{_CURRENCY})")
+        symbols = pc.struct_field(groups, [0]).to_pylist()
+        names = {symbol: _currency_of(symbol) for symbol in set(symbols)}
+        currency[has_symbol] = [names[symbol] for symbol in symbols]
     return bare, currency
 
 
-def _currency_of(sign: str) -> str:
-    return next(name for name, signs in _CURRENCIES.items() if re.fullmatch(signs, sign))
+def _currency_of(symbol: str) -> str:
+    return next(name for name, pattern in _CURRENCIES.items() if re.fullmatch(pattern, symbol))
 
 
 def _in_notation(texts: Any, mark: str) -> NDArray[np.float64]:

@@ -267,8 +267,9 @@ def _duration(seconds: float) -> float:
 
 
 def _clock(seconds: float) -> float:
-    # A format of clock times shows short durations, and also whole dates, of which only the time of day is meant.
-    return seconds if abs(seconds) < _YEAR else seconds % _DAY
+    """Return the seconds of a value that is shown as a clock time. Of a date, only the time of day is kept."""
+    is_duration = abs(seconds) < _YEAR  # A larger value is taken for a date, in seconds since the epoch.
+    return seconds if is_duration else seconds % _DAY
 
 
 def _stata_clock(milliseconds: float) -> float:

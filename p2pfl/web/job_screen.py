@@ -37,8 +37,8 @@ class Details:
         verdict: what the job can reveal; None if its terms are not here.
         proposed: the proposal's files that people can read, by name.
         code: the lines of the proposer's code, by the file's name; None for a file that is too long.
-        is_scored: whether the job has trained a vertical model, and this member's peer still helps the member with the
-            labels to predict with it.
+        helps_to_score: whether the job has trained a vertical model, and this member's peer still answers the label
+            holder, which scores people with that model.
         outcome: the job's result, or its progress.
         fields, columns: the form of an approval, and the columns of the chosen data set.
         fault: the error that has stopped the reading; empty if there was none.
@@ -47,7 +47,7 @@ class Details:
     verdict: PlainVerdict | None = None
     proposed: dict[str, Path] = field(default_factory=dict)
     code: dict[str, list[str] | None] = field(default_factory=dict)
-    is_scored: bool = False
+    helps_to_score: bool = False
     outcome: outcomes.Outcome | None = None
     fields: tuple[Field, ...] = ()
     columns: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     details.proposed = content.proposed_files(terms)
     details.code = content.code_of(terms)
     if view.state is State.DONE and view.result is not None:
-        details.is_scored = _is_scored(terms, view, visit.consortium.name)
+        details.helps_to_score = _helps_to_score(terms, view, visit.consortium.name)
         details.outcome = outcomes.outcome_of(job, with_ids=visit.person().may_decide)
     elif view.state is State.RUNNING:
         details.outcome = outcomes.progress_of(visit.consortium, job.id)
@@ -123,7 +123,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
             details.columns = content.columns_of(visit.consortium, dataset)
 
 
-def _is_scored(terms: Job[Any], view: JobView, me: str) -> bool:
+def _helps_to_score(terms: Job[Any], view: JobView, me: str) -> bool:
     if view.kind != "vertical" or me in view.refused:
         return False
     return bool(terms.charter.vertical.action == "train" and terms.charter.vertical.holder != me)

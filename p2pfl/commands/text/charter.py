@@ -263,8 +263,12 @@ def describe_defense(charter: Charter) -> Iterator[str]:
             f"members see {PROJECTIONS * members} random sums of each update; what is the same in all rounds can "
             f"be estimated from them with a cosine of {cosine:.2f}"
         )
-        return
-    groups = group_count(members, averaging)
+    else:
+        yield from _describe_group_median(charter)
+
+
+def _describe_group_median(charter: Charter) -> Iterator[str]:
+    groups = group_count(len(charter.members), charter.averaging)
     received = (groups - 1) * _BYTES_PER_VALUE * charter.model.parameters
     yield (
         f"median over {groups} groups: attackers in up to {tolerated(groups)} of them cannot lead it away from the "

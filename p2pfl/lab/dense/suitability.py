@@ -133,6 +133,7 @@ def _numbers(prefix: str, values: dict[str, object]) -> dict[str, object]:
 
 
 def _are_same(old: object, new: object) -> bool:
+    """Return whether a value of `_state` counts as unchanged. A float that was NaN always does: NaN equals nothing."""
     if isinstance(old, Tensor) and isinstance(new, Tensor):
         return old.shape == new.shape and bool(((old == new) | (old.isnan() & new.isnan())).all())
     return old == new or (isinstance(old, float) and math.isnan(old))

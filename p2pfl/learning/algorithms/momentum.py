@@ -21,8 +21,10 @@ from p2pfl.learning.space import Space
 class QuasiGlobalMomentum(Algorithm):
     """Local steps along g + beta m, where m is a running mean of how far each whole round moved the model.
 
-    Let d = (x before - x after the averaging) / (lr K) for K local steps of learning rate lr. Then m becomes mu m + (1
-    - mu) d. All steps of a round use the same m, as in the authors' code.
+    All steps of a round use the same m, as in the authors' code. After K local steps of learning rate lr:
+
+        d = (x before the steps - x after the averaging) / (lr K)
+        m = mu m + (1 - mu) d
 
     Missed round: the local steps count, and m is unchanged, because it must not contain a single peer's steps.
 

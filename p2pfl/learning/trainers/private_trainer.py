@@ -214,19 +214,19 @@ class PrivateTrainer(Trainer):
         if not is_a_mean:
             self._note(NO_MEAN, task=type(self._task).__name__)
 
-    def _without_steps(self, number: int, vector: Vector) -> Trained:
+    def _without_steps(self, round: int, vector: Vector) -> Trained:
         """Refuse a round in which the task's `measure` wrote statistics of the data into the model, without noise.
 
         `Trainer` calls this instead of `_steps` in such a round.
         """
         del vector
         raise RoundFailed(
-            f"round {number}: {type(self._task).__name__}.measure took numbers from the data that no noise hides; "
+            f"round {round}: {type(self._task).__name__}.measure took numbers from the data that no noise hides; "
             "nothing was sent: with privacy.examples a task measures nothing"
         )
 
-    def _steps(self, number: int, until: float, steer: Callable[[], None] | None = None) -> tuple[float, int]:
-        """Make up to `local_steps` steps of round `number`; return nan as the loss, and the number of steps.
+    def _steps(self, round: int, until: float, steer: Callable[[], None] | None = None) -> tuple[float, int]:
+        """Make up to `local_steps` steps of a round; return nan as the loss, and the number of steps.
 
         No step but the first begins after the time `until`. `steer`, a callback that changes gradients, is refused.
         """
@@ -241,15 +241,15 @@ class PrivateTrainer(Trainer):
             is_sampled = coins.take(len(self._data.train))
             chosen = torch.from_numpy(np.flatnonzero(is_sampled))
             noisy_sum = with_noise(self._gradients.sum(chosen), noise.terms, gaussian)
-            self._step(number, torch.from_numpy(noisy_sum / self._divisor))
+            self._step(round, torch.from_numpy(noisy_sum / self._divisor))
             steps += 1
         return math.nan, steps
 
-    def _step(self, number: int, gradient: torch.Tensor) -> None:
+    def _step(self, round: int, gradient: torch.Tensor) -> None:
         parts = gradient.split([parameter.numel() for parameter in self._parameters])
         for parameter, part in zip(self._parameters, parts, strict=True):
             parameter.grad = part.view_as(parameter).to(parameter)
-        with blame(self._task, "optimizer", RoundFailed, f"round {number}: "):
+        with blame(self._task, "optimizer", RoundFailed, f"round {round}: "):
             self._task_steps.optimizer.step()
 
 

@@ -263,23 +263,23 @@ class Trainer:
                 tensor.copy_(restored)
         return notes
 
-    def _deadline(self, number: int, seconds: float) -> float:
+    def _deadline(self, round: int, seconds: float) -> float:
         """Return the time after which no further step starts."""
         if math.isnan(seconds):
-            raise InvalidConfig(f"round {number}: the time to train is {seconds}; it must be a number of seconds")
+            raise InvalidConfig(f"round {round}: the time to train is {seconds}; it must be a number of seconds")
         return self._clock() + seconds
 
     def _writes_statistics(self, round: int) -> bool:
         """Let the task write statistics into the model; return whether it did."""
         return self.may_measure and write_statistics(self._task, self._model, self._data, self._device, round)
 
-    def _without_steps(self, number: int, vector: Vector) -> Trained:
+    def _without_steps(self, round: int, vector: Vector) -> Trained:
         """Return the model with the statistics that the task wrote into its buffers."""
         loss = score(self._task, self._model, self._data.train, RoundFailed, only_loss=True)["loss"]
         measured = flatten(self._model)
         norm = _distance(measured, vector)
-        verify_finite(number, "loss", loss)
-        verify_finite(number, "model", norm)
+        verify_finite(round, "loss", loss)
+        verify_finite(round, "model", norm)
         return Trained(measured, loss, norm, clipped=False, steps=0)
 
     def _extra_state(self) -> dict[str, object]:
@@ -289,7 +289,7 @@ class Trainer:
     def _restore_extra(self, values: dict[str, Any]) -> None:
         """Restore what `_extra_state` returned. Must change nothing if it raises an error."""
 
-    def _steps(self, number: int, until: float, steer: Callable[[], None] = lambda: None) -> tuple[float, int]:
+    def _steps(self, round: int, until: float, steer: Callable[[], None] = lambda: None) -> tuple[float, int]:
         """Make up to `local_steps` steps; return their mean loss and their number.
 
         `steer` is called before each step and may change the gradients.
@@ -298,7 +298,7 @@ class Trainer:
         def goes_on(steps: int) -> bool:
             return steps < self._local_steps and (steps == 0 or self._clock() < until)
 
-        return self._work.run(number, goes_on, steer)
+        return self._work.run(round, goes_on, steer)
 
     @property
     def _task_steps(self) -> TaskSteps:
@@ -316,9 +316,9 @@ def _verify_settings(local_steps: int, batch_size: int, clip_norm: float, seed: 
         raise InvalidConfig(f"clip_norm is {clip_norm}; it must be at least 0, where 0 does not clip")
 
 
-def round_seed(seed: int, number: int) -> int:
+def round_seed(seed: int, round: int) -> int:
     """Combine the peer's seed and the round into a seed for torch. Knuth's odd multiplier keeps peers apart."""
-    return (seed * 6364136223846793005 + number) % 2**63
+    return (seed * 6364136223846793005 + round) % 2**63
 
 
 def _distance(new: Vector, old: Vector) -> float:

@@ -54,8 +54,8 @@ def draft_change(
     unknown = sorted(set(without) - set(present.names()))
     if unknown:
         raise InvalidConfig(f"{unknown[0]} is not a member; the members are {', '.join(present.names())}")
-    staying = {*present.names(), *invite} - set(without)
-    if len(staying) < 2:
+    next_members = {*present.names(), *invite} - set(without)
+    if len(next_members) < 2:
         raise InvalidConfig("a federation needs at least two members; invite another one first, or stop the peers")
     losing_entry = {*without, *invite}  # whoever is invited joins anew, also a present member
     # Each version needs new salts, the members' secrets from which groups are drawn. So the commitments to the old ones
@@ -63,11 +63,11 @@ def draft_change(
     members = [
         member.model_dump() | {"salt_commitment": None} for member in present.members if member.name not in losing_entry
     ]
-    version = _free_version(home, drafts, staying - losing_entry)
+    version = _free_version(home, drafts, keeping_keys=next_members - losing_entry)
     values = present.model_dump() | {
         "version": version,
         "continues": present.hash().hex(),
-        "invited": sorted(staying),
+        "invited": sorted(next_members),
         "members": members,
         "signatures": {},
         "salts": {},

@@ -77,8 +77,8 @@ def read_upload_log(folder: Path, owner: Owner) -> LogContents:
     path = folder / UPLOAD_LOG_FILE
     try:
         with path.open("rb") as file:
-            content = file.read(UPLOAD_LOG_BYTES + 1)
-        return parse_upload_log(content, owner)
+            encoded = file.read(UPLOAD_LOG_BYTES + 1)
+        return parse_upload_log(encoded, owner)
     except FileNotFoundError as error:
         if not checkpoint_paths(folder):
             return LogContents()
@@ -164,16 +164,16 @@ class UploadLog:
             self._descriptor = -1
 
     def _rewrite(self, contents: LogContents) -> None:
-        content, digest = render_upload_log(self.owner, contents)
+        encoded, digest = render_upload_log(self.owner, contents)
         with self._stopping_at_failure():
-            replace_durably(self.path, [content])
+            replace_durably(self.path, [encoded])
             try:
                 file = os.open(self.path, os.O_WRONLY | os.O_APPEND)
             except OSError as error:
                 raise store_failed(self.path, error) from error
         self.close()
         self._descriptor = file
-        self._size = len(content)
+        self._size = len(encoded)
         self._digest = digest
         self.contents = contents
 

@@ -119,6 +119,7 @@ class StreamOutgoingLane(_Lane):
             return
         self._state = _State.CLOSED
         await self._send_end()
+        # The other end closes its side when it has read everything. This read waits for that, and expects no data.
         with trio.move_on_after(CLOSE_DEADLINE):
             with contextlib.suppress(Exception):  # reset, or removed after both ends closed it: it has ended
                 await self._muxer.receive_into(self._raw, memoryview(bytearray(1)))

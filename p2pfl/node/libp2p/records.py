@@ -52,8 +52,8 @@ MAX_WRITE = MAX_RECORD + 1024
 with its header and a large one with its data. The extra 1024 bytes let both go out in one system call."""
 
 EARLY_PLAINTEXT = 1024
-"""Largest plaintext until both ends have accepted each other. The verdict has one byte; the rest is for later
-versions."""
+"""Largest plaintext until both ends have accepted each other. Until then each sends only one byte, which says whether
+it accepts the other (`Verdict` in `channel`). The rest is room for later versions."""
 
 Destination = Callable[[int], memoryview | None]
 """A callback by which a reader has a record decrypted straight into its own memory, to save a copy. It gets the length
@@ -228,7 +228,8 @@ class Channel(BaseSession):
         size = len(plaintext) + TAG_BYTES
         is_used_up = self._sending.used + size >= self._rekey.after_bytes
         is_last_under_key = is_used_up or now >= self._rekeyed_at + self._rekey.after_seconds
-        header = (size | REKEY if is_last_under_key else size).to_bytes(HEADER_BYTES, "big")
+        rekey_bit = REKEY if is_last_under_key else 0
+        header = (rekey_bit | size).to_bytes(HEADER_BYTES, "big")
         record[:HEADER_BYTES] = header
         try:
             self._sending.seal_into(plaintext, header, record[HEADER_BYTES:])

@@ -163,7 +163,8 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
             direction = -1 if terms.higher_is_safer else 1
             return _Scored(labels_of(target, terms.positive), direction * scores, target.event(terms.positive))
         model = load_fitted(terms.model)
-        # The model's numbers, for which it lists no values, may be categories here. Unlisted levels count as missing.
+        # A column for which the model lists no values is a number to it. The study may have read that column as a
+        # category; a row whose level is not listed then counts as missing.
         numeric_names = [name for name, column in model.about.columns.items() if not column.values]
         numeric_columns = {name: rows[name].without_unlisted() for name in numeric_names}
         inputs = model.inputs({**rows, **numeric_columns})
@@ -193,8 +194,9 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
 def _rows_to_advise(least: float, present: float) -> float:
     """Return how many rows of the rarer class to ask for. It exceeds `least`, because that grows with the rows.
 
-    More rows get more bands, up to their square root, and `least` grows with the root of the bands. So the result n
-    solves n = least * (n / present)^(1/4).
+    The bands grow at most with the square root of the rows, and `least` with the square root of the bands. So n rows
+    in place of the `present` ones are enough if n = least * (n / present)^(1/4). Solved for n, that is
+    n = least * (least / present)^(1/3).
     """
     shortfall = max(least / present, 1)
     return float(least * shortfall ** (1 / 3))

@@ -176,7 +176,8 @@ def design_of(inputs: Inputs, surveyed: Survey, levels: Sequence[LevelCounts]) -
         reference = common[0] if common else names[0]
         by_factor[factor] = _indicator_columns(factor, indicators, counts, reference)
         rare = [name for name in names if name != reference and name not in common]
-        # The last level is "(other)". If its count may be mere noise, the model should not predict for it.
+        # The last level is "(other)". If its count may be mere noise, the model should not predict for it. With so
+        # few rows it is not common, so it is the last of `rare`, and moves from there to `unknown`.
         if not factor.cuts and counts.rows[-1] < STANDS_OUT * surveyed.deviation:
             unknown.append(indicators[rare.pop()])
         references.append(reference)

@@ -73,7 +73,9 @@ def interval_medians(
     # The time of one of the first or last events would describe too few rows, so it is never searched for. The middle
     # event stands in for it in the search, and that result is not used.
     total_events = np.array([counts[-1] for counts in all_counts])[:, None]  # [curves, 1]
-    may_show = (ranks >= member.min_rows - 1) & (ranks <= total_events - member.min_rows)  # [curves, 3], like `ranks`
+    events_up_to = ranks + 1  # [curves, 3]. Ranks begin at 0, and both counts include the event itself.
+    events_from = total_events - ranks
+    may_show = (events_up_to >= member.min_rows) & (events_from >= member.min_rows)
     ranks_to_search = np.where(may_show, ranks, total_events // 2)
     times_at_ranks = yield from values_at(member, event_times, list(ranks_to_search))
     by_curve = zip(tables, curves, ranks, may_show, times_at_ranks, strict=True)
@@ -127,8 +129,10 @@ def _rank_at_half(shares: Array, events_so_far: Array) -> int:
     share_at_start = shares[interval - 1] if interval > 0 else 1.0
     events_before = events_so_far[interval]
     events_within = events_so_far[interval + 1] - events_before
-    needed = math.ceil(events_within * (share_at_start - 0.5 - TOLERANCE) / (share_at_start - shares[interval]))
-    return int(events_before + needed - 1)
+    fall_to_half = share_at_start - 0.5 - TOLERANCE
+    fall_within = share_at_start - shares[interval]
+    events_to_half = math.ceil(events_within * fall_to_half / fall_within)
+    return int(events_before + events_to_half - 1)  # The first event has rank 0.
 
 
 def _verify_same_ranks(ranks: Array) -> Sums[None]:

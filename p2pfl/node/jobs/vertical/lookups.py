@@ -15,7 +15,7 @@ One exchange on a stream goes like this:
     Fetch           Data: the table                only if the label holder has no copy of it
     Data: points    Data: the evaluated points
     Resume          Resume                         only for trees whose leaves are secret-shared between the two
-    Data            Data                           the same: they compute the scores on shares (`sessions.py`)
+    Data            Data                           only for those trees: the scores, computed on shares (`sessions.py`)
 
 Another exchange may follow, but a partner that runs 0.2.0 ends the stream after the first.
 """
@@ -98,7 +98,7 @@ class Resume:
     """Agrees on whether to reuse a *session*, the costly setup of an earlier computation on shares.
 
     The label holder sends the `chain` of one, a hash of its state. The partner sends the same back if it has that
-    session too, and else `NO_SESSION`. Then both set up a new one.
+    session too. Otherwise it sends `NO_SESSION`, and both set up a new session.
     """
 
     kind: ClassVar[int] = 7
