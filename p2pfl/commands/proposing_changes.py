@@ -84,7 +84,7 @@ def close_change(
         raise InvalidConfig(f"{short_id}: all its members have signed it; to undo it, propose another change")
     if verb == "withdraw" and change.proposers and name not in change.proposers:
         raise InvalidConfig(f"{short_id}: was proposed by {', '.join(change.proposers)}; you can refuse it")
-    # Only a proposer can withdraw. A draft of release 0.1 names no proposer, so to withdraw it is signed as a refusal.
+    # Only a proposer can sign a withdrawal. A draft of release 0.1 names none, so whoever withdraws it signs a refusal.
     signed_verb = verb if name in change.proposers else "refuse"
     drafts.say(change, home.identity(), signed_verb, reason)  # signs and stores this answer
     home = open_home(home.path / home.file)  # reads the settings again

@@ -81,8 +81,10 @@ def averaging_terms(settings: DemoSettings) -> dict[str, Any]:
 
 def _deadlines(peers: int) -> dict[str, float]:
     """Return `DEADLINES`, longer for many peers: they share this machine's cores."""
-    usual = DEADLINES | {"heartbeat": 5.0, "silence": 20.0}
-    return DEADLINES if peers < LARGE else {key: seconds * peers / USUAL_PEERS for key, seconds in usual.items()}
+    if peers < LARGE:
+        return DEADLINES
+    charter_defaults = {"heartbeat": 5.0, "silence": 20.0}  # `DEADLINES` leaves these out, but they must grow too.
+    return {key: seconds * peers / USUAL_PEERS for key, seconds in (DEADLINES | charter_defaults).items()}
 
 
 def privacy_terms(settings: DemoSettings, count_fewest_examples: Callable[[], int]) -> dict[str, Any]:

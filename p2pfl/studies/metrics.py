@@ -126,9 +126,11 @@ def _bands(member: StudyMember, ranks: Ranks, labels: Array, rows: int) -> Sums[
     """Return the bands: the percentiles of the scores, with neighbors joined until none has a small count."""
 
     def percentile_of(doubled_ranks: Array) -> Array:
+        # This is about 100 * rank / rows. A doubled rank is at most 2 * rows, so the + 1 keeps the result below 100.
         return doubled_ranks * PERCENTILES // (2 * rows + 1)
 
-    # Each bin goes whole into the percentile of its mean rank. The percentiles that get rows are numbered as *cells*.
+    # Each bin goes whole into the percentile of its mean rank, so some percentiles stay empty. The others are numbered
+    # from 0, and called *cells* here. Cells are then joined into bands.
     bin_sizes = ranks.ties
     percentiles, cell_of_bin = np.unique(percentile_of(doubled_midranks(bin_sizes)), return_inverse=True)
     cell_of_row = percentiles.searchsorted(percentile_of(ranks.doubled))
@@ -189,7 +191,8 @@ def _brier_score_and_calibration(bands: _Bands, labels: Array, probabilities: Ar
     """
     sizes = bands.counts.sum(1)
     rows = int(sizes.sum())
-    doubled_middles = 2 * sizes.cumsum() - sizes  # A band belongs to the decile of its middle row.
+    # A band belongs to the decile of its middle, at (rows up to its end) - size / 2. Doubled, that is an integer.
+    doubled_middles = 2 * sizes.cumsum() - sizes
     _, decile_of_band = np.unique(doubled_middles * DECILES // (2 * rows), return_inverse=True)
     counts = sums_by(decile_of_band, bands.counts)
     own_expected = np.bincount(decile_of_band[bands.band_of_row], probabilities, len(counts))

@@ -1,4 +1,4 @@
-"""Lays out the summaries of columns as the "Table 1" of a paper, with one column for each group of rows.
+"""Lays out the summaries of the data's columns as the "Table 1" of a paper, with the groups of rows side by side.
 
                                   all             treated         control         SMD
     age, mean (SD)                54.1 (12.3)     55.0 (12.0)     53.2 (12.5)     0.147
@@ -78,7 +78,7 @@ def table_one(
     """Return a table of texts, with a column for each group, and one for their standardized differences.
 
     Args:
-        summaries: by column and group. A column may lack the group `ALL`, which is then hidden.
+        summaries: by the data's column, then by group. Where the group `ALL` is absent, its figures show as hidden.
         sizes: the number of rows of each group, `ALL` among them.
         probabilities: the probabilities of the quantiles in the summaries, such as `QUARTILES`.
         differences: the standardized mean differences (SMD) between the groups, if there are groups. Its rows are
@@ -144,7 +144,8 @@ def _decimals(summaries: Iterable[Summary]) -> int:
     """Return the decimals for all numbers of a column: three significant digits of its least deviation above 0."""
     deviations = [summary.deviation for summary in summaries if isinstance(summary, NumberSummary)]
     least = min((each for each in deviations if isinstance(each, float) and each > 0), default=1.0)
-    return max(2 - math.floor(math.log10(least)), 0)
+    exponent = math.floor(math.log10(least))  # 1 for 12.3, which needs 1 decimal; -1 for 0.123, which needs 3
+    return max(2 - exponent, 0)
 
 
 def _number_texts(name: str, summary: NumberSummary, probabilities: Sequence[float], decimals: int) -> dict[_Line, str]:

@@ -164,7 +164,10 @@ def _exact_patterns(texts: tuple[str, ...], terms: ColumnTerms) -> dict[int, str
 
 
 def _same_answers(texts: tuple[str, ...], values: tuple[str, ...]) -> dict[str, str]:
-    """Return the charter's value for each text that says yes or no in other words, if the charter has just the two."""
+    """Return the charter's value for each text that says yes or no in other words, such as "yes" for "true".
+
+    The result is empty unless the charter has exactly two `values`, of which one means yes and the other no.
+    """
     if len(values) != 2:
         return {}
     meant: dict[str, str] = {}
@@ -191,12 +194,13 @@ def _spelling_text(respellings: dict[str, str]) -> str:
 def unknown_text(columns: Columns, column: TextColumn, unknown: NDArray[np.bool_]) -> str:
     """Describe the values that are not in the charter, the most frequent first, with the first row of each."""
     text_of_row = column.codes
-    texts, first_indices, counts = np.unique(text_of_row[unknown], return_index=True, return_counts=True)
-    first_rows = columns.numbers_of_rows[unknown][first_indices]
-    order = sorted(range(len(texts)), key=lambda index: (-counts[index], first_indices[index]))
+    # These arrays have an entry for each distinct unknown text. `text_indices` point into `column.values`.
+    text_indices, first_seen, counts = np.unique(text_of_row[unknown], return_index=True, return_counts=True)
+    first_rows = columns.numbers_of_rows[unknown][first_seen]
+    order = sorted(range(len(text_indices)), key=lambda index: (-counts[index], first_seen[index]))
     descriptions = []
     for index in order[:QUOTED_VALUES]:
-        text = quoted(column.values[texts[index]])
+        text = quoted(column.values[text_indices[index]])
         descriptions.append(f"{text} in {counted(int(counts[index]), 'row')} (first row {first_rows[index]})")
-    more = len(texts) - len(descriptions)
+    more = len(text_indices) - len(descriptions)
     return f"unknown {', '.join(descriptions)}" + (f" and {more} more" if more else "")

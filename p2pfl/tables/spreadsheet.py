@@ -82,7 +82,7 @@ def read_sheet(path: Path, options: ReadOptions, kept: SheetAnswers | None = Non
     try:
         scans = scan_sheets(path)
         trimmed = None  # a copy of the workbook in memory, without the far cells
-        # Only with kept answers: a first reading would refuse such a sheet.
+        # A first reading refuses a sheet with far cells. With kept answers it must stay readable, so they are dropped.
         if kept is not None and kept.name in scans and scans[kept.name].far_corner:
             trimmed = without_far_cells(path, scans[kept.name], kept.header)
             scans = scan_sheets(trimmed)
@@ -125,7 +125,7 @@ def _table_in(
     rows = _as_seen(sheet, uncalculated, merged)
     rows = dropwhile(lambda row: row.place < first_place or all(cell == "" for cell in row.cells), rows)
     top = list(islice(rows, HEADER_SEARCH_ROWS))
-    header = _header_among(top, is_first=bool(header_row))
+    header = _header_among(top, starts_at_header=bool(header_row))
     if header is None:
         raise InvalidConfig(f"{path}: the sheet {sheet.name!r} is empty; it needs a header and rows")
     if header.place > 0:
@@ -145,13 +145,16 @@ def _uncalculated_cells(scan: Scan | None, *, are_zeros_stale: bool) -> list[Cel
     return [*scan.without_result, *scan.zeros] if are_zeros_stale else [*scan.without_result]
 
 
-def _header_among(top: list[_Row], *, is_first: bool) -> _Row | None:
-    """Return the header as texts: the first filled row, or else the one that looks like it; None if none is filled."""
+def _header_among(top: list[_Row], *, starts_at_header: bool) -> _Row | None:
+    """Return the header as texts; None if no row is filled.
+
+    With `starts_at_header`, it is the first filled row. Otherwise it is the row that looks most like a header.
+    """
     texts = (_Row(row.place, [cell_text(cell) for cell in row.cells]) for row in top)
     filled = [row for row in texts if any(row.cells)]
     if not filled:
         return None
-    return filled[0] if is_first else filled[header_of([row.cells for row in filled])]
+    return filled[0] if starts_at_header else filled[header_of([row.cells for row in filled])]
 
 
 def _arrow_table(rows: Iterator[list[Any]], width: int) -> Any:

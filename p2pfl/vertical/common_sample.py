@@ -32,8 +32,8 @@ labels, and its scores tell more about single rows. A cautious choice."""
 TWIN_SHARE = 0.5
 """A *twin* of a held-out row is an equal row in training. Twins make a model's metrics look too good.
 
-If this share of the held-out rows has a twin, beyond what chance gives, a note says so. With two
-equal rows for each person it is 0.8."""
+If this share of the held-out rows has a twin, beyond what chance gives, a note says so. For comparison: if each person
+has two equal rows, about 0.8 of the held-out rows have a twin."""
 _HASH_FACTOR = np.uint64(0x9E3779B97F4A7C15)
 """Any large odd number spreads rows over 64 bits."""
 

@@ -178,7 +178,7 @@ def _is_late(dates: Column, day: date) -> Array:
     if dates.terms == _MONTHS:
         first_days = dates.values * 100 + 1  # 202407 becomes 20240701.
         return np.asarray(first_days >= int(day.strftime("%Y%m%d")))
-    # Convert `day` to a year with a fraction, as the column's dates were. The order does not matter for ISO dates.
+    # Convert `day` to a year with a fraction, as the column's dates were. `order` has no effect on an ISO date.
     (day_as_year,) = read_dates([day.isoformat()]).years(order="day-first")
     return np.asarray(dates.values >= day_as_year)
 

@@ -80,7 +80,9 @@ def start_from(alone: Linear, alone_people: int, sample: Sample) -> Start:
     """Make the first fit on a `sample` of common people. `alone_people` is how many `alone` was trained on."""
     x = sample.x[:, sample.training]
     people = sample.people_in(sample.training)
-    if people >= min(PEOPLE_FOR_A_WEIGHT * len(alone.inputs), ENOUGH_SHARE * alone_people):
+    has_people_for_each_weight = people >= PEOPLE_FOR_A_WEIGHT * len(alone.inputs)
+    is_large_share_common = people >= ENOUGH_SHARE * alone_people
+    if has_people_for_each_weight or is_large_share_common:
         matrix = with_ones(matrix_of(alone.inputs, x))
         effects = np.eye(len(alone.inputs))
     else:  # Too few people to correct each weight, so all weights get one common factor.

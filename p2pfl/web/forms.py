@@ -1,6 +1,6 @@
 """The forms that propose a job, and how their fields become what `p2pfl.Consortium` takes.
 
-A form only collects. Whether the values make a job is decided where the commands have it decided.
+A form only collects values. Whether they make a valid job is checked later, by the same code as for the commands.
 """
 
 from collections.abc import Iterator
@@ -326,8 +326,11 @@ def _leave_out_outcome(values: dict[str, Any]) -> None:
 def _choose_weights(values: dict[str, Any]) -> None:
     # With a propensity model, the term `weights` names the estimand, and no column.
     estimand = values.pop("estimand", "ATE")
-    if "propensity" in values and values.setdefault("weights", estimand) != estimand:
+    if "propensity" not in values:
+        return
+    if "weights" in values and values["weights"] != estimand:  # The form names a column of weights too.
         raise InvalidConfig("a propensity model gives the weights; leave the column with the weights empty")
+    values["weights"] = estimand
 
 
 def _choose_contributions(values: dict[str, Any]) -> None:

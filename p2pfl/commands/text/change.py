@@ -136,6 +136,7 @@ def _members(present: BaseCharter, draft: BaseCharter) -> Iterator[str]:
         elif old is None:
             yield f"{name} joins" + ("" if new is None else f", with the key {new.peer_id}")
         elif new is None or (old.peer_id, old.sm2_public_key) != (new.peer_id, new.sm2_public_key):
+            # A present member without an entry is invited again, and will join with a new key.
             yield f"{name} gets a NEW KEY, and its present one is void"
         elif old.addresses != new.addresses:
             yield f"{name} moves from {', '.join(old.addresses)} to {', '.join(new.addresses)}"

@@ -25,8 +25,8 @@ def fastest_weights(graph: nx.Graph, tolerance: float = 1e-4) -> NDArray[np.floa
 
     Args:
         graph: an undirected connected graph on nodes 0 to n-1 with at most `MAX_OPTIMIZED` nodes.
-        tolerance: how far the norm of the result may be above the minimum. The error of smoothing is proven to be below
-            it. That the descent ends within the rest is not proven, but holds on graphs whose optimum is known.
+        tolerance: how far the norm of the result may be above the minimum. Smoothing provably costs at most a quarter
+            of it. That the descent costs less than the rest is not proven, but holds on graphs whose optimum is known.
 
     Raises:
         InvalidConfig: there are too many nodes.

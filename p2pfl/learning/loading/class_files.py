@@ -19,8 +19,8 @@ from p2pfl.learning.loading.task_files import execute, new_module
 
 def is_own(name: str) -> bool:
     """Return whether a setting names a class in a user's file, and not something that p2pfl has."""
-    file, colon, kind = name.rpartition(":")
-    return bool(colon) and file.endswith(".py") and kind.isidentifier()
+    file, colon, class_name = name.rpartition(":")
+    return bool(colon) and file.endswith(".py") and class_name.isidentifier()
 
 
 def short(name: str) -> str:
@@ -72,12 +72,12 @@ class ClassFile:
         """The hash of the file's bytes, in lower-case hexadecimal."""
         return hashlib.sha256(self.code).hexdigest()
 
-    def load(self, kind: type, base: str, what: str) -> type[Any]:
+    def load(self, parent: type, parent_name: str, what: str) -> type[Any]:
         """Execute the file, and return the class.
 
         Args:
-            kind: what the class must be a subclass of.
-            base: how a user's file names `kind`, such as "p2pfl.Task".
+            parent: what the class must be a subclass of.
+            parent_name: how a user's file names `parent`, such as "p2pfl.Task".
             what: what the class is, for errors.
 
         Raises:
@@ -89,15 +89,16 @@ class ClassFile:
             own = [
                 name
                 for name, value in vars(module).items()
-                if _is_a(value, kind) and value.__module__ == module.__name__
+                if _is_a(value, parent) and value.__module__ == module.__name__
             ]
             raise InvalidConfig(
                 f"{self.path.name} has no class {self.name!r}; its {_plural(what)} are: {', '.join(own) or 'none'}"
             )
-        if not _is_a(loaded, kind):
-            article = "an" if kind.__name__[0] in "AEIO" else "a"
+        if not _is_a(loaded, parent):
+            article = "an" if parent.__name__[0] in "AEIO" else "a"
             raise InvalidConfig(
-                f"{self.path.name}: {self.name} is not {article} {kind.__name__}; write `class {self.name}({base}):`"
+                f"{self.path.name}: {self.name} is not {article} {parent.__name__}; "
+                f"write `class {self.name}({parent_name}):`"
             )
         return loaded  # type: ignore[no-any-return]
 
@@ -135,8 +136,8 @@ class ClassFile:
         return module
 
 
-def _is_a(value: object, kind: type) -> bool:
-    return isinstance(value, type) and issubclass(value, kind)
+def _is_a(value: object, parent: type) -> bool:
+    return isinstance(value, type) and issubclass(value, parent)
 
 
 def _plural(word: str) -> str:

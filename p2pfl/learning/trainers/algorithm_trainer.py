@@ -155,7 +155,7 @@ class AlgorithmTrainer(Trainer):
             raise
 
     def _signals_false_update(self, vector: Vector, mixed: bool) -> bool:
-        """Return whether another member has set the alarm in an average, or this peer has cleared its tracker."""
+        """Return whether an average has some member's alarm, or a tracker that this peer's protocol has cleared."""
         return self._fading.is_alarm_in(vector) or (mixed and self._is_tracker_cleared(vector))
 
     def _propose_statistics(self, state: State, round: int) -> Trained:

@@ -101,7 +101,8 @@ async def ask_inviter(
             if not has_told:
                 has_told = True
                 tell(f"waiting for the member who invites: {error}")
-        await trio.sleep(RETRY * (0.5 + random.random()))  # noqa: S311 - so that two do not meet again and again
+        # The pause is random, so that two callers whose attempts collided do not retry at the same moment.
+        await trio.sleep(RETRY * (0.5 + random.random()))  # noqa: S311 - the pause is no secret
 
 
 async def _ask_once(invitation: Invitation, use: Callable[[DuplexStream], Awaitable[Result]]) -> Result:
@@ -180,7 +181,7 @@ async def _ask_under(
 class MissedSignatures:
     """Gets the last signatures of a draft that came into force while this member was away.
 
-    The others then run under it, and no longer accept the connections over which it was passed on.
+    The others then accept only connections under that new charter, so the usual exchange of drafts cannot reach them.
     """
 
     def __init__(self, home: Home, identity: Identity) -> None:
@@ -189,7 +190,9 @@ class MissedSignatures:
         self._next_question_at = -math.inf
 
     async def fetch(self, store: DraftStore, peers: Collection[PeerId]) -> bool:
-        """Ask these members, if this one has signed and others have not; at most once in `ASK_AGAIN` seconds.
+        """Ask `peers` for their copies of the draft in `store`, and take the signatures of a complete one.
+
+        It asks only if this member has signed and its copy lacks signatures, and at most once in `ASK_AGAIN` seconds.
 
         Returns:
             Whether one of them had all signatures.

@@ -197,7 +197,8 @@ def exclusive(folder: Path, otherwise: str, name: str = LOCK_FILE) -> Iterator[N
             if _takes_lock(file, folder / name):
                 yield
                 return
-        # A process that only looks at the lock with `is_held` blocks us too, but is gone in a moment.
+        # Either another process holds the lock, or one was only looking at it with `is_held`. The look is over in a
+        # moment, so in that case try again.
         if is_held(folder, name) or time.monotonic() > until:
             raise InvalidConfig(f"{folder}: {otherwise}")
         time.sleep(0.01)

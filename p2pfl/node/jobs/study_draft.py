@@ -1,8 +1,7 @@
 """Drafts the terms of a study that a member proposes, from its options and from its own table.
 
 The terms are the keys of `StudyCharter`: the study's options, and what each of its columns holds. A study may also use
-a
-model: either one from a file, which is sent along with the proposal, or a *propensity model*, which an earlier study
+a model: either one from a file, which is sent along with the proposal, or a *propensity model*, which an earlier study
 has fitted to say how likely each row is to be treated.
 """
 

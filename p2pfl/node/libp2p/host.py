@@ -52,8 +52,8 @@ class Libp2pTransport:
 
     Args:
         private_key: the 32-byte seed of the peer's Ed25519 key.
-        roster: the peers that may connect. It is looked up at each handshake and each stream. A charter's roster never
-            changes. If a peer leaves another roster, `disconnect` it.
+        roster: the peers that may connect. It is looked up at each handshake and each stream, so the caller may change
+            it later. Removing a peer from it closes no connection; `disconnect` does that.
         channel: the terms of our own encrypted channel, which is then the only one offered. None offers libp2p's
             standard Noise instead, which other implementations support, and which does not check the charter.
         muxer: the stream multiplexer: ours, or libp2p's own from `guarded_yamux`. Both use the same bytes on the wire.

@@ -140,10 +140,10 @@ class FrameWriter:
         is_busy = self._outbox or self._write_lock.is_taken
         if records is None or is_busy or self._closed or len(data) > self._frame_size:
             return False
-        is_taken = records.write_now(encode(DATA, 0, stream_id, len(data)) + data)
+        is_written = records.write_now(encode(DATA, 0, stream_id, len(data)) + data)
         if records.unsent:  # the socket took only a part, so `run` has to send the rest
             self._posted.set()
-        return is_taken
+        return is_written
 
     async def write_data(self, stream: YamuxStream, data: memoryview) -> int:
         """Write one frame with as much of `data` as the peer accepts; return how much that is.

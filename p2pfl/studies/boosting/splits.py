@@ -98,9 +98,9 @@ def best_split(
     if any(rules.monotone):
         rise = weight(right, rules, bounds) - weight(left, rules, bounds)
         directions = np.repeat(rules.monotone, np.diff(layout.starts))
-        # After a column's last bin only its missing values go right, and they have no order.
-        is_last_bin_of_values = np.roll(layout.is_missing, -1)
-        is_allowed &= (directions * rise >= 0) | is_last_bin_of_values
+        # A split at the bin just before a column's missing values sends only these right. They have no order to keep.
+        is_next_bin_missing = np.roll(layout.is_missing, -1)
+        is_allowed &= (directions * rise >= 0) | is_next_bin_missing
     gains = _worth(left, rules, bounds) + _worth(right, rules, bounds) - _worth(total, rules, bounds)
     gains = np.where(is_allowed, gains, 0)
     way, best_bin = divmod(int(gains.argmax()), len(sums))  # `gains` is [ways, bins]; see `_sides`.

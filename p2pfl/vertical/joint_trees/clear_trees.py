@@ -60,6 +60,8 @@ class ClearTrees:
 
     def _add_tree(self) -> None:
         targets, training = self._targets, self._sample.training
+        # For two classes, `targets.start` is the start's log odds. For a number it is 0, and `targets.y` is what the
+        # start leaves unexplained.
         predicted = predictions_of((targets.start + self._leaf_sums)[training], targets.is_logistic)
         slopes = predicted * (1 - predicted) if targets.is_logistic else 1
         gradients = targets.weights[training] * (targets.y[training] - predicted)
