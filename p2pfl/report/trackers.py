@@ -22,7 +22,7 @@ from p2pfl.node.disk.run_files import PEERS_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 
 _REPLACEMENTS = {"@": "_at_", "_": ""}
-"""What a character becomes where a tracker forbids it, as wandb does a leading "_". Any other becomes "_"."""
+"""A character that a tracker forbids becomes "_", unless it is listed here. wandb forbids a leading "_" itself."""
 _MAX_NAME = 240
 """MLflow allows 250 characters, and `_Names` may append a number."""
 

@@ -72,7 +72,9 @@ def made_up_rows(products: Array, classes: int) -> tuple[Array, Array]:
     counts = products.diagonal()[:class_columns].clip(0)  # [classes]
     sums = products[:class_columns, class_columns:]  # [classes, other columns]
     means = sums / counts.clip(1)[:, None]
-    covariance = (products[class_columns:, class_columns:] - sums.T @ means) / counts.sum()  # within the classes
+    # Within a class, the sum of (x - mean)(x - mean)' is the sum of x x', less (the sum of x) mean'.
+    centered_products = products[class_columns:, class_columns:] - sums.T @ means
+    covariance = centered_products / counts.sum()
     eigenvalues, eigenvectors = np.linalg.eigh(covariance)
     # The symmetric root is unique. Eigenvectors are not, and differ between processors.
     root = (eigenvectors * np.sqrt(eigenvalues.clip(0))) @ eigenvectors.T
@@ -111,5 +113,5 @@ def _auc(scores: Array, labels: Array) -> float:
     # For each distinct score in ascending order, the fraction of the negative rows and of the positive ones with it.
     negatives = np.bincount(rank_of_row, weights=1 - labels) / (1 - labels).sum()
     positives = np.bincount(rank_of_row, weights=labels) / labels.sum()
-    negatives_below = negatives.cumsum() - negatives / 2
-    return float(positives @ negatives_below)
+    negatives_beaten = negatives.cumsum() - negatives / 2  # all with a lower score, and half of those that tie
+    return float(positives @ negatives_beaten)

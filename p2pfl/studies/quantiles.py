@@ -81,7 +81,7 @@ class Searched(NamedTuple):
 
     Attributes:
         values: the value at each rank.
-        is_exact: whether clipping has certainly not changed it. Otherwise it is less than 2 `min_rows` ranks off,
+        is_exact: whether clipping has certainly not changed it. Otherwise it is less than 2 * `min_rows` ranks off,
             unless one member has nearly all rows.
     """
 
@@ -115,15 +115,20 @@ def values_at(member: StudyMember, samples: Sequence[Array], ranks: Sequence[Arr
 def _usable_limits(member: StudyMember, samples: Sequence[Array]) -> Sums[tuple[list[int], list[int]]]:
     """Return the indices of the samples that can use local limits, and of those that can use common limits.
 
-    Each sample is in at least one list, and all members get the same lists.
+    All members get the same lists. A sample is in one of three cases:
+
+    - Without some member's rows, too few would remain for common limits. It uses local limits, although these turn
+      all values of a member with few rows into their median.
+    - There are enough for common limits, but some member's rows, if it has any, are too few for local ones. It uses
+      only the common limits.
+    - There are enough rows for both, and it is in both lists.
     """
     sizes = np.array([len(sample) for sample in samples], np.int64)
     least_rows = 2 * member.min_rows - 1  # With fewer rows, the lower limit would lie above the upper one.
     has_common_limits = yield from large_cells(member, sizes, least_rows)
-    # Local limits turn all values of a smaller sample into their median. That is done only if there is no other way.
-    is_small_here = has_common_limits & (sizes < least_rows)
-    is_small_anywhere = yield from has_rows(member, np.where(is_small_here, sizes, 0))
-    return np.flatnonzero(~is_small_anywhere).tolist(), np.flatnonzero(has_common_limits).tolist()
+    avoids_local_limits_here = has_common_limits & (sizes < least_rows)
+    avoids_local_limits = yield from has_rows(member, np.where(avoids_local_limits_here, sizes, 0))
+    return np.flatnonzero(~avoids_local_limits).tolist(), np.flatnonzero(has_common_limits).tolist()
 
 
 def _pick(arrays: Sequence[Array], indices: Sequence[int]) -> list[Array]:

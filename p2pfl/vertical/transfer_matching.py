@@ -42,7 +42,7 @@ from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
 from p2pfl.vertical.side import Side, receive_array, send_array
 
 GROUPS = 4
-"""The transfers are made in so many groups, because one byte numbers those of a group."""
+"""The 512 transfers are made in so many groups, because the number of a transfer in its group must fit into a byte."""
 BLOCK = 1 << 15
 """The most bins in a block, whose rows take 2 MB. A multiple of `cuckoo.BINS_IN_A_STEP`; no result depends on it."""
 BLOCKS_AHEAD = 8
@@ -173,7 +173,7 @@ class _Contents(NamedTuple):
     """What lies in a `block` of bins.
 
     Attributes:
-        codes: for each bin, that of its id; of a random digest if it is empty.
+        codes: for each bin, the code of its id. An empty bin gets the code of a random digest.
         filled: the places in the block of the bins that are not empty.
         ids, digests: for each of those, the index and the digest of its id.
     """
@@ -222,15 +222,17 @@ def _placement(side: Side, coding: Coding, digests: Array) -> Array:
 def _offer_transfers(side: Side, partner: str, coding: Coding, ids: int) -> Script[_Asker]:
     """Make the oblivious transfers with a partner, and return the label holder's state for it, for so many `ids`.
 
-    This uses the base transfers of `crypto/shares`, on an elliptic curve. There, the side that gets both keys is called
-    the chooser. The faster extended transfers would not do: a partner that cheats in those may get both keys, and with
-    them the codes of our ids.
+    This uses the base transfers of `crypto/shares`, on an elliptic curve. The faster extended transfers would not do: a
+    partner that cheats in those may get both keys, and with them the codes of our ids.
+
+    The label holder offers two keys, and the partner chooses one. `BaseChooser` is still the label holder's side: it is
+    named after its role in the extended transfers, where the roles are swapped.
     """
     salts = _transfer_salts(side, partner)
-    groups = yield Work([partial(BaseChooser, side.suite, salt, _new_secrets(side)) for salt in salts])
-    yield Write(partner, b"".join(group.point for group in groups))
-    answers = yield from receive_array(partner, f"V{POINT_BYTES}", GROUPS, CODE_BITS // GROUPS)
-    tasks = [partial(group.key_pairs, points) for group, points in zip(groups, answers.tolist(), strict=True)]
+    own_sides = yield Work([partial(BaseChooser, side.suite, salt, _new_secrets(side)) for salt in salts])
+    yield Write(partner, b"".join(own.point for own in own_sides))
+    points_by_group = yield from receive_array(partner, f"V{POINT_BYTES}", GROUPS, CODE_BITS // GROUPS)
+    tasks = [partial(own.key_pairs, points) for own, points in zip(own_sides, points_by_group.tolist(), strict=True)]
     pairs_by_group = yield Work(tasks)
     pairs = [pair for of_group in pairs_by_group for pair in of_group]
     first = Matrix(side.suite, [pair.zero for pair in pairs])
@@ -239,13 +241,13 @@ def _offer_transfers(side: Side, partner: str, coding: Coding, ids: int) -> Scri
 
 
 def _contents(side: Side, coding: Coding, block: range, id_in_bin: Array, digests: Array) -> _Contents:
-    in_block = id_in_bin[block.start : block.stop]
-    filled = np.flatnonzero(in_block != EMPTY)
-    ids = in_block[filled]
+    id_at_place = id_in_bin[block.start : block.stop]
+    filled = np.flatnonzero(id_at_place != EMPTY)
+    ids = id_at_place[filled]
     their_digests = digests.take(ids, axis=0)
-    in_bins = drawn(side.suite, side.entropy, (len(block), DIGEST_WORDS), WORD)
-    in_bins[filled] = their_digests
-    return _Contents(block, coding.codes(in_bins), filled, ids, their_digests)
+    digest_at_place = drawn(side.suite, side.entropy, (len(block), DIGEST_WORDS), WORD)  # stays random in empty bins
+    digest_at_place[filled] = their_digests
+    return _Contents(block, coding.codes(digest_at_place), filled, ids, their_digests)
 
 
 def _receive_table(partner: str, cells: int) -> Script[Array]:

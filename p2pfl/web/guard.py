@@ -132,7 +132,7 @@ class Guard:
         names = request.headers.getlist(self._page.user_header)
         if len(names) != 1:  # with two, the proxy has added its own to one that the browser sent
             raise _Refused(403, NO_PERSON)
-        name = names[0].encode("latin-1").decode("utf-8", "replace")
+        name = names[0].encode("latin-1").decode("utf-8", "replace")  # Starlette has read the UTF-8 as Latin-1.
         person_now = partial(self._access.person, name)
         if (person := person_now()) is None:
             raise _Refused(403, NO_PERSON)

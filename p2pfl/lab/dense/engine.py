@@ -77,7 +77,7 @@ class Engine:
         verify_experiment(experiment, self.space)
         self._evaluator = Evaluator(experiment.task, self._kernel.blocks, test)
         per_variant = experiment.peers // experiment.variants
-        honest_count = experiment.judged or per_variant
+        honest_count = experiment.judged or per_variant  # `judged` counts a variant's honest peers; 0 means all.
         self.honest_peers = [slice(first, first + honest_count) for first in range(0, experiment.peers, per_variant)]
         self.sample = _sample(honest_count, experiment.sampled, experiment.seed)
         self.round = round

@@ -74,7 +74,8 @@ class Steps(_Warm):
     source = "He, Zhang, Ren, Sun 2016, arXiv 1512.03385; the warmup is that of Goyal et al. 2017, arXiv 1706.02677"
 
     def _after(self, round: int, rounds: int) -> float:
-        falls_at = [place * rounds if place < 1 else place for place in self.at]
+        # A time below 1 is a fraction of all rounds, and any other is a number of completed rounds.
+        falls_at = [time * rounds if time < 1 else time for time in self.at]
         falls_so_far = sum(round >= fall for fall in falls_at)
         return float(self.decay**falls_so_far)
 
@@ -87,7 +88,7 @@ class Cosine(_Warm):
     source = "Loshchilov, Hutter 2017, arXiv 1608.03983, without restarts"
 
     def _after(self, round: int, rounds: int) -> float:
-        # Fast peers of ad-psgd have more turns than there are rounds.
+        # In the asynchronous algorithm ad-psgd, a fast peer's `round` can exceed `rounds`. Its rate then stays at 0.
         done = min(1.0, (round - self.warmup) / max(1, rounds - self.warmup))
         return (1 + math.cos(math.pi * done)) / 2
 

@@ -32,7 +32,8 @@ FEWEST_BLOCKS = 8
 ERRORS = 3.0
 """By how many standard errors a difference must exceed its margin. 40 honest runs on real tables reached 2.1."""
 TIE = 1e-3
-"""Fitted losses are equal within this share of the plain loss. With only one class, they are all nearly 0. A guess."""
+"""Two losses count as equal if they differ by at most this share of the plain loss. The fitted loss would be no scale
+for that: it is nearly 0 if all examples have the same class. A guess."""
 FITTING_STEPS = 10
 """How many steps of iterative scaling fit the bias of a classifier. A guess."""
 FITTED, PLAIN = 0, 1

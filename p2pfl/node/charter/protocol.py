@@ -10,7 +10,7 @@ even if not all can reach each other. The *state* of a copy is a hash of its con
     DraftOffer      Verdict              give the server a copy to merge
     FileRequest     FileSize, the bytes  get a file that comes with the draft, or an averaged model
     StartRequest    StartAnswer          ask with which model the server's member begins a training
-    ResultRequest   StartAnswer          ask with which model it ended one, which is described in the same way
+    ResultRequest   StartAnswer          ask with which model that member ended a training
 """
 
 from collections.abc import Iterator

@@ -38,7 +38,8 @@ from p2pfl.tables.translate import translate_table
 SPARE_BYTES = 64 << 20
 """Disk space for the trace and the logs; a trace grows by about 500 bytes per round. A guess."""
 VECTORS_KEPT = 4
-"""Vectors of the model's size in a checkpoint: base, update, results, and as much again for the optimizer's state."""
+"""Vectors of the model's size in a checkpoint: `base`, `update` and `results` of `Checkpoint`, and one as an allowance
+for the optimizer's state."""
 
 
 def disk_finding(home: Home, charter: Charter, environment: Environment) -> Finding:
@@ -149,7 +150,7 @@ def _cell_findings(home: Home, file: Path, table: TableTerms) -> Iterator[Findin
         checked = check_table(file, table, with_inputs=False)
     for fault in checked.problems:
         yield Finding("data", Level.FAIL, fault.problem, fault.advice)
-    if checked.faults:
+    if checked.problems:
         return
     for profile in checked.profiles:
         for what, todo in map(problem_and_advice, profile.warnings):

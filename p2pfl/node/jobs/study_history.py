@@ -116,8 +116,9 @@ def missing_records(job: OwnJob[Any]) -> list[str]:
 def unknown_history(job: OwnJob[Any]) -> list[str]:
     """Return warnings that there may be studies from before this member's ledger begins. Reads no table.
 
-    A member that has joined later, or has a new folder, gets no entries of earlier versions of the charter. Each
-    warning stops once a study of this data set has finished whose approver must have read it.
+    A member that joined later, or has a new folder, gets no entries of earlier versions of the charter. The first
+    warning is left out once a study of this data set has finished here, because its approver has read that warning.
+    The second is left out once such a study had the same members as this one, or if the approver consents.
     """
     if job.first_version == 1:  # The ledger is complete.
         return []

@@ -90,6 +90,7 @@ def noise_text(charter: StudyCharter, person: str = "person") -> str:
     epsilon = f"epsilon {rounded_up(study_epsilon(cost[RHO]))} for each {person}"
     if cost[HONEST] == 1:
         return f"{epsilon}, whatever the other members do"
+    # Against all others, only one of the honest members' equal noises remains. rho grows as the variance shrinks.
     against_all = rounded_up(study_epsilon(cost[RHO] * cost[HONEST]))
     colluders = counted(charter.study.colluders, "member")
     return f"{epsilon} against any {colluders}; {against_all} against all {others} others together"
@@ -121,7 +122,8 @@ def check_noisy(job: OwnJob[StudyCharter]) -> Checked:
 
     person = person_column(job.dataset)
     columns = job.charter.columns
-    verify_header(job.dataset.table_path(), [*columns, *filter(None, [person])], options_of(job.dataset.data))
+    needed_names = [*columns, person] if person else [*columns]
+    verify_header(job.dataset.table_path(), needed_names, options_of(job.dataset.data))
     noisy_of(with_model_in(job.charter.study, job.files)).verify_terms(columns)
     conditions = {"rho": job.charter.rho, "colluders": max(job.charter.study.colluders, job.dataset.limits.colluders)}
     notes, warnings = notes_and_warnings(job)

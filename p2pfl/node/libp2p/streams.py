@@ -75,7 +75,7 @@ class YamuxStream(IMuxedStream):
         self.widened = 0
         """The bytes that the connection has added to the window, if this stream carries a relayed connection."""
         self.taker: Taker | None = None
-        """Is shown arriving data while a read waits for its first byte, and returns how many bytes it has consumed.
+        """A callback that gets arriving data while a read waits for its first byte. It returns how many bytes it used.
 
         It is removed once the reader gets a byte, because what follows belongs to the reader's message.
         """

@@ -73,9 +73,10 @@ class IncomingLane(Protocol):
         """
 
     def divert(self, taker: Taker) -> None:
-        """Show arriving data to `taker` while the next `read_into` waits for its first byte; that gets the rest.
+        """Show arriving data to `taker` first, while the next `read_into` waits for its first byte.
 
-        Waking the reader takes longer than decoding a small message. A lane may ignore this.
+        `read_into` gets only what `taker` does not use. That saves time, because waking the reader takes longer than
+        decoding a small message. A lane may ignore this call.
         """
 
     async def reset(self) -> None:
@@ -170,7 +171,7 @@ class PeerTransport(Transport, Protocol):
     """What a running peer needs of the network besides the rounds: answering doctors, and being reachable.
 
     Attributes:
-        guests: peers that may connect although they are no members, for streams that are open to guests only.
+        guests: peers that may connect although they are no members. They can open only streams with `to_guests`.
     """
 
     guests: set[PeerId]

@@ -39,18 +39,20 @@ def _logistic(eta: Array, y: Array) -> RowLikelihoods:
     odds = np.exp(-np.abs(eta))
     likelier_chance = 1 / (1 + odds)
     mean = np.where(eta >= 0, likelier_chance, odds * likelier_chance)
-    value = y * eta - np.maximum(eta, 0) - np.log1p(odds)
+    value = y * eta - np.maximum(eta, 0) - np.log1p(odds)  # y eta - log(1 + exp(eta))
     return RowLikelihoods(value, y - mean, odds * likelier_chance * likelier_chance)
 
 
 def _poisson(eta: Array, y: Array) -> RowLikelihoods:
     eta = np.minimum(eta, LARGEST_EXPONENT)
     mean = np.exp(eta)
-    log_y = np.log(np.where(y > 0, y, 1))  # y log y is 0 at 0.
+    # The log likelihood is y eta - mean, and that of a perfect fit is y log y - y, where 0 log 0 counts as 0.
+    log_y = np.log(np.where(y > 0, y, 1))
     return RowLikelihoods(y * (eta - log_y + 1) - mean, y - mean, mean)
 
 
 def _gamma(eta: Array, y: Array) -> RowLikelihoods:
+    # The log likelihood is -eta - y / mean, and that of a perfect fit is -log y - 1.
     y_over_mean = y * np.exp(np.minimum(-eta, LARGEST_EXPONENT))
     return RowLikelihoods(np.log(y) - eta - y_over_mean + 1, y_over_mean - 1, y_over_mean)
 

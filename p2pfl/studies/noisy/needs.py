@@ -34,7 +34,8 @@ class Need(NamedTuple):
         rows: their noisy number.
         deviation: the standard deviation of the noise in `rows`.
         enough: how many are enough at this epsilon.
-        is_met: whether the study can go on.
+        is_met: whether the study can go on. Usually that is `rows >= enough`, but a need may have a test of its own.
+            `enough` then serves only the message and its advice.
     """
 
     what: str

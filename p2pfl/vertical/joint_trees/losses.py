@@ -43,7 +43,7 @@ matter less."""
 MAX_ROWS = 2_000_000
 """The most rows of the label holder. With so many, derivatives still have the two extra bits that the sigmoid's
 hessians need."""
-MAX_SQUARED_RESIDUAL = 512
+MAX_RESIDUAL_TO_SQUARE = 512
 """The largest residual that is squared. The weighted squares of `MAX_ROWS` of them fit into their ring."""
 LOSS_FRACTION = 8
 """Bits behind the point of a residual that is squared."""
@@ -68,7 +68,8 @@ def derivatives_at(party: Party, targets: Targets, joint_sums: Array, reach: flo
     """Return the derivatives of the loss, for the shared `joint_sums` [rows]. The largest weight counts as 1."""
     rows = slice(0, targets.training_rows)
     weights = relative_weights(targets.weights[rows])
-    # A sum over all rows needs so many bits. Those that remain below `MAX_SUM_BITS` are used for precision.
+    # With derivatives up to 1, a weighted sum is below training_rows * 2^WEIGHT_BITS. The bits that this leaves free
+    # below `MAX_SUM_BITS` are used for precision.
     plain_sum_bits = targets.training_rows.bit_length() + WEIGHT_BITS
     extra_bits = min(MAX_EXTRA_BITS, MAX_SUM_BITS - plain_sum_bits)
 
@@ -111,8 +112,8 @@ def held_out_loss(party: Party, targets: Targets, joint_sums: Array, reach: floa
         losses = yield from widen(party, narrow_losses, np.uint64)
     else:
         residuals = yield from _residuals(party, targets, joint_sums, rows)
-        if MAX_RESIDUAL + reach > MAX_SQUARED_RESIDUAL:
-            residuals = yield from clipped(party, residuals, MAX_SQUARED_RESIDUAL << LEAF_FRACTION)
+        if MAX_RESIDUAL + reach > MAX_RESIDUAL_TO_SQUARE:
+            residuals = yield from clipped(party, residuals, MAX_RESIDUAL_TO_SQUARE << LEAF_FRACTION)
         residuals = yield from circuits.truncate(party.roles, residuals, LEAF_FRACTION - LOSS_FRACTION)
         squares = yield from circuits.multiply(party.roles, residuals, residuals[:, None])
         # Losses after different trees are compared, so the weights are not rounded at random here, and never to 0.

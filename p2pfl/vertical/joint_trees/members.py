@@ -35,10 +35,10 @@ from p2pfl.vertical.tree_models import Question, SharedTrees, Trees, Turn
 from p2pfl.vertical.trees import constant_model
 
 NEARLY_ALL = 0.9
-"""If the partner knows this share of the label holder's people, the joint trees may start from a constant.
+"""If the partner knows this fraction of the label holder's people, the joint trees may start from a constant.
 
-Usually they continue the trees that the label holder has grown alone, because those have seen more people. Here that
-hardly helps, and it lost 0.005 AUC on average over six real tables."""
+Usually they continue the trees that the label holder has grown alone, because those have seen more people. With nearly
+all people in common, that advantage is small, and continuing lost 0.005 AUC on average over six real tables."""
 UNEVEN_WEIGHTS = 32
 """If the largest sample weight is so many times the mean, a note says that the others are rounded coarsely."""
 

@@ -104,7 +104,8 @@ def initial_model_warnings(job: OwnJob[Charter]) -> tuple[str, ...]:
     job_id = job.continues[:8]
     if earlier is None or not (average := earlier.folder / RUN_FOLDER / AVERAGE_FILE).exists():
         return (f"this member has no result of job {job_id}, and cannot tell whether this one begins with it",)
-    initial_digest = tensors_digest(job.files / job.charter.model.file, tensors_in(average))
+    averaged_names = tensors_in(average).keys()  # The initial model may have further tensors, which are not compared.
+    initial_digest = tensors_digest(job.files / job.charter.model.file, averaged_names)
     if initial_digest != earlier.result:
         return (f"the initial model is not this member's result of job {job_id}",)
     earlier_members = earlier.datasets.keys()

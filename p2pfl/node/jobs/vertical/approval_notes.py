@@ -109,7 +109,8 @@ def _warnings_on_few_columns(job: OwnJob[VerticalCharter], columns: int) -> list
         return [
             f"with so few columns, scores of trees show {terms.holder} nearly each person's range; bring more columns"
         ]
-    # Each score is a linear equation about a person's columns. Little stays unknown with half as many as columns.
+    # Each step gives the label holder one score of a person, which is a linear equation about that person's columns.
+    # Little stays unknown once there are more than half as many equations as columns.
     if not terms.has_trees and 2 * terms.steps > columns:
         return [
             f"{terms.steps} scores for each person show {terms.holder} nearly everything about {columns} columns; "
@@ -132,7 +133,7 @@ def _warnings_on_many_people(job: OwnJob[VerticalCharter], people: int) -> list[
     partners = len(job.charter.members) - 1
     has_open_leaves = "trees" in job.options.consent and partners == 1  # A second partner might not consent.
     most_trees = terms.trees_of_a_turn(partners)  # The job's trees are divided equally among the partners.
-    # Fewer trees fit if more do, so this count is the largest number that fits.
+    # If k trees fit, so do 1 to k - 1. So counting the numbers of trees that fit gives the largest of them.
     fitting_trees = sum(
         answers_fit_into_table(people, trees * terms.depth, has_open_leaves=has_open_leaves)
         for trees in range(1, most_trees + 1)
