@@ -25,7 +25,7 @@ service_app = typer.Typer(
 SYSTEM_UNITS = Path("/etc/systemd/system")
 _CLOSING_SECONDS = 45
 """How long systemd lets a peer close its connections and save its model, after its `stop_seconds`."""
-_FIRST_FREE_PORT = 1024
+_FIRST_UNPRIVILEGED_PORT = 1024
 _SPECIAL = re.compile(r'["\\`$]')
 """What needs a backslash between double quotes; see EnvironmentFile in systemd.exec(5)."""
 
@@ -182,7 +182,7 @@ def _low_ports(home: "Home") -> list[int]:
     from p2pfl.node.network.addresses import parse
 
     ports = [*(parse(address).port for address in home.config.listen), home.config.metrics.port]
-    return [port for port in ports if 0 < port < _FIRST_FREE_PORT]
+    return [port for port in ports if 0 < port < _FIRST_UNPRIVILEGED_PORT]
 
 
 def _data_files(home: "Home") -> list[str]:

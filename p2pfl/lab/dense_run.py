@@ -6,6 +6,8 @@ nothing with them. The engine calls them *variants*. The results of a seed do no
 `DenseRun` turns the scenario into the engine's `Experiment`, runs the rounds, and records them. Each seed has a
 *curve*, a table with a row of measurements for each round. The *exchange* is the step in which peers average, and a
 *schedule* gives each round's mixing matrix, the weights of that averaging. P is the number of a model's parameters.
+
+The engine numbers rounds from 0. A curve counts finished rounds, so the engine's `round` is `round + 1` in a curve.
 """
 
 import math
@@ -208,7 +210,8 @@ class DenseRun:
         }
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        # A state from an earlier release lacks the first part, which then starts afresh. So match them from the end.
+        # The part `Bounded` comes first, and a state from an earlier release lacks it. So parts and stored
+        # vectors are paired from the end, and a part that gets none starts afresh.
         for part, kept in zip(reversed(self._stateful_parts), reversed(state["exchange"]), strict=False):
             part.kept = [rows.numpy() for rows in kept]
         for cost, (size, seconds) in zip(self._costs, state["bills"], strict=True):

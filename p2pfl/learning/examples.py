@@ -120,6 +120,7 @@ class DatasetExamples(Examples):
         """
         batch = self._collate([self._dataset[index] for index in chosen.tolist()])
         if isinstance(batch, Mapping) and (LABELS in batch or "label" in batch):
+            # The targets also stay among the inputs, for a model that takes the argument `labels`.
             inputs = {LABELS if key == "label" else key: value for key, value in batch.items()}
             return inputs, inputs[LABELS]
         if isinstance(batch, tuple | list) and len(batch) > 1:

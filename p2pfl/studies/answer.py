@@ -162,7 +162,7 @@ class Answer:
         return (self.tables[0] if name is None else self[name]).to_pandas()
 
     def to_json(self, *, models: bool = False) -> dict[str, Any]:
-        """Return the answer as plain values with all digits. Models have files of their own, and are left out."""
+        """Return the answer as plain values with all digits. Its models are included only with `models`."""
         tables = [vars(table) | {"hidden": table.hidden_cells()} for table in self.tables]
         values = vars(self) | {"tables": tables, "plots": [*map(asdict, self.plots)]}
         # At the end of a study, the members check that their JSON is equal. `datasets` is still empty then, and must
@@ -233,7 +233,7 @@ def _table_of(values: Any) -> Table:
         for row, column in fields.pop("hidden"):
             rows[row][column] = HIDDEN
     else:  # Release 0.2 did not list the hidden cells, so take every such text for one.
-        rows = [[HIDDEN if cell == HIDDEN else cell for cell in row] for row in rows]
+        rows = [[HIDDEN if cell == "hidden" else cell for cell in row] for row in rows]
     return Table(**fields | {"rows": rows})
 
 

@@ -98,7 +98,8 @@ def _column_names(members: Sequence[Member], target: str | None) -> tuple[list[s
     for member in members:
         for name in member.summary.columns:
             first = first_spellings.setdefault(folded(name), name)
-            if first != name and first in member.summary.columns:
+            has_both_spellings = first != name and first in member.summary.columns
+            if has_both_spellings:
                 clashes.append(Note("column_left_out", f"left out: {member.file} also has {first!r}; rename one", name))
     return [name for name in first_spellings.values() if name != target], clashes
 
@@ -196,7 +197,10 @@ def _are_yes_and_no(values: Sequence[str]) -> bool:
 
 
 def _is_flag(summaries: Sequence[ColumnSummary]) -> bool:
-    """Return whether a column is 0 or 1 at some member, and text only where that is yes or no, to be read as 1 or 0."""
+    """Return whether some member has the column as 0 and 1, and all who have it as text have only yes and no.
+
+    The column is then a number, and yes and no are read as 1 and 0.
+    """
     has_zero_one = any(column.kind == "number" and (column.low, column.high) == (0.0, 1.0) for column in summaries)
     return has_zero_one and all(column.kind == "number" or _are_yes_and_no(column.values) for column in summaries)
 
@@ -261,7 +265,7 @@ def _first_spellings(values: Sequence[str], exact: set[str]) -> tuple[list[str],
     for value in values:
         key = f" {value}" if value in exact else folded(value)  # The space keeps exact values apart from folded ones.
         first = spellings.setdefault(key, value)
-        if first != value and value not in spellings.values():
+        if first != value:
             how = "letter case" if value.casefold() == first.casefold() else "notation"
             advice = "reading.columns.NAME.values keeps them apart"
             remarks.append(f"{value!r} and {first!r} differ in {how} only, and are one value; {advice}")

@@ -102,7 +102,7 @@ def read_lines(
 
     names = read_names(path, encoding, answers)
     places = choose(names)
-    width = answers.cells_in_row(len(names))
+    width = answers.cells_in_row(len(names))  # one more than the columns, if all rows end with a separator
     # Rows are collected in `block`, and moved from there into Arrow's arrays, which take far less memory.
     block: list[list[str]] = []
     arrays_by_place: dict[int, list[Any]] = {place: [] for place in places}
@@ -118,7 +118,8 @@ def read_lines(
     lines = _LookAhead(islice(lines_of(path, encoding), answers.header, None))  # the lines below the header
     for number, (text, cells) in enumerate(_records(lines, answers, width, trusts_pairs), 1):
         after_last_column = "".join(cells[len(names) :])
-        if len(cells) == width and not after_last_column.strip():
+        fits_header = len(cells) == width and not after_last_column.strip()
+        if fits_header:
             block.append(cells)
             has_line_breaks = has_line_breaks or "\n" in text
             if len(block) * width >= CHUNK_CELLS:

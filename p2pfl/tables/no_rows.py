@@ -125,12 +125,14 @@ def _headers(table: Any, names: Sequence[str]) -> Places:
     """Return the rows that repeat the header, as where files were joined."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    same = np.full(len(table), len(names) > 1)  # In a single column, the header's text could be a value.
+    # Each column rules out the rows in which its cell is not its name. A table with a single column has no candidates,
+    # since there the name could be a value.
+    is_candidate = np.full(len(table), len(names) > 1)
     for place, cells in zip(table.column_names, table.columns, strict=True):
-        if not is_text(cells) or not same.any():
+        if not is_text(cells) or not is_candidate.any():
             return np.empty(0, np.int64)
-        same &= flags(pc.fill_null(pc.equal(pc.utf8_trim(cells, " \ufeff"), names[int(place)]), False))
-    return np.flatnonzero(same)
+        is_candidate &= flags(pc.fill_null(pc.equal(pc.utf8_trim(cells, " \ufeff"), names[int(place)]), False))
+    return np.flatnonzero(is_candidate)
 
 
 def _foot(table: Any, width: int, last_rows: Places) -> Places:
@@ -155,7 +157,10 @@ def _foot(table: Any, width: int, last_rows: Places) -> Places:
 
 
 def _is_labeled_as_totals(table: Any, row: int, cells: list[str], words: dict[int, str]) -> bool:
-    """Return whether a line has a word such as "Total" that no row above it has in that column, as a value."""
+    """Return whether a line has a label such as "Total". If a row above has it in that column, it is a value instead.
+
+    `words` has the line's filled `cells` by column, each `as_word`. Only the first label counts.
+    """
     for column, word in words.items():
         if word in TOTALS:
             cells_above = table.columns[column].slice(0, row)

@@ -152,13 +152,14 @@ class Model(_Stored):
     def additions(self, x: Array, outputs: Mapping[str, Array]) -> dict[str, Array]:
         """Return what each partner adds to the margins of `alone` in shared-leaf trees, float64 [rows].
 
-        That is its score. But the joint model adds the scores to own trees that may differ from `alone`. The difference
-        is credited to the first partner, so that `alone` and all additions sum to the joint margins.
+        That is the partner's score, with one correction. The joint model adds the scores to the label holder's trees
+        `together.start`, which may differ from `alone`. The difference between these two is credited to the first
+        partner, so that `alone` and all additions sum to the joint margins.
         """
         additions = {partner: outputs[partner][0] for partner in self.widths}
         first = next(iter(additions))
-        own_margins = (self.together or self.alone).of(x)
-        additions[first] = additions[first] + own_margins - self.alone.of(x)
+        margins_without_scores = (self.together or self.alone).of(x)
+        additions[first] = additions[first] + margins_without_scores - self.alone.of(x)
         return additions
 
     def from_margins(self, margins: Array) -> Array:

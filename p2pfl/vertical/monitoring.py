@@ -120,15 +120,16 @@ def _level_bins(present: Array) -> Bins:
 
 def _number_bins(present: Array, terms: ColumnTerms) -> Bins:
     # Values are clipped to the column's agreed range. If some come in another unit, such as cents for euros, they pile
-    # up at one end of it. So each end gets a bin of its own.
+    # up at one end of it. So each end gets a bin of its own. A cut is the lowest value of a bin, so the bin of a single
+    # value ends with a cut at the next larger float.
     low, high = terms.low or 0.0, terms.high or 0.0
     cuts = {float(np.nextafter(low, np.inf)), float(high)}
     if len(present):
         quantiles = np.quantile(present, np.arange(1, QUANTILES) / QUANTILES, method="lower")
-        values, times = np.unique(quantiles, return_counts=True)
+        values, repeats = np.unique(quantiles, return_counts=True)
         cuts.update(values.tolist())
-        # A value that many rows have, such as 0, gets a bin to itself.
-        cuts.update(np.nextafter(values[times > 1], np.inf).tolist())
+        frequent_values = values[repeats > 1]  # Several quantiles fall on each, as often on 0. It gets a bin to itself.
+        cuts.update(np.nextafter(frequent_values, np.inf).tolist())
     return Bins(cuts=tuple(sorted(cuts)))
 
 
@@ -148,7 +149,9 @@ def _exceeds_chance(counts: Array) -> bool:
 
     expected = np.outer(counts.sum(1), counts.sum(0)) / counts.sum()
     statistic = 2 * xlogy(counts, counts / expected).sum()
-    return bool(chdtrc(counts.shape[1] - 1, statistic) < CHANCE)
+    degrees_of_freedom = counts.shape[1] - 1
+    p_value = chdtrc(degrees_of_freedom, statistic)  # the upper tail of the chi-squared distribution
+    return bool(p_value < CHANCE)
 
 
 def mostly_clipped(columns: Mapping[str, ColumnTerms], raw: Mapping[str, Array]) -> list[str]:

@@ -191,11 +191,10 @@ def run_plaintext_process(home: str, tell: Connection) -> None:
 
     An error is sent through `tell` to the parent process, as one line.
     """
-    # Ctrl-C reaches all processes of the terminal, but this one must wait for the parent's SIGTERM, which it inherits
-    # as ignored.
+    # A terminal sends SIGINT and SIGHUP to all its processes, but this one must run until its parent sends SIGTERM.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The parent may have ignored it, and a child inherits that.
     try:
         peer = Peer.prepare(open_home(Path(home)))
         transport = PlaintextTransport(peer.transport.identity)

@@ -128,6 +128,7 @@ def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
         )
     column_sums = np.bincount(senders, values, minlength=n)
     mixing = _with_diagonal(n, receivers, senders, values)
+    # The diagonal is 1 - row_sums. With it, the columns sum to column_sums + 1 - row_sums, which is 1 if both agree.
     return mixing, "doubly" if np.allclose(row_sums, column_sums, atol=1e-9) else "row"
 
 

@@ -25,9 +25,10 @@ class LocalSgd(Algorithm):
     exact averages FedAvg, and with momentum DFedAvgM. On the random graphs of de Vos et al. (2023, arXiv
     2310.01972) it is their epidemic learning.
 
-    Differences between peers move its fixed point. For the losses f_i = |x - b_i|^2 / 2 and one step per round of
-    learning rate g it is [I - (1 - g) W]^-1 g W b. Its mean is exact, and the peers' deviation from the mean grows with
-    g.
+    If the peers' data differ, their models do not all converge to the optimum. For example, let peer i have the loss
+    |x - b_i|^2 / 2, and make one step of learning rate g per round. Then a round turns x into W ((1 - g) x + g b), with
+    the fixed point x = [I - (1 - g) W]^-1 g W b. There the mean of the models is the optimum, and their deviation from
+    that mean grows with g.
 
     Missed round: the local steps count, and the momentum is unchanged.
 

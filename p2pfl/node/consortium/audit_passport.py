@@ -33,20 +33,20 @@ def check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
     if job is None or hashlib.sha256(passport.terms.encode()).hexdigest() != proposal_of(job).files[TERMS_FILE].sha256:
         raise InvalidConfig("its terms are not those of the proposal")
     proposal = proposal_of(job)
-    version = ledger.versions[job.version].charter
+    consortium_charter = ledger.versions[job.version].charter
     participants = job_status(ledger, job, report.sealed_by).participants
     end = job.first(End, report.sealed_by)
     if participants is None or report.sealed_by not in participants.members or end is None or end.result is None:
         raise InvalidConfig(f"{report.sealed_by} names no result of the job")
-    charter = job_charter(version, job, terms_in(passport.terms.encode()), participants)
+    charter = job_charter(consortium_charter, job, terms_in(passport.terms.encode()), participants)
     if faults := charter_faults(charter):
         raise InvalidConfig(f"the job's charter is not in force: {faults[0]}")
 
     files = Path("JOB")  # A placeholder, since the auditor does not have the proposal's files.
-    shown = Job(job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, files)
+    audited = Job(job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, files)
     report.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
-    report.summary = kind_named(proposal.kind).summary(shown)
-    report.judgment = judgment_of(shown)
+    report.summary = kind_named(proposal.kind).summary(audited)
+    report.judgment = judgment_of(audited)
     report.approvals = {
         name: "policy" if each.policy else "person" for name, each in sorted(participants.members.items())
     }
@@ -81,13 +81,13 @@ def check_files(report: Audit, passport: Passport, result: str, folder: Path, mo
 
 def _checked_file(path: Path, report: Audit, passport: Passport, result: str) -> str:
     """Check one exported file, and return what is proved about it, as the end of a sentence."""
-    is_exported = sha256_in(path) in passport.files.values()
-    if passport.files and not is_exported:
+    has_listed_hash = sha256_in(path) in passport.files.values()
+    if passport.files and not has_listed_hash:
         raise InvalidConfig(f"{path} has been changed, or is not the model that the passport is for")
 
     # The digest that all members name is one of tensors. For other files, there is only the exporter's own hash.
     if passport.tensors is None or path.suffix.lower() == ".onnx":
-        if not is_exported:
+        if not has_listed_hash:  # After the check above, this means that the passport lists no files.
             raise InvalidConfig(f"names no file, so it says nothing about {path}")
         return f"is as {report.sealed_by} exported it; only that member says that it is the result"
     if tensors_digest(path, passport.tensors) != result:

@@ -239,7 +239,8 @@ class ChannelTransport(ISecureTransport):
 
     def _judge(self, hello: _Hello) -> tuple[Verdict, RemoteError | None]:
         """Return the verdict to send to the other end, and the error to raise here; None if it is welcome."""
-        if hello.charter != self._charter and hello.peer != str(self._local):
+        has_our_key = hello.peer == str(self._local)  # `_judge_identity` reports that, whatever the charter is.
+        if hello.charter != self._charter and not has_our_key:
             # Checked before the roster, because another charter usually has another roster.
             reason = f"runs under charter {_short(hello.charter)}, but this peer under {_short(self._charter)}"
             return Verdict.WRONG_CHARTER, WrongCharter(reason, hello.peer)
@@ -266,7 +267,7 @@ def _verify_hello(payload: bytes, static: bytes) -> _Hello:
 
     Raises:
         Malformed: the payload is invalid.
-        BadSignature: it was not.
+        BadSignature: that identity has not signed the key.
     """
     try:
         parsed = NoiseHandshakePayload.deserialize(payload[CHARTER_BYTES:])

@@ -59,7 +59,8 @@ def silence() -> None:
         log.propagate = False
         if not log.handlers:
             log.addHandler(logging.NullHandler())
-    # This module uses the root logger, and its first log line would add a console handler for the whole process.
+    # libp2p's `swarm_connection` logs to the root logger, and its first line would add a console handler for the whole
+    # process. So it gets a logger of its own in place of the module `logging`.
     swarm_connection.logging = logging.getLogger(swarm_connection.__name__)
 
 

@@ -187,7 +187,8 @@ class TcpTransport(ITransport):
         """Add an accepted socket of an unidentified peer. If there are too many, another one is closed."""
         connection = self.adopt(stream)
         address = connection.get_remote_address()
-        self.strangers.enter(connection, address[0] if address else "0.0.0.0")  # noqa: S104 - closed already
+        remote_host = address[0] if address else "0.0.0.0"  # noqa: S104 - a socket that is closed has no address
+        self.strangers.enter(connection, remote_host)
         while (surplus := self.strangers.surplus()) is not None:
             oldest, source = surplus
             self._on_refused(source, "holds too many connections without a handshake; the oldest was closed")
@@ -208,8 +209,8 @@ class TcpTransport(ITransport):
     def admitted(self, connection: SocketConnection) -> None:
         """Handle a finished handshake: if the peer has too many connections now, close the oldest."""
         self.strangers.leave(connection)
-        all_but_newest = self.of(connection.peer)[:-CONNECTIONS_PER_PEER]
-        for older in all_but_newest:
+        beyond_limit = self.of(connection.peer)[:-CONNECTIONS_PER_PEER]
+        for older in beyond_limit:
             older.abort()
 
     def of(self, peer: PeerId | None) -> list[SocketConnection]:
@@ -260,9 +261,9 @@ def is_address_in_use(error: Exception) -> bool:
 
 
 def is_family_missing(error: Exception | None, address: Address) -> bool:
-    """Return whether all addresses of a family could not be bound because this machine has none of them."""
-    is_everywhere = address.is_ip and ipaddress.ip_address(address.host).is_unspecified
-    return is_everywhere and isinstance(error, OSError) and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+    """Return whether binding the wildcard address 0.0.0.0 or :: failed because this machine lacks IPv4 or IPv6."""
+    is_wildcard = address.is_ip and ipaddress.ip_address(address.host).is_unspecified
+    return is_wildcard and isinstance(error, OSError) and error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 async def bind(address: Address) -> trio.SocketListener:

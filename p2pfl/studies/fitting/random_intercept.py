@@ -58,6 +58,9 @@ class Clusters:
 
     def sums(self, ratio: float) -> LikelihoodSums:
         """Return this member's terms of the likelihood, for a ratio of the variances of u and e."""
+        # A cluster of n rows has V = I + ratio 1 1', with the determinant 1 + n ratio. Its Z' V^-1 Z is the products
+        # of its deviations, plus those of its means times the weight n / (1 + n ratio). That weight's derivative by the
+        # ratio is -weight^2.
         weights = self.sizes / (1 + self.sizes * ratio)
         weighted = self._means * weights
         return LikelihoodSums(
@@ -143,7 +146,7 @@ def _root(profile: Callable[[float], Sums[Profile]], low: Profile, high: Profile
 
 def _profile(clusters: Clusters, ratio: float, rows: int, *, is_restricted: bool) -> Sums[Profile]:
     """Return the best fit for one ratio, from the sums of all members."""
-    products, product_slopes, log_determinant, slope = yield from add_up("ratio", *clusters.sums(ratio))
+    products, product_slopes, log_determinant, log_determinant_slope = yield from add_up("ratio", *clusters.sums(ratio))
     # The outcome is the last column. If the others explain it but for rounding, Cholesky's method leaves it out.
     basis, is_used = whitening_basis(products, tolerance=1e-12)
     if not is_used.all():
@@ -158,8 +161,11 @@ def _profile(clusters: Clusters, ratio: float, rows: int, *, is_restricted: bool
 
     df = rows - len(inverse_factor) if is_restricted else rows
     deviance = log_determinant + df * (1 + math.log(2 * math.pi * squares / df))
-    slope = slope + df * math.fsum(to_residual * times(product_slopes, to_residual))
+    # The derivative of log(squares) by the ratio. The parameters minimize the squares, so their change adds nothing.
+    log_squares_slope = math.fsum(to_residual * times(product_slopes, to_residual))
+    slope = log_determinant_slope + df * log_squares_slope
     if is_restricted:
+        # REML adds log det A, where A is the columns' products. Its derivative is the trace of A^-1 times A's slopes.
         deviance -= 2 * np.log(np.diag(inverse_factor)).sum()
         slope += math.fsum((inverse * product_slopes[_COLUMNS, _COLUMNS]).ravel())
     variance = squares / df

@@ -118,8 +118,8 @@ class LocalTraining:
     def _evaluate(self, round: Round, vector: Vector, mixed: bool) -> list[Event]:
         """Evaluate the model before a round, and show it to `best`, if either is due; return events for the trace."""
         is_due = round % self._evaluate_every == 0
-        is_last_to_judge = self._best is not None and round == self._best.last_round
-        if not is_due and not is_last_to_judge:
+        best_needs_it = self._best is not None and round == self._best.last_round
+        if not is_due and not best_needs_it:
             return []
         model = self._trainer.model_after(vector, mixed)  # Some algorithms keep more than the model in the vector.
         metrics = self._trainer.evaluate(model)
@@ -133,7 +133,7 @@ class LocalTraining:
         for snapshot in reversed(snapshots):
             if snapshot.after_round < round:
                 return snapshot.fetch()
-        oldest = snapshots[0]
+        oldest = snapshots[0]  # The state before so early a round is no longer kept, and this one is the closest.
         return oldest.fetch()
 
 

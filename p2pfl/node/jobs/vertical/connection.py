@@ -90,7 +90,8 @@ class Partner:
         if isinstance(ready, Refused):
             return f"{self.name} refuses: {ready.reason}"
         entry_keys, cells = await self._table(stream, ready)
-        tags = (await self._tags(stream, asked, ready.salt, tell))[person_of_row]
+        tags_of_asked = await self._tags(stream, asked, ready.salt, tell)
+        tags = tags_of_asked[person_of_row]  # One for each row. Those of the random ids are not used.
         if not isinstance(joint_model, SharedTrees):
             return answers_in(cells, tags, self._model, self.name)
 
@@ -113,12 +114,12 @@ class Partner:
             self._reader = EntryReader(self._suite, salt, cell_count, entry_keys, os.urandom)
         return self._reader
 
-    async def _open(self, stream: DuplexStream, people: int, tell: Tell) -> Ready | Refused:
+    async def _open(self, stream: DuplexStream, look_ups: int, tell: Tell) -> Ready | Refused:
         """Announce the number of look-ups, and wait until the partner has its table ready or refuses.
 
         `Ready` has the table's number of cells, and its *salt*: random bytes that are new for each table.
         """
-        await send(stream, Open(bytes.fromhex(self._model.run), people))
+        await send(stream, Open(bytes.fromhex(self._model.run), look_ups))
         with trio.fail_after(PREPARING):
             while isinstance(answer := await receive(stream, Preparing, Ready, Refused), Preparing):
                 tell(f"{self.name} prepares to score: {answer.percent} %")
