@@ -66,7 +66,7 @@ def _progress_printer() -> Callable[[str, int, int], None]:
 
 
 def _ungrouped(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Return a command's parameters with the options of each group in the group's place."""
+    """Return a command's parameters as one flat dict. A group of options, such as `matching`, is a dict itself."""
     given: dict[str, Any] = {}
     for name, value in parameters.items():
         given |= value if isinstance(value, dict) else {name: value}
@@ -74,7 +74,7 @@ def _ungrouped(parameters: dict[str, Any]) -> dict[str, Any]:
 
 
 def _terms(action: str, given: dict[str, Any]) -> dict[str, Any]:
-    """Return the terms among a command's parameters. `--set` goes before the other options."""
+    """Return the terms among a command's parameters. `--set` overrides the other options."""
     from p2pfl.core.settings import settings_from
 
     named = {key: value for key, value in given.items() if key not in _NO_TERMS and value is not None}
@@ -275,11 +275,13 @@ def rehearse(
         del given[key]
     default_action = "train" if target else "count"
     terms = _terms(action or default_action, given)
+    # By default partners consent to show the trees' leaves, because programs for release 0.2 read them in the output.
+    partner_choices = {"id": partner_id or ids, "consent": ["trees"]}
     report = rehearse_files(
         files,
         terms,
         _choices(given),
-        {"id": partner_id or ids, "consent": ["trees"]},  # Programs for release 0.2 read open trees in the output.
+        partner_choices,
         partner_options=partner_option or (),
         suite=suite,
         options=answers_of(config, read),

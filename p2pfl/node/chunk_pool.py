@@ -17,7 +17,9 @@ from p2pfl.core.arrays import ALLOCATOR, HUGE_PAGE
 from p2pfl.core.machine import Bytes
 
 KEPT_VECTORS = 1.8
-"""The pool's limit, as a multiple of the size of the model's vector. With that vector, a peer stays below three."""
+"""The pool's limit, as a multiple of the size of the model's vector.
+
+A peer may hold three times that size in all, and the vector itself takes one of the three."""
 _FLOAT32_BYTES = 4
 
 
@@ -74,7 +76,8 @@ class ChunkPool:
 
     def _give_back(self, block: mmap.mmap) -> None:
         """Keep a block that is no longer in use for the next `take`, or drop it if the pool is over its limit."""
-        # This assumes that all blocks have this one's size. The extra page for alignment is never touched, so is free.
+        # This assumes that all blocks have this one's size. The extra page for alignment is never touched, and so
+        # takes no memory.
         bytes_of_all = len(self._blocks) * (len(block) - HUGE_PAGE)
         if bytes_of_all <= self._limit and _advise(block, "MADV_FREE"):
             self._idle.append(block)

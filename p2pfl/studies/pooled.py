@@ -39,7 +39,9 @@ class Ranks(NamedTuple):
 
 def doubled_midranks(ties: Array) -> Array:
     """Return twice the mean rank in each group of tied rows, given the groups' sizes in ascending order of value."""
-    return np.asarray(2 * ties.cumsum() - ties + 1)
+    last_ranks = ties.cumsum()
+    # A group's first rank is last - size + 1, and twice its mean rank is first + last.
+    return np.asarray(2 * last_ranks - ties + 1)
 
 
 def pooled_ranks(member: StudyMember, samples: Sequence[Array], rows: Array) -> Sums[list[Ranks]]:

@@ -83,11 +83,11 @@ def as_text(cells: Any) -> Any:
     return pc.utf8_trim_whitespace(cells.cast(pa.string()))
 
 
-def replaced(texts: Any, others: Mapping[str, str]) -> Any:
-    """Return texts in which each that is a key of `others` has become its value."""
+def replaced(texts: Any, new_by_old: Mapping[str, str]) -> Any:
+    """Return a column of texts, with each cell that is a key of `new_by_old` replaced by that key's value."""
     import pyarrow.compute as pc  # noqa: PLC0415
 
-    if not others:
+    if not new_by_old:
         return texts
-    places = pc.index_in(texts, value_set=text_array(list(others)))
-    return pc.coalesce(pc.take(text_array(list(others.values())), places), texts)
+    places = pc.index_in(texts, value_set=text_array(list(new_by_old)))
+    return pc.coalesce(pc.take(text_array(list(new_by_old.values())), places), texts)

@@ -32,12 +32,13 @@ _LARGEST_PLAIN_YEAR = 2200
 """In a column of dates, numbers up to this are read as years. As counts of days, they would be before 1907."""
 _YEAR_OF_NEVER = 9999
 """Databases write this year for an event that has not happened."""
+# An optional time after a date, which is ignored: T14:30, 2:30:15.5 PM, or 14:30 with a zone such as Z or +02:00.
 _TIME = r"(?:[T :]\d{1,2}:\d\d(?::\d\d(?:[.,]\d+)?)?(?: ?[AaPp][Mm])?(?: ?(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?))?)?"
 # 2024-07, 2024/07 or 2024年7月. Groups: the year; the month after a sign; the month in Chinese notation.
 _MONTH_ALONE = re.compile(r"((?:19|20)\d\d)(?:[-/](\d\d)|年(\d{1,2})月)")
 # Either the year comes first, as in 2024-02-01; or last, as in 01/02/2024, where day and month may have either order.
 _DATE = re.compile(
-    r"(?:(?P<year>\d{4})(?P<s>[-/.年])(?P<month>\d{1,2})(?:(?P=s)|月)(?P<day>\d{1,2})日?"
+    r"(?:(?P<year>\d{4})(?P<sign>[-/.年])(?P<month>\d{1,2})(?:(?P=sign)|月)(?P<day>\d{1,2})日?"
     r"|(?P<first>\d{1,2})(?P<mark>[-/.])(?P<second>\d{1,2})(?P=mark)(?P<last_year>\d{4}))" + _TIME
 )
 # 14 Mar 2021, March 14, 2021 or March 2021. Groups: a day before the month; its name; a day after it; the year.

@@ -135,15 +135,18 @@ def read_strict_table(path: Path, wanted: Collection[str], options: ReadOptions)
 
 @contextmanager
 def _opened_strictly(path: Path, options: ReadOptions) -> Iterator[Source]:
-    if options.skip:  # With one person fewer above them, other rows would be skipped.
+    if options.skip:  # Removing one person shifts the rows below, so the same numbers would skip other people.
         raise InvalidConfig(
             f"{path}: a study with noise cannot skip rows by their number; remove them, and reading.skip"
         )
     with opened(path) as source:
         if source.format not in ("text", "Parquet"):
             raise InvalidConfig(f"{path}: a study with noise reads only CSV and Parquet; export the table as one")
-        # As one row, such lines would depend on each other. As several, one person's text could pass for many people.
-        has_line_breaks = options.quotes if options.line_breaks is None else options.line_breaks
+        # A cell with line breaks spans several lines. Joining them would let one line change how others are read, and
+        # reading each as a row would let one person's text pass for many people.
+        has_line_breaks = options.line_breaks
+        if has_line_breaks is None:
+            has_line_breaks = options.quotes  # `quotes = true` says that quoted cells may hold lines.
         if source.format == "text" and has_line_breaks:
             raise InvalidConfig(
                 f"{path}: a study with noise cannot read cells with line breaks; export Parquet, or remove them and "

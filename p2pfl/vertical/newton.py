@@ -106,7 +106,8 @@ def fit(
         predictions = predictions_of(margins, is_logistic)
         residuals = row_weights * (predictions - y)
         gradient = sum(matrix[:, block] @ residuals[block] for block in blocks(matrix)) + penalty * coefficients
-        # Computing the Hessian is the costliest part, so the previous one is tried first.
+        # Computing the Hessian is the costliest part, so the previous one is tried first. With it, `gradient @ step`
+        # is the new decrement. If that has not shrunk enough, the old Hessian no longer fits.
         step = None if hessian is None else np.linalg.solve(hessian, gradient)
         if step is None or gradient @ step > decrement / LEAST_SHRINKAGE:
             curvature = predictions * (1 - predictions) if is_logistic else 1

@@ -51,8 +51,8 @@ class ScoringTable:
     Attributes:
         salt: random bytes that are hashed with each id. They also identify the table.
         secret: the secret of the key under which tags are computed. It serves no other table.
-        entry_secrets: the secret key of each encrypted entry; without rows unless the leaves are shared.
-        entry_keys: the public key of each entry; likewise.
+        entry_secrets: the secret key of each encrypted entry; empty unless the leaves are shared.
+        entry_keys: the public key of each entry; empty unless the leaves are shared.
         cells: uint64 [cells, words].
     """
 
@@ -86,7 +86,10 @@ def fits_into_table(people: int, words: int, entries: int) -> bool:
 
 
 def answers_fit_into_table(people: int, questions: int, *, has_open_leaves: bool) -> bool:
-    """Return whether a table can hold so many people's answers to so many splits. Open leaves are not shared."""
+    """Return whether a table can hold so many people's answers to so many splits.
+
+    `has_open_leaves` says that the label holder knows the leaves' values, so that the answers are not encrypted.
+    """
     if has_open_leaves:
         return fits_into_table(people, words_for(questions), entries=0)
     entries = math.ceil(questions / ENTRY_BITS)
@@ -112,7 +115,8 @@ def scoring_table(
             f"{len(people.ids):,} people are too many for trees that ask so many questions; "
             "train again with fewer --trees"
         )
-    # A new key for each table. Under the old one, earlier look-ups would read the new values without being counted.
+    # Each table gets a new key. Otherwise the label holder could read it with its tags from an earlier table,
+    # and these look-ups would not count toward its limit.
     salt, secret = entropy(SALT_BYTES), entropy(Key.SECRET_BYTES)
     encrypted = _records(suite, salt, part, people.x, entropy)
     data = np.ascontiguousarray(encrypted.records).view(np.uint8)  # [rows, bytes of a record]

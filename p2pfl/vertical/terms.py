@@ -219,7 +219,7 @@ class VerticalTerms(Settings):
     def _check_keys(self) -> Self:
         """Refuse keys that would have no effect, so that nobody approves a setting that does nothing."""
         trains = self.action == "train"
-        has_sums = self.action in ("train", "transfer") and not self.has_trees
+        has_linear_model = self.action in ("train", "transfer") and not self.has_trees
         if self.has_target and self.target is None:
             raise ValueError(f"{self.aim} needs a target; name its column with --target")
         if self.has_trees and self.scheme == "paillier":
@@ -232,9 +232,9 @@ class VerticalTerms(Settings):
             (["target", "positive", "person", "partner_columns"], self.has_target, "train, transfer and value"),
             (["weights"], trains or self.action == "value", "train and value"),
             (["model", "held_out", "held_out_from", "seed", "lookups"], trains, "train"),
-            (["scheme", "waive_label_limits"], has_sums, "a scorecard, a regression and transfer"),
+            (["scheme", "waive_label_limits"], has_linear_model, "a scorecard, a regression and transfer"),
             (["key_bits"], self.scheme == "paillier", "the scheme paillier"),
-            (["steps", "partner_reasons"], trains and has_sums, "a scorecard and a regression"),
+            (["steps", "partner_reasons"], trains and has_linear_model, "a scorecard and a regression"),
             (["monotone", "points", "odds", "pdo"], trains and self.model == "scorecard", "a scorecard"),
             (["trees", "depth", "rate", "needs_p2pfl_0_3"], self.has_trees, "the model trees"),
         ):

@@ -151,7 +151,8 @@ def analyze(
     group_count = max(1, len(graph) // size)
     # The fraction of the consensus distance (the variance between the peers' models) that remains after one round.
     kept_by_neighbors = (1 - gap) ** 2
-    kept_by_groups = (group_count - 1) / (len(graph) - 1)  # the expected variance between the means of random groups
+    # Of the n - 1 degrees of freedom among n peers, averaging in g random groups leaves the g - 1 between their means.
+    kept_by_groups = (group_count - 1) / (len(graph) - 1)
     return TopologyReport(
         name=source,
         options=dict(options),
@@ -198,7 +199,7 @@ def verify_weights(source: str, weights: str) -> None:
 
 
 def _load(source: str, peers: int | None, seed: int, options: Mapping[str, Any]) -> tuple[nx.Graph, tuple[str, ...]]:
-    """Return the graph that `source` names, and its peers' names. A topology goes before a file of the same name."""
+    """Return the graph that `source` names, and its peers' names. A topology wins over a file of the same name."""
     if options and source not in GRAPHS:
         raise InvalidConfig(
             f"--set: {source} has no options here; p2pfl scenario explain lists the options of named graphs"

@@ -107,7 +107,7 @@ class NoisySurvival(NoisyStudy[Survival]):
         Raises:
             TooNoisy: there are too few events, or all groups are too small.
         """
-        # This table has a single cell, which counts the times that are not whole numbers.
+        # This table has a single cell, which counts the times that are not whole numbers: 0 is that cell, NaN is none.
         fractional = Cells(np.where(time == np.floor(time), np.nan, 0), size=1)
         surveyed = yield from survey(gate, SURVEY_SHARE, {self.terms.time: time}, [endings, groups, fractional])
         rows_by_ending, group_sizes, (fractional_times,) = surveyed.counts
@@ -118,7 +118,8 @@ class NoisySurvival(NoisyStudy[Survival]):
             at_least(LEAST_GROUP * noise, "rows in any group", group_sizes.max(), noise),
         )
 
-        # More intervals give a finer curve, but each adds its noise. So their number grows with the rows per noise.
+        # More intervals give a finer curve, but each adds its noise. So their number grows with the square root of a
+        # group's rows divided by the noise in one count.
         filled_groups = (group_sizes > LEAST_EVENTS * noise).sum()
         rows_per_group = max(surveyed.rows, 0) / filled_groups
         noise_in_table = gate.multiplier(gate.left)

@@ -58,7 +58,8 @@ def event_scale(member: StudyMember, rows: FollowUp, times: Array, fit: CoxFit, 
     if member.min_rows > 1 and (yield from any_member_has(member, g**2 > MAX_LEVERAGE * squares)):
         advice = "leave out --zph" if transform == "km" else "take --zph km, or leave it out"
         raise NoAnswer(f"the time of a single event decides the test of proportional hazards; {advice}")
-    if squares <= 1e-24 * total**2 / fit.events:  # The variance is 0, but for rounding errors.
+    # Divided by the events, this is variance <= (1e-12 * mean)²: the variance is 0, but for rounding errors.
+    if squares <= 1e-24 * total**2 / fit.events:
         raise NoAnswer("all events have the same time, so hazards cannot change; leave out --zph")
     return np.asarray(g / np.sqrt(squares / fit.events))
 
@@ -96,7 +97,8 @@ def _cumulative_incidence(member: StudyMember, rows: FollowUp, times: Array, fit
     nearest = np.minimum(interval, len(begins) - 1)
     share_passed = (times - begins[nearest]) / lengths[nearest]
     inside = at_begins[nearest] + share_passed * (before_ends - at_begins)[nearest]
-    later = at_begins[-1] * (1 - table.events[-1] / table.at_risk[-1]) ** share_passed
+    share_surviving_last = 1 - table.events[-1] / table.at_risk[-1]
+    later = at_begins[-1] * share_surviving_last**share_passed  # There, `share_passed` is above 1.
     return np.asarray(1 - np.where(is_inside, inside, later))
 
 
@@ -115,7 +117,8 @@ def hazards_test(risk_sets: RiskSets, fit: CoxFit, g: Array, design: Design, mea
     own_score, own_g_v = risk_sets.derivatives(risks, g)  # Σ g r and Σ g V
     _, own_g2_v = risk_sets.derivatives(risks, g**2)  # Σ g² V
     score, g_v, g2_v = yield from add_up("zph", own_score, own_g_v, own_g2_v)
-    # The fit works on whitened columns, each of which mixes several terms. This leads back to the design's columns.
+    # The fit works on whitened columns, each of which mixes several terms: z = basis' x. The score is linear in the
+    # columns, so the inverse of basis' turns the score of z into that of x, the design's columns.
     to_columns = np.linalg.inv(fit.columns.basis[fit.columns.is_used]).T
     score = to_columns @ score
     whitened_variance = g2_v - g_v @ fit.maximum.covariance @ g_v  # S; the covariance is (Σ V)⁻¹

@@ -92,7 +92,8 @@ class TopK(_Sparse):
         del random
         values = rows.shape[1]
         left_out = values - self.count(values)
-        smallest_first = np.argpartition(np.abs(rows), max(0, left_out - 1), axis=1)
+        last_left_out = max(0, left_out - 1)  # If none is left out, any position will do.
+        smallest_first = np.argpartition(np.abs(rows), last_left_out, axis=1)
         places = np.sort(smallest_first[:, left_out:], axis=1)
         return np.take_along_axis(rows, places, axis=1), places
 

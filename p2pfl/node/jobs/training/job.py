@@ -128,7 +128,10 @@ class Training(Kind[Charter]):
         return table_of(charter) is None
 
     def cost(self, charter: Charter) -> Mapping[str, float]:
-        """Return the epsilon of all its rounds. A larger delta than the usual one buys no smaller epsilon."""
+        """Return the epsilon of all rounds, by what the noise protects: `member` or `example`.
+
+        It is computed for a delta of at most `SAFE_DELTA`. Otherwise a job could look cheaper by raising its delta.
+        """
         budget = charter.budget
         examples = charter.example_budget
         cost = {}
@@ -143,7 +146,10 @@ class Training(Kind[Charter]):
         return cost
 
     def colluders(self, charter: Charter) -> int:
-        """Return the charter's own number, but at least one: else a single member could hand out a false model."""
+        """Return how many members may lie together. More than so many must confirm a fetched model.
+
+        It is at least 1 whatever the charter says, or a single member could hand out a false model.
+        """
         return max(1, charter.averaging.colluders)
 
     def check_terms(self, job: OwnJob[Charter]) -> Checked:
@@ -175,7 +181,7 @@ class Training(Kind[Charter]):
         return Checked(report.notes, warnings)
 
     def verify_members(self, job: OwnJob[Charter]) -> None:
-        """Check that the sum for contributions has the members of earlier ones."""
+        """With `contributions`, check that subtracting an earlier job's sums from this job's exposes no member."""
         if job.charter.contributions is not None:
             contributions.verify_members(job)
 
