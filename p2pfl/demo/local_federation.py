@@ -83,15 +83,18 @@ def create_federation(
         signer = home.signer(charter.security.suite)
         charter = sign_charter(charter, home.config.name, signer.identity, signer.sm2_key, salt)
     save_charter(path / CHARTER_FILE, charter)
-    for home in homes:  # A demo is to be repeatable, also with the seed 0, and has no secrets.
-        keep_seed(home.run_path, home.config.seed, 0)
+    # A peer takes the seed 0 in its settings as a request for a secret one, unless a seed is stored. A demo is to be
+    # repeatable, so store them all.
+    for home in homes:
+        keep_seed(home.run_path, home.config.seed, configured=0)
     return LocalFederation(path, tuple(homes))
 
 
 def _history_every(charter: Charter) -> int:
     """Return the rounds between two saved copies of a peer's model, so that all fit into `HISTORY_BYTES`."""
     rounds = charter.rounds + charter.averaging.settle_rounds
-    return max(1, math.ceil(4 * charter.model.parameters * rounds / HISTORY_BYTES))
+    model_bytes = 4 * charter.model.parameters  # float32
+    return max(1, math.ceil(model_bytes * rounds / HISTORY_BYTES))
 
 
 def _free_addresses(count: int) -> list[tuple[str, str]]:

@@ -45,7 +45,7 @@ def write_curves(folder: Path, measured: Measured) -> tuple[Path, ...]:
         column: np.array([getattr(band, column) for band in table_rows], np.float64)
         for column in ("examples", "predicted", "observed", "found", "lift")
     }
-    if measured.to_points is not None:
+    if measured.to_points is not None:  # A scorecard. A band's lowest probability gives its highest points.
         table["points up to"] = measured.to_points(np.array([band.lowest for band in table_rows]))
     contents = {
         TABLE_FILE: as_csv(table).encode(),

@@ -189,10 +189,10 @@ def _guessed_code_page(text: bytes) -> Detected | None:
     is a run of even length. A Western European letter with an accent is mostly a run of one byte. GBK is read as its
     superset, GB 18030.
     """
-    usual = _FOUR_BYTES.sub(b"", text)
-    runs = [run.group() for run in re.finditer(rb"[\x80-\xff]+", usual)]
+    voting_text = _FOUR_BYTES.sub(b"", text)  # Characters of four bytes would vote for the West.
+    runs = [run.group() for run in re.finditer(rb"[\x80-\xff]+", voting_text)]
     # Two such bytes inside a Latin word, as in "Größe", look like a Chinese character, but vote for the West.
-    inside_words = len(re.findall(rb"(?<=[A-Za-z])[\xc0-\xff]{2}(?=[A-Za-z])", usual))
+    inside_words = len(re.findall(rb"(?<=[A-Za-z])[\xc0-\xff]{2}(?=[A-Za-z])", voting_text))
     chinese_votes = sum(len(run) % 2 == 0 and min(run) >= 0xA1 for run in runs) - inside_words
     western_votes = sum(len(run) == 1 for run in runs) + inside_words
     if chinese_votes >= MIN_VOTES * len(runs) and _decodes(text, "gb18030"):
@@ -214,8 +214,11 @@ def _decodes(text: bytes, encoding: str) -> bool:
 
 
 def _is_western(text: bytes) -> bool:
-    """Return whether all letters beyond ASCII are usual in Western Europe; Polish ones would be ³ and ¿."""
+    """Return whether a text, read as Windows-1252, has only letters and `_SIGNS` beyond ASCII.
+
+    That rules out some other code pages: the Polish ł and ż of Windows-1250, for example, come out as ³ and ¿.
+    """
     if not _decodes(text, "cp1252"):
         return False
-    letters = {each for each in text.decode("cp1252") if not each.isascii()}
-    return all(each.isalpha() or each in _SIGNS for each in letters)
+    beyond_ascii = {each for each in text.decode("cp1252") if not each.isascii()}
+    return all(each.isalpha() or each in _SIGNS for each in beyond_ascii)

@@ -15,8 +15,10 @@ from p2pfl.core.errors import InvalidConfig
 MAX_DERIVED = 200
 MAX_LENGTH = 4000
 MAX_DEPTH = 50
-"""Parser and evaluation are recursive. Each level also holds a column in memory."""
+"""The most calls or brackets within each other. Parser and evaluation are recursive, and each level of the evaluation
+holds a column in memory."""
 MAX_ITEMS = 254
+"""The most arguments of a function in `VARIADIC`."""
 
 SIGNATURES = {
     **dict.fromkeys(("abs", "sqrt", "exp", "log1p", "log2", "log10", "floor", "ceiling"), ("x",)),
@@ -87,7 +89,7 @@ def parse_expression(text: str) -> Expression:
     if len(text) > MAX_LENGTH:
         raise InvalidConfig(f"has more than {MAX_LENGTH:,} characters; divide it among several derived columns")
     parser = _Parser(text)
-    expression = parser.expression(0, 0)
+    expression = parser.expression(least_precedence=0, depth=0)
     parser.expect(_END, "an operator such as + or ==")
     return expression
 
@@ -102,7 +104,9 @@ def references(expression: Expression) -> Iterator[str]:
 
 
 def declarations_for(names: Iterable[str], derive: Mapping[str, str]) -> dict[str, Expression]:
-    """Return the derived columns among `names`, each after those that it is made from.
+    """Return the expressions of the derived columns that `names` include or need, each after those that it needs.
+
+    `derive` has the text of each derived column's expression, by the column's name.
 
     Raises:
         InvalidConfig: one is no expression, or is made from itself.
@@ -122,9 +126,8 @@ def declarations_for(names: Iterable[str], derive: Mapping[str, str]) -> dict[st
     try:
         return {name: expressions[name] for name in sorter.static_order() if name in expressions}
     except graphlib.CycleError as error:
-        raise InvalidConfig(
-            f"the derived column {error.args[1][0]!r} is made from itself; give it a new name"
-        ) from None
+        cycle = error.args[1]
+        raise InvalidConfig(f"the derived column {cycle[0]!r} is made from itself; give it a new name") from None
 
 
 def sources_of(names: Collection[str], derive: Mapping[str, str]) -> list[str]:
@@ -161,14 +164,14 @@ class _Parser:
         _verify_depth(depth)
         left = self._operand(depth)
         has_compared = False
-        while _PRECEDENCE.get(sign := self._tokens[self._at], -1) >= least_precedence:
-            if has_compared and sign in COMPARISONS:
+        while _PRECEDENCE.get(operator := self._tokens[self._at], -1) >= least_precedence:
+            if has_compared and operator in COMPARISONS:
                 raise InvalidConfig("has two comparisons in a row; write a < x & x < b")
-            has_compared = sign in COMPARISONS
+            has_compared = operator in COMPARISONS
             self._at += 1
             # Only ^ groups from the right: 2^3^2 is 2^9.
-            right_precedence = _PRECEDENCE[sign] if sign == "^" else _PRECEDENCE[sign] + 1
-            left = _call(sign, left, self.expression(right_precedence, depth + 1))
+            right_precedence = _PRECEDENCE[operator] if operator == "^" else _PRECEDENCE[operator] + 1
+            left = _call(operator, left, self.expression(right_precedence, depth + 1))
         return left
 
     def _take(self, token: str) -> bool:

@@ -110,7 +110,8 @@ def inputs_of(
         levels: each column's number of levels, and 0 for a number.
         min_size: the smallest size of a bin or level. A member without the labels learns the sum of the residuals in
             each, and a sum over few people would show their labels.
-        max_cuts: the most inputs of a column in a scorecard. None stands for a regression, with standardized inputs.
+        max_cuts: chooses the kind of model. None gives a regression. A number gives a scorecard, and limits the inputs
+            of each column: a number's cuts and its input "is missing" together, or a category's levels.
         person_of_row: each row's person as a number, int [rows]. With it, sizes count persons instead of rows: if a
             person has k rows, each counts as 1 / k.
     """
@@ -118,9 +119,10 @@ def inputs_of(
     inputs = []
     for column, (values, level_count) in enumerate(zip(x, levels, strict=True)):
         if level_count:
-            candidates = _level_inputs(column, values, row_sizes, level_count, min_size, max_cuts or level_count)
+            max_inputs = max_cuts or level_count
+            candidates = _level_inputs(column, values, row_sizes, level_count, min_size, max_inputs)
         elif max_cuts:
-            candidates = _cut_inputs(column, values, row_sizes, min_size, max_cuts)
+            candidates = _cut_inputs(column, values, row_sizes, min_size, max_inputs=max_cuts)
         else:
             candidates = [Input(column=column, kind="value"), *_missing_input(column, values, row_sizes, MIN_MISSING)]
 
@@ -172,7 +174,7 @@ def _level_inputs(
 def _cut_inputs(column: int, values: Array, row_sizes: Array, min_size: int, max_inputs: int) -> list[Input]:
     """Return inputs that cut a number into bins of about equal size, and one for missing cells if they are enough."""
     missing_input = _missing_input(column, values, row_sizes, min_size)
-    max_cuts = max(max_inputs - len(missing_input), 1)
+    room_for_cuts = max(max_inputs - len(missing_input), 1)
     is_present = ~np.isnan(values)
     distinct, place_of_row = np.unique(values[is_present], return_inverse=True)
     sizes = np.bincount(place_of_row, weights=row_sizes[is_present], minlength=len(distinct))
@@ -181,7 +183,7 @@ def _cut_inputs(column: int, values: Array, row_sizes: Array, min_size: int, max
 
     # An edge is the place in `distinct` of a value at which a bin may begin: there is enough on both sides.
     edges = np.flatnonzero(_reaches(size_below, min_size) & _reaches(total - size_below, min_size))
-    bins = min(max_cuts + 1, round(total) // min_size)
+    bins = min(room_for_cuts + 1, round(total) // min_size)
     if len(edges) >= bins:  # There are more edges than cuts, so take the nearest one to each quantile.
         quantiles = [total * part / bins for part in range(1, bins)]
         nearest = [np.abs(size_below[edges] - quantile).argmin() for quantile in quantiles]

@@ -261,5 +261,8 @@ def entropy(data: bytes) -> float:
 
 
 def random_entropy(size: int) -> float:
-    """Return the expected `entropy` of `size` random bytes, to first order (Miller 1955: the bias is (k - 1) / 2n)."""
+    """Return the expected `entropy` of `size` random bytes, to first order.
+
+    A sample of n values, among k = 256 possible ones, falls short of 8 bits by (k - 1) / (2 n ln 2) (Miller 1955).
+    """
     return max(0.0, 8 - 255 / (2 * size * math.log(2))) if size else 0.0

@@ -119,7 +119,10 @@ def made_folder(path: Path) -> Path:
 
 
 def is_complete(path: Path, *, observed: bool = False) -> bool:
-    """Return whether a folder contains a run that has ended, and that a callback observed if `observed` is set."""
+    """Return whether a folder contains a run that has ended.
+
+    With `observed`, the run counts only if it was made with a user's callback, which can add columns to the results.
+    """
     if not is_simulated_run(path):
         return False
     return not observed or bool(_summary(path).get("observed"))

@@ -79,18 +79,18 @@ class Conversion:
 
     Args:
         averaging: the agreed settings of the sums.
-        fixed: the length of the tail.
+        tail_length: how many values the tail has.
         statistics: the positions of statistics in a vector, int64 [statistics].
         center: what is subtracted from a vector, float32 [size]; None for nothing.
     """
 
     def __init__(
-        self, averaging: AveragingTerms, fixed: int, statistics: NDArray[np.int64], center: Vector | None
+        self, averaging: AveragingTerms, tail_length: int, statistics: NDArray[np.int64], center: Vector | None
     ) -> None:
         self._factors = places_for(averaging)
         self._place_of_factor_one = int(np.flatnonzero(self._factors == 1.0)[0])
-        self._top = _largest_at_a_place(averaging)
-        self._tail_length = fixed
+        self._largest_at_a_place = _largest_at_a_place(averaging)
+        self._tail_length = tail_length
         self._statistics = statistics
         self._center = center
 
@@ -114,21 +114,22 @@ class Conversion:
             vector = vector - self._center
         if not len(self._statistics):
             return vector
-        places = self._spread(vector[self._statistics])
+        at_places = self._spread(vector[self._statistics])
         model_end = len(vector) - self._tail_length
-        other_places = np.delete(places, self._place_of_factor_one, axis=0).reshape(-1)
+        other_places = np.delete(at_places, self._place_of_factor_one, axis=0).reshape(-1)
         sent = np.concatenate((vector[:model_end], other_places, vector[model_end:]))
-        sent[self._statistics] = places[self._place_of_factor_one]
+        sent[self._statistics] = at_places[self._place_of_factor_one]
         return sent
 
     def _spread(self, values: Vector) -> NDArray[np.float32]:
-        """Return the places of these statistics, [places, statistics], with each value in the first place that fits."""
+        """Return [places, statistics], with v / s_k at the first place that each value v fits into, and 0 elsewhere."""
         size = np.abs(values).astype(np.float64)
-        too_small_places = (size[:, None] > self._top * self._factors).sum(1)
-        place = np.minimum(too_small_places, len(self._factors) - 1)  # the last one, if none fits
-        places = np.zeros((len(self._factors), len(values)), np.float32)
-        places[place, np.arange(len(values))] = values / self._factors[place]
-        return places
+        capacities = self._largest_at_a_place * self._factors  # ascending
+        first_that_fits = (size[:, None] > capacities).sum(1)  # Its index is the number of places that are too small.
+        place = np.minimum(first_that_fits, len(self._factors) - 1)  # the last one, if none fits
+        at_places = np.zeros((len(self._factors), len(values)), np.float32)
+        at_places[place, np.arange(len(values))] = values / self._factors[place]
+        return at_places
 
     def received(self, sent: Vector) -> Vector:
         """Return the trainer's vector for an average of sent vectors; `sent` itself if nothing is converted."""

@@ -50,10 +50,10 @@ class SecurityChoice(SecurityMultistream):
     """libp2p's negotiation, with limits on time and data, and errors that name the transports of both ends.
 
     Args:
-        transports: the transports by protocol, the preferred one first.
-        on_refused: called for each peer that does not support any of them.
+        transports: the one transport for members, by its protocol.
+        on_refused: called for each peer that does not support it.
         relays: the relays that are not members.
-        for_relays: the transports for dialing those.
+        for_relays: the one transport for dialing those, by its protocol.
     """
 
     def __init__(

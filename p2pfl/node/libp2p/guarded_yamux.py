@@ -124,8 +124,9 @@ class GuardedYamux(Yamux):
         with memoryview(buffer) as source:
             view[:size] = source[:size]
         del buffer[:size]
-        # The peer has sent the full window less what is left of it. All but the buffer's content has been read.
-        read_since_update = stream.target_recv_window - stream.recv_window - len(buffer)
+        # The window has the size `target_recv_window` when it is full, and shrinks by each byte that arrives.
+        arrived_since_update = stream.target_recv_window - stream.recv_window
+        read_since_update = arrived_since_update - len(buffer)
         if read_since_update >= stream.target_recv_window // 2:
             # The data was taken from the buffer, so a cancelled caller must still get its size.
             with trio.CancelScope(shield=True):

@@ -132,7 +132,8 @@ class Growth:
         self._candidates = candidates
         self._growing: list[_GrowingRound] = []  # the oldest first
         self._steps = 0
-        self._circuits = 0
+        self._shifts_drawn = 0
+        """How often `_public_shifts` was called. All members count alike, so this serves as a common seed."""
 
         self._gradient_unit = HESSIAN_UNIT if objective.classes else NUMBER_UNIT
         self._width = _bits_of_sums(objective, rules.l2, self._gradient_unit)
@@ -193,8 +194,8 @@ class Growth:
             choice = _Choice(int(tried[winners.places[at], at]), [], [])
             for side in (0, 1):  # left and right
                 # Only rough logarithms are revealed. `step_of` turns one into Newton's step -G/H, and `size_of` into H.
-                step = step_of(int(winners.step_octaves[side, at]), is_negative=winners.is_negative[side, at])
-                choice.values.append(leaf.node.value + step * self._gradient_unit / HESSIAN_UNIT)
+                newton_step = step_of(int(winners.step_octaves[side, at]), is_negative=winners.is_negative[side, at])
+                choice.values.append(leaf.node.value + newton_step * self._gradient_unit / HESSIAN_UNIT)
                 drawn_hessians = size_of(int(winners.size_half_octaves[side, at])) * HESSIAN_UNIT - self._rules.l2
                 choice.hessians.append(max(drawn_hessians, HESSIAN_UNIT) / DRAWN_SHARE)
             choices.append(choice)
@@ -202,9 +203,9 @@ class Growth:
 
     def _public_shifts(self, nodes: int) -> Array:
         """Return pseudo-random numbers [columns, nodes] that select the splits to try. All members get the same."""
-        self._circuits += 1
+        self._shifts_drawn += 1
         columns = len(self._binned.cuts)
-        stream = self._member.expand(self._circuits.to_bytes(KEY_BYTES), 4 * columns * nodes)
+        stream = self._member.expand(self._shifts_drawn.to_bytes(KEY_BYTES), 4 * columns * nodes)
         return np.frombuffer(stream, "<u4").reshape(columns, nodes)
 
     def _own_sums(self, leaves: list[_Leaf], slopes: Array, tried: Array) -> OwnSums:
@@ -218,8 +219,9 @@ class Growth:
         gradients, hessians, rows = sums.swapaxes(2, 3)  # each [left and right, tried, leaves]
         penalty = self._rules.l2 if self._roles.place == 0 else 0.0  # Only one member adds it, so that H has it once.
         curvatures = hessians / UNIT + penalty
-        # Gradients are taken at the leaf's own value. That changes the worth of all its splits by the same amount, and
-        # leaves small numbers, of which a rough logarithm is enough.
+        # The margins do not include the leaf's present value v yet. With v, the sum of gradients is about G + H v.
+        # Using that in place of G changes the gain of all the leaf's splits by the same amount, so the best stays the
+        # same. And -G/H is then only a small correction to v, of which a rough logarithm is enough.
         at_own_value = gradients / UNIT + curvatures * np.array([leaf.node.value for leaf in leaves])
         in_units = np.rint(at_own_value / self._gradient_unit).clip(-self._largest_gradient, self._largest_gradient)
         return OwnSums(
@@ -295,7 +297,8 @@ def _largest_own_gradient(objective: Objective, training: Predictions, members: 
 def drawn_rows(member: StudyMember, step: int, rows: int) -> Array:
     """Return which of its rows a member uses in a step, counted from 0, as bool [rows].
 
-    Its secret is stored with the job. So a restart draws the same rows, and opens no second model.
+    Its secret is stored with the job. So a restart draws the same rows. Other rows would reveal a second model,
+    and two models show more of the rows than one.
     """
     key = member.expand(member.secret, KEY_BYTES * (step + 1))[-KEY_BYTES:]
     return np.frombuffer(member.expand(key, rows), np.uint8) < 256 * DRAWN_SHARE

@@ -26,7 +26,7 @@ from p2pfl.studies.rows import SMALLEST
 LEAST_GAP = 1e-9
 """Knots that are closer than this share of their whole range count as one."""
 _SQUARE = 2
-"""The position of t² among a piece's factors of 1, t, t² and t³."""
+"""The position of t² among a piece's coefficients of 1, t, t² and t³."""
 
 
 class Basis(NamedTuple):
@@ -92,9 +92,9 @@ def _knots(member: StudyMember, name: str, terms: SplineTerms, values: Array) ->
 
 
 def _outermost_and_quantiles(
-    member: StudyMember, name: str, values: Array, knots: int
+    member: StudyMember, name: str, values: Array, quantile_count: int
 ) -> Sums[tuple[tuple[float, ...], tuple[float, ...]]]:
-    """Return the two default boundary knots, and `knots` quantiles at equal steps (type 7 in R), of all rows.
+    """Return the two default boundary knots, and so many quantiles at equal steps (type 7 in R), of all rows.
 
     R takes the minimum and the maximum as the boundary, but these would disclose single rows. So no knot here lies
     further out than the `min_rows`-th value from either end.
@@ -105,7 +105,7 @@ def _outermost_and_quantiles(
     highest_rank = rows - member.min_rows
     if highest_rank <= lowest_rank:
         raise NoAnswer(f"too few rows for the knots of {name}; take more rows, or {LOWER_MIN_ROWS}")
-    quantile_ranks = (rows - 1) * np.arange(1, knots + 1) / (knots + 1)
+    quantile_ranks = (rows - 1) * np.arange(1, quantile_count + 1) / (quantile_count + 1)
     ranks = np.r_[lowest_rank, highest_rank, quantile_ranks.clip(lowest_rank, highest_rank)]
 
     # A rank with a fraction lies between two values, and is interpolated. The search for these values need not be
@@ -121,8 +121,8 @@ def _outermost_and_quantiles(
 def _b_splines(knots: Sequence[float], degree: int) -> Array:
     """Return all B-splines as polynomial pieces, [splines, pieces, 4].
 
-    There is a piece below the first knot, and one from each knot on. A piece has the factors of 1, t, t² and t³, where
-    t is the distance from the piece's *origin*: the knot at which it begins, or for the first piece ends.
+    There is a piece below the first knot, and one from each knot on. A piece has the coefficients of 1, t, t² and t³,
+    where t is the distance from the piece's *origin*: the knot at which it begins, or for the first piece ends.
     """
     padded = [knots[0]] * degree + list(knots) + [knots[-1]] * degree
     # Interval i lies between `padded[i]` and the next knot. Those of the padding are empty.
@@ -150,7 +150,7 @@ def _polynomials(knots: Sequence[float], degree: int, interval: int, origin: flo
         times_w = np.zeros_like(splines)  # row i: w(i, k) B(i, k - 1)
         for i in range(interval - k + 1, interval + 1):
             # The numerator of w is x - knots[i] = t + (origin - knots[i]).
-            times_t = np.r_[0, splines[i, :-1]]  # Each factor moves to the next power.
+            times_t = np.r_[0, splines[i, :-1]]  # Each coefficient moves to the next power.
             times_w[i] = (times_t + (origin - knots[i]) * splines[i]) / (knots[i + k] - knots[i])
         times_one_minus_w = splines - times_w  # row i: (1 - w(i, k)) B(i, k - 1)
         splines = times_w[:-1] + times_one_minus_w[1:]  # B(i, k) is row i of the first, plus row i + 1 of the second.
@@ -164,7 +164,7 @@ def _natural(pieces: Array) -> Array:
     """
     splines, *shape = pieces.shape
     curvature_below, curvature_above = pieces[:, 0, _SQUARE], pieces[:, -1, _SQUARE]
-    # A row for each spline: its two curvatures, and then all its factors, which are reflected along with them.
+    # A row for each spline: its two curvatures, and then all its coefficients, which are reflected along with them.
     matrix = np.c_[curvature_below, curvature_above, pieces.reshape(splines, -1)]
     # Each reflection gathers one curvature in the first spline. That spline is dropped, and the curvature with it.
     for _ in range(2):

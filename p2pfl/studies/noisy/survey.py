@@ -186,6 +186,7 @@ def survey(gate: Gate, share: float, numbers: Mapping[str, Array], tables: Seque
         )
         needs.append(need)
     if all(need.is_met for need in needs):
+        # In a closer look, a column gets as much of the budget as each table has had in the first count.
         histograms = yield from _refined(gate, share / len(counts), numbers, histograms)
     return Survey(histograms, table_counts, deviation, all_rows, needs)
 

@@ -47,7 +47,7 @@ class Rivals(NamedTuple):
 
 
 def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: Sample) -> Script[Rivals]:
-    """Return the rival of each turn of `joint`, whose `without` has the held-out margins before each turn.
+    """Return the rival of each turn of `joint`.
 
     This sends no message. It is a generator only to hand long computations to its runner, with `computed`.
     """
@@ -56,18 +56,19 @@ def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: S
     start = constant_model(sample, own_trees.names) if joint.starts_anew else alone
     clear_trees = yield from computed(ClearTrees, terms, sample, start, alone)
     changes = []  # They accumulate over the turns.
-    margins = clear_trees.held_out_margins()
-    start_deviations = margins - np.average(margins, weights=sample.weights[sample.held_out])
-    without = {}
+    start_margins = clear_trees.held_out_margins()  # It has no trees yet.
+    start_deviations = start_margins - np.average(start_margins, weights=sample.weights[sample.held_out])
+    earlier_margins = start_margins
+    rival_margins = {}
     for turn, (partner, tree_count) in enumerate(joint.kept_trees.items()):
-        before = joint.without[partner]
-        if turn == 1:
+        before = joint.without[partner]  # the held-out margins before this turn
+        if turn == 1:  # The second turn. The later ones keep these changes.
             changes += [-shrinkage * start_deviations for shrinkage in SHRINKAGES]
         if not joint.starts_anew:
             alone = yield from own_trees.grow(tree_count)
-        earlier_margins = margins
-        margins = yield from computed(alone.of, x)
-        ordinary_change = margins - earlier_margins
+        alone_margins = yield from computed(alone.of, x)
+        ordinary_change = alone_margins - earlier_margins
+        earlier_margins = alone_margins
         joint_form_change = yield from clear_trees.grow(tree_count)
         changes += [ordinary_change, joint_form_change]
 
@@ -75,8 +76,8 @@ def rivals_of(terms: VerticalTerms, joint: Joint, own_trees: OwnTrees, sample: S
         candidates = [before]  # Each change does harm if an earlier partner's columns have told the same already.
         if not is_empty_turn:
             candidates += [before + change for change in changes]
-        without[partner] = yield from computed(_best_margins, sample, candidates)
-    return Rivals(alone, without)
+        rival_margins[partner] = yield from computed(_best_margins, sample, candidates)
+    return Rivals(alone, without=rival_margins)
 
 
 def _best_margins(sample: Sample, candidates: list[Array]) -> Array:

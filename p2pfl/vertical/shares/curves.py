@@ -129,6 +129,7 @@ def _rotated_loss_tables() -> Array:
     """Return float32 [label, label holder's share, partner's share, 1]."""
     steps = 1 << _LOSS_STEP_BITS
     margins = (_signed_range(_SPAN * steps) / steps).clip(-FLAT_FROM, FLAT_FROM)
+    # The loss at the margin m is ln(1 + e^m) for the label 0, and ln(1 + e^-m) for the label 1.
     by_label = LOSS_UNIT * np.logaddexp(0, [margins, -margins])
     return np.stack([_rotated(losses[:, None]) for losses in by_label.astype(np.float32)])
 
@@ -139,8 +140,9 @@ def _table_index(party: Party, margins: Array, fraction: int, step_bits: int, dt
     A margin can be far outside the table, so its excess is subtracted first. For example, 41 has the coarse margin 10
     and the excess 10 - 3 = 7, and becomes 41 - 4 * 7 = 13. The functions are flat there, so their value stays the same.
 
-    Both roundings start from the same shares, so they differ by less than 4. The result thus stays below 16 in size,
-    and is beyond `FLAT_FROM` if anything was subtracted.
+    The margin is rounded twice: to a multiple of 4 for the coarse margin, and to a step of the table. Both start from
+    the same shares, so the two rounded margins differ by less than 4. Without its excess, the first is at most 12 in
+    size, so the second is below 16. If there was an excess, the first is 12, so the second is beyond `FLAT_FROM`.
     """
     # `shift` drops so many low bits of a shared number, which rounds it at random.
     coarse = shift(party, margins, fraction + _COARSE_UNIT_BITS, np.uint8) % _COARSE_VALUES
