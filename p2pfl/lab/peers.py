@@ -117,7 +117,7 @@ def _make_peers(scenario: Scenario, setup: Setup, seed: int, charter: Charter, s
             max_step=largest_step(task, charter),
             may_return=scenario.faults.leave > 0,
             liar=_liar(scenario, setup, seed, number),
-            step=honest_step(task, charter),
+            honest_norm=honest_step(task, charter),
         )
         peers.append(peer)
     return peers

@@ -50,9 +50,11 @@ def bands(scores: Scores, positive: Flags, count: int = BANDS, weights: Scores |
         weights = np.ones(len(scores))
         parts = np.array_split(order, min(count, len(scores)))
     else:
+        # An example's band follows from the share of all weight that comes before it in `order`.
         weight_before = weights[order].cumsum() - weights[order]
         band_numbers = (count * weight_before / weights.sum()).astype(int)
-        parts = np.split(order, np.flatnonzero(np.diff(band_numbers)) + 1)
+        band_starts = np.flatnonzero(np.diff(band_numbers)) + 1  # where the number differs from the one before
+        parts = np.split(order, band_starts)
     outcomes = _shared_outcomes(scores, positive, weights)
     gain = 0.0
     share_seen = 0.0

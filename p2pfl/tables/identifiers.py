@@ -14,12 +14,14 @@ from numpy.typing import NDArray
 FEW = 10
 """A column with up to so many different numbers is no key, whatever its name."""
 KEY_DIGITS = 8
-"""Different whole numbers of one length are keys from this length on: of accounts, patients or telephones."""
+"""Whole numbers are keys if all differ and have the same number of digits, at least so many: like account numbers."""
 SAMPLE = 1000
 """How many of a column's first values a quick test looks at."""
 _KEY_NAME = re.compile(
-    r"(?:\b|_)(?:id|no|key)\W*$|(?-i:[a-z]I[dD]$)|(?:nr\.?|nummer|number|kennung|编号|号码|号)$"
-    r"|^Unnamed: 0$|^__index_level_0__$",
+    r"(?:\b|_)(?:id|no|key)\W*$"  # as the last word: "patient_id", "Case No."
+    r"|(?-i:[a-z]I[dD]$)"  # "patientId", but not "paid"
+    r"|(?:nr\.?|nummer|number|kennung|编号|号码|号)$"  # also as the end of a word: "Kundennummer"
+    r"|^Unnamed: 0$|^__index_level_0__$",  # the index of a table that pandas has written
     re.I,
 )
 _WHO = "patient|customer|client|person|subject|participant|employee|user|doctor|physician|kunde|patientin|患者|客户"

@@ -30,11 +30,12 @@ NO_KEY = -1
 """What `keys_in` gives for a cell that names nobody."""
 LONGEST_CELL = 1000
 """Texts are cut to so many characters. Comparing a longer one could take until the others give the job up."""
-# A run of digits must match in only one way. Else one long cell takes hours, and ends the job.
+# No two parts of these patterns may compete for the same digits, as in `\d+\d*`. Backtracking through a long cell could
+# otherwise take so long that the job fails.
 _NUMBER = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d*)?", re.ASCII)
 _SWAPPED_MARKS = str.maketrans(".,", ",.")
-_TRUTHS = {word: float(word in YES) for word in YES | NO if len(word.encode()) > 1}
+_TRUTHS = {word: float(word in YES) for word in YES | NO if len(word) > 1 or not word.isascii()}
 """Yes and no as numbers. A single Latin letter could mean something else."""
 
 
@@ -124,5 +125,8 @@ def keys_in(column: TextColumn, reading: ColumnOptions) -> NDArray[np.int64]:
     """
     incomplete = [text for text in column.values if NO_TEXT in text or len(text) >= LONGEST_CELL]
     number_of_key: dict[str, int] = dict.fromkeys((*MISSING, *reading.missing, *incomplete), NO_KEY)
-    numbers = [number_of_key.setdefault(text, len(number_of_key)) for text in column.values]
+    for text in column.values:
+        if text not in number_of_key:
+            number_of_key[text] = len(number_of_key)  # a number that no other key has
+    numbers = [number_of_key[text] for text in column.values]
     return np.array([*numbers, NO_KEY], np.int64)[column.codes]

@@ -136,12 +136,12 @@ def _lead_trees(side: Side, people: People, everybody: Sample, common: Common) -
     """Grow trees on the label holder's columns, and continue them with the partners."""
     names = list(people.columns)
     own_trees = yield from computed(trees.OwnTrees, side.terms, everybody, names)
-    alone = yield from own_trees.grow(side.terms.trees)
+    first_trees = yield from own_trees.grow(side.terms.trees)
     sample = yield from computed(thinned, common.sample, side.terms.seed)  # a subset, if there are too many rows
     is_thinned = sample is not common.sample
     alone_people = everybody.people_in(everybody.training)
-    joint = yield from joint_trees.lead(side, sample, names, alone, alone_people, is_thinned=is_thinned)
-    # The joint model has more trees than `alone`. For a fair comparison, the label holder grows as many on its own.
+    joint = yield from joint_trees.lead(side, sample, names, first_trees, alone_people, is_thinned=is_thinned)
+    # The joint model has added trees to the first ones. For a fair comparison, the label holder adds as many alone.
     alone, predictions_without_partner = yield from rivals_of(side.terms, joint, own_trees, sample)
 
     notes = [*joint.notes, *_notes_on_leaked_labels(sample, common.partner_columns)]
@@ -192,7 +192,9 @@ def _notes_on_leaked_labels(sample: Sample, partner_columns: int) -> tuple[str, 
     """
     rows = sample.training
     rarer = rarer_count(sample.y[rows], sample.weights[rows], sample.persons_in(rows))
-    if partner_columns <= rarer / RARE_FOR_A_SUM:
+    # Each column counts like one sum of labels, of which a partner may get only so many; see `label_limits.py`.
+    most_columns = rarer / RARE_FOR_A_SUM
+    if partner_columns <= most_columns:
         return ()
     return (
         f"partners have {partner_columns:,} columns, and only about {rarer:,} people in training have the rarer label; "

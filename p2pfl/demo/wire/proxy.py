@@ -104,7 +104,8 @@ class Proxy:
         record = None
         if self._capture is not None:
             record = self._capture.open(Endpoint(host, port), self.address, time.time())
-        ending = Ending.REFUSED  # Always what to record if the task ends here, as it does when it is cancelled.
+        # The task can be cancelled at any `await`. So `ending` is set in advance, to what `finally` should record then.
+        ending = Ending.REFUSED
         try:
             with trio.fail_after(DIAL_TIMEOUT):
                 target = await trio.open_tcp_stream(*self._route.target)

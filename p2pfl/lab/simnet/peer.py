@@ -55,14 +55,14 @@ class SimulatedPeer:
         max_step: the largest L2 norm that the protocol allows for an update; 0 for no limit.
         may_return: whether to keep the trainer's state, for a peer that leaves and returns.
         liar: makes what it sends in place of what it has trained; None: it is honest.
-        step: how far honest training moves the model in a round. The defense `NormBound` derives from it how far an
-            average may move the model; 0 for no bound.
+        honest_norm: the L2 norm by which honest training moves the model in a round. The defense `NormBound` derives
+            from it how far an average may move the model; 0 for no bound.
     """
 
     def __init__(
         self, charter: Charter, peer: PeerId, place: int, seed: int, start: Vector,
         make_trainer: Callable[[], Trainer | MaskedTrainer], samples: int, max_step: float, *, may_return: bool,
-        liar: LoneLiar | None, step: float = 0.0,
+        liar: LoneLiar | None, honest_norm: float = 0.0,
     ) -> None:  # fmt: skip
         self._peer = peer
         self._place = place
@@ -80,7 +80,9 @@ class SimulatedPeer:
         """The trainer's state that belongs to the last checkpoint."""
 
         weight = weight_for(charter.averaging, samples)
-        bound = NormBound.of(charter, step, min(self._trainer.size, self._model_width))
+        # The bound covers the model's values at the start of a vector. A vector may leave out some, or have others too.
+        bounded_values = min(self._trainer.size, self._model_width)
+        bound = NormBound.of(charter, honest_norm, bounded_values)
         if charter.averaging.topology == "groups":
             self._neighbors, self._make_machine = self._in_groups(charter, seed, weight, max_step, bound)
         else:

@@ -196,9 +196,12 @@ class MaskedTrainer:
         def reached(name: str, position: np.integer) -> str:
             return f"round {round}: {name} reached {sent[position]:.3g}, beyond averaging.clip = {clip:g}"
 
-        for name, position in zip(names, beyond, strict=True):
-            if round == 0 and name not in buffers and abs(float(start[position])) < clip / 2:
-                raise RoundFailed(f"{reached(name, position)}, so masked sums would cut it off; {todo}")
+        if round == 0:  # No average has come yet, so only this member's own steps have changed the model.
+            for name, position in zip(names, beyond, strict=True):
+                is_parameter = name not in buffers
+                began_well_within_clip = abs(float(start[position])) < clip / 2
+                if is_parameter and began_well_within_clip:
+                    raise RoundFailed(f"{reached(name, position)}, so masked sums would cut it off; {todo}")
         self._has_noted_cut_off = True
         return f"{reached(names[-1], beyond[-1])}, so masked sums cut it off; {todo}"
 
@@ -210,6 +213,7 @@ class MaskedTrainer:
         begins_with_whole_model = not has_values_beside_model and length == order.size + added_values
         if not begins_with_whole_model:
             return ["a value of the model"] * len(positions)
+        # A position belongs to the first tensor that ends after it. Beyond the last tensor are the `added_values`.
         ends = np.cumsum([math.prod(shape) for shape in order.shapes])
         names = [*order.names, "a statistic of the model"]
         return [names[tensor] for tensor in np.searchsorted(ends, positions, side="right")]

@@ -163,7 +163,8 @@ class DraftServer:
         try:
             self._stores.take(parse_any_charter(text, copy), sender)
         except InvalidConfig as error:
-            # The sender will read this message. So word it from the sender's side, and take our file's path out of it.
+            # The sender will print this message. For that reader, the offered copy is "ours", and this member's draft
+            # is "their copy". That also keeps the path of the draft's file from the sender.
             error.rename(copy, "ours")
             if store is not None:
                 error.rename(str(store.path), "their copy")

@@ -179,7 +179,10 @@ def _is_open(file: LedgerFile, job_id: str) -> bool:
 
 
 class _Refusals:
-    """Who has refused a job. It has a reader of the ledger to itself, because a reader serves one thread at a time."""
+    """Looks up who has refused a job, from any thread.
+
+    A `LedgerFile` is not thread-safe. So this opens one of its own at the first call, and guards it with a lock.
+    """
 
     def __init__(self, home: Home, job_id: str) -> None:
         self._open = cache(partial(LedgerFile, home))

@@ -76,8 +76,9 @@ def _against_verdict(policy: Policy, judgment: Judgment, *, needs_noise: bool) -
     if judgment.only_rare_combinations:
         objection = "it can show a person with a rare combination of values; rare_combinations = true allows that"
         return "" if policy.rare_combinations else objection
-    is_noise_excused = any(weakness.lacks_noise for weakness in judgment.weaker)
-    if judgment.verdict is Verdict.PEOPLE and not is_noise_excused:
+    # Any weakness that the job has was excused above, as a lack of noise. That also excuses showing single people.
+    is_lack_of_noise_accepted = any(weakness.lacks_noise for weakness in judgment.weaker)
+    if judgment.verdict is Verdict.PEOPLE and not is_lack_of_noise_accepted:
         return "it can show single people"
     return ""
 

@@ -137,18 +137,19 @@ def map_checkpoint(path: Path, checkpoint: Checkpoint) -> MappedCheckpoint:
     """
     try:
         with path.open("rb") as file:
-            (length,) = struct.unpack("<I", file.read(_PREFIX_BYTES)[-4:])
+            (head_length,) = struct.unpack("<I", file.read(_PREFIX_BYTES)[-4:])
             whole = np.memmap(file, np.uint8, "r").view(np.ndarray)
     except OSError as error:
         raise store_failed(path, error) from error
-    base = checkpoint.base
-    update = checkpoint.update
-    base_at = _PREFIX_BYTES + length
-    results_at = base_at + base.nbytes + (0 if update is None else update.nbytes)
-    results = whole[results_at : results_at + sum(result.nbytes for result in checkpoint.results)]
-    base_and_update = whole[base_at:results_at].view("<f4")
-    mapped_update = None if update is None else base_and_update[base.size :]
-    return MappedCheckpoint(base_and_update[: base.size], results, mapped_update)
+    # The offsets of the parts, in bytes.
+    base_at = _PREFIX_BYTES + head_length
+    update_at = base_at + checkpoint.base.nbytes
+    results_at = update_at + (0 if checkpoint.update is None else checkpoint.update.nbytes)
+    results_end = results_at + sum(result.nbytes for result in checkpoint.results)
+
+    base = whole[base_at:update_at].view("<f4")
+    update = None if checkpoint.update is None else whole[update_at:results_at].view("<f4")
+    return MappedCheckpoint(base, whole[results_at:results_end], update)
 
 
 def read_checkpoint(path: Path, owner: Owner, parameters: int, number: int) -> tuple[Checkpoint, bytes | None, int]:

@@ -137,19 +137,21 @@ def earlier_spending(home: Home, present: Charter) -> Iterator[tuple[Charter, Sp
 def spendings_of(charter: Charter, spent: Spent) -> Spendings:
     """Return what one upload log has spent of a charter's budgets, without regard to earlier versions."""
     budget = charter.budget
-    examples = charter.example_budget
+    example_budget = charter.example_budget
     parts = Spendings()
     if budget is not None:
-        uploads = round(spent.rho / budget.rho)
+        rho_per_upload = budget.rho
+        uploads = round(spent.rho / rho_per_upload)
         left = max(0, charter.rounds - uploads)
         epsilon = budget.spent(spent.rho)
         member = Spending(budget.epsilon, budget.delta, epsilon, uploads, left, total=epsilon)
         any_member = budget.spent(spent.rho, REPLACEMENT_FACTOR)
         parts = Spendings(member, spent.rho, any_member)
-    if examples is not None:
-        rounds = -(-spent.steps // examples.steps)  # rounded up
+    if example_budget is not None:
+        steps_per_round = example_budget.steps
+        rounds = -(-spent.steps // steps_per_round)  # rounded up
         left = max(0, charter.rounds - rounds)
-        epsilon = examples.spent(spent.steps)
-        example = Spending(examples.epsilon, examples.delta, epsilon, spent.steps, left, total=epsilon)
+        epsilon = example_budget.spent(spent.steps)
+        example = Spending(example_budget.epsilon, example_budget.delta, epsilon, spent.steps, left, total=epsilon)
         parts = replace(parts, example=example)
     return parts

@@ -108,7 +108,8 @@ class ReceiveBuffer:
             return await self._receive_by_copy(missing)
         if missing <= IDLE_BUFFER:
             return await self._socket.receive_into(self._view[self._end : self._end + missing + READ_AHEAD])
-        # A large record: take what the kernel has without letting other tasks run, unless it is their turn.
+        # A large record. `receive_now` takes what has arrived without yielding to other tasks. If nothing has, or after
+        # `UNYIELDED` bytes, `receive_into` lets them run.
         view = self._view[self._end : self._end + missing + READ_AHEAD_OF_LARGE]
         if self._bytes_since_checkpoint < UNYIELDED and (size := self._socket.receive_now(view)):
             self._bytes_since_checkpoint += size

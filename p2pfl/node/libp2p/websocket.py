@@ -137,7 +137,7 @@ async def _with_layers(socket: SocketConnection, address: Address, proxy: Proxy 
     """Return the connection inside the layers that it needs, in this order: the proxy's tunnel, TLS, WebSocket."""
     stream: trio.abc.Stream = SocketStream(socket)
     is_proxy_secure = proxy is not None and proxy.secure
-    early_data = b""  # what has arrived behind the proxy's answer, and is the member's already
+    early_data = b""  # the first bytes from the peer at `address`, if they were read along with the proxy's answer
     if proxy is not None:
         if is_proxy_secure:
             stream = _tls(stream, proxy.host)

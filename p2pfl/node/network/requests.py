@@ -8,8 +8,8 @@ with a `kind`. Its annotations say what a receiver accepts, with pydantic's cons
         kind: ClassVar[int] = 4
         hashes: Annotated[tuple[Hash, ...], Field(max_length=100)]
 
-A sequence is a tuple, and a record in it a `NamedTuple`. The fields of a dataclass in a message stand in its place. A
-message may have a method `valid`, for conditions on several fields.
+Annotate a sequence as a tuple, and a record in it as a `NamedTuple`. A field that is itself a dataclass is flattened:
+its own fields go into the array, one by one. A message may have a method `valid`, for conditions on several fields.
 """
 
 from collections.abc import Callable, Iterator

@@ -223,6 +223,8 @@ def _null_log_likelihood(
     if options.member_intercepts or family is LINEAR:  # Newton's method has begun at that model.
         return maximum.null_value
     if family is LOGISTIC and not options.has_offset:
+        # That model gives every row the probability `share`, which is the mean outcome. A row with the outcome 1
+        # adds log(share) to the log likelihood, and any other row log(1 - share).
         share = columns.outcome_mean
         return columns.rows * (share * math.log(share) + (1 - share) * math.log1p(-share))
     ones = likelihood.z[:1]  # the column of the shared intercept

@@ -122,7 +122,8 @@ class FormulaStudy(Study):
             expressions += cuts_and_knots(factor)
         # Three or more functions of one column, as in a cubic, act like a spline.
         expressions += [" + ".join(map(str, curve)) for curve in formula.curves()]
-        # A fit sums products of two terms, and so of up to six columns. Such a combination of values may be rare.
+        # An interaction has up to three factors, and a fit sums the product of each two terms. So one sum can be about
+        # a combination of six values, which only a few rows may have.
         expressions += [term_name(term) for term in formula.terms if len(term) > 1]
         if formula.offset:
             expressions.append(f"offset({formula.offset})")
@@ -233,4 +234,5 @@ def pooled_weights(member: StudyMember, column: Column) -> Sums[Weights]:
     if round(float(rows)) == 0:
         raise NoAnswer("no member has any rows; choose other rows")
     mean = float(total) / round(float(rows))
-    return Weights((weights / mean).clip(1e-200), mean)  # The fit divides by their roots.
+    # No weight may underflow to 0, because `whitened` divides by the square root of each.
+    return Weights((weights / mean).clip(min=1e-200), mean)

@@ -2,7 +2,7 @@
 
 The others usually wait for the failed rank in a collective operation of the script, where no message reaches them. So
 each rank has a thread, and these exchange a *note* five times a second. A note is empty until its rank leaves
-`p2pfl.join`; then it says why. The first exchange with such a note is the last one, and so is one that breaks.
+`p2pfl.join`; then it says why. The threads stop as soon as any rank's note is not empty, or an exchange breaks.
 """
 
 import os
@@ -55,7 +55,9 @@ class Heartbeat:
         failures = [f"rank {rank} has failed: {note}" for rank, note in enumerate(notes) if note not in ("", _LEFT)]
         if failures:
             self._end_after_failure(failures[0])
-        else:  # That is an error only if this rank goes on to wait for it.
+        else:
+            # Another rank has left without an error, so this one may go on. The reason is reported only if it later
+            # fails in a collective operation, for lack of that rank.
             self._reason = f"rank {notes.index(_LEFT)} has left p2pfl.join; let all ranks run the same rounds"
 
     def _last_notes(self) -> list[str] | None:
@@ -72,7 +74,7 @@ class Heartbeat:
 
     def _end_after_failure(self, reason: str) -> None:
         self._reason = reason
-        # At once, because torchrun ends all ranks as soon as the failed one has exited.
+        # The reason is printed at once, because torchrun ends all ranks as soon as the failed one has exited.
         sys.stderr.write(f"p2pfl.join: rank {self._group.rank} stops, because {reason}\n")
         sys.stderr.flush()
         if not self._is_leaving.wait(GRACE_SECONDS):
