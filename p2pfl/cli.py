@@ -87,7 +87,7 @@ ALL_GROUPS: tuple[tuple[typer.Typer, str | None, str], ...] = (
 OPTIONAL = (topology_app, scenario_app, lab_app, demo_app, replay_app)
 """The groups that need the simulators or the demos, which an installation may leave out."""
 IS_COMPLETE = all(find_spec(package) for package in OPTIONAL_PACKAGES)
-GROUPS = tuple(group for group in ALL_GROUPS if IS_COMPLETE or group[0] not in OPTIONAL)
+GROUPS = tuple((group, name, heading) for group, name, heading in ALL_GROUPS if IS_COMPLETE or group not in OPTIONAL)
 
 
 def _unwrapped(text: str | None) -> str:
@@ -128,7 +128,8 @@ def _root_app() -> typer.Typer:
     return root
 
 
-# typer has no setting for this, and makes the option --help itself. Older versions never call the method.
+# typer has no setting for how the help names a value, and a subclass would miss the option --help, which typer makes
+# itself. So the method is replaced for all options. Older versions of typer never call it.
 TyperOption.display_type_rich = _value_in_help  # type: ignore[method-assign, assignment]
 app = _root_app()
 
@@ -186,10 +187,11 @@ def _explain(error: Exception, arguments: Sequence[str]) -> tuple[str, int]:
         return f"{error.filename or 'system'}: {error.strerror}", 1
     if (install := missing_extra(error)) is not None:
         return install, 2
-    # Errors in the arguments, from the library that reads them.
-    usage = getattr(error, "format_message", None)
-    if usage is not None:
-        line = f"{usage().rstrip('.')}; see {_command(arguments)} --help" if usage() else ""
+    # Only typer's errors about the arguments have this method.
+    format_message = getattr(error, "format_message", None)
+    if format_message is not None:
+        message = format_message()
+        line = f"{message.rstrip('.')}; see {_command(arguments)} --help" if message else ""
         return line, 2
     return f"a bug in p2pfl: {type(error).__name__}: {error}; run again with --debug and report it", 1
 

@@ -88,8 +88,9 @@ class Term(Settings):
     Attributes:
         mean: the mean of that product over all members' training rows.
         points: what the term adds to the score, if the model is a scorecard.
-        limits: a regression with noise is the fit of the rows whose products all lie within their terms' limits, ends
-            included. It predicts for other rows too. Release 0.2 refuses a model with this key.
+        limits: the lowest and highest value of that product, ends included, for which a row was used in the fit. Only
+            a regression with noise has them. It predicts for rows beyond them too. Release 0.2 refuses a model with
+            this key.
     """
 
     name: str

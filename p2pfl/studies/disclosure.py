@@ -89,7 +89,13 @@ def few_rows_differ(member: StudyMember, samples: Sequence[Array]) -> Sums[Array
 
 
 class _RowCounts(NamedTuple):
-    """The counts of a sample that must not be small: all rows, and those that are not 0, 1, or its usual value."""
+    """A member's counts of rows in a sample. Each is pooled over the members, and must then not be small.
+
+    Attributes:
+        rows: all rows.
+        not_zero, not_one: those that are not 0, and those that are not 1.
+        unusual: those without this member's `_usual_value`. If it has only 0 and 1, see `_differing_rows`.
+    """
 
     rows: int
     not_zero: int
@@ -105,8 +111,8 @@ def _differing_rows(sample: Array, min_rows: int) -> _RowCounts:
     if not is_binary:
         unusual = int(np.count_nonzero(sample != _usual_value(sample, min_rows)))
     elif min(zeros, ones) >= min_rows:
-        # Both 0 and 1 are common here. Count the rarer one, or else another member's few unusual rows would make the
-        # pooled count small, although the pooled column varies enough.
+        # Both 0 and 1 are common at this member, so the pooled column varies enough. Adding at least `min_rows` tells
+        # the test so. With 0, another member's few unusual rows would make the pooled count small.
         unusual = min(zeros, ones)
     else:
         unusual = 0  # A rare 0 or 1 is protected by the pooled `not_zero` and `not_one`.

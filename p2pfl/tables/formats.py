@@ -117,7 +117,8 @@ def format_of(path: Path) -> str:
 
 def _refuse_other_content(path: Path, head: bytes) -> None:
     """Raise `InvalidConfig` if a file's first bytes show that it is no table."""
-    if head.startswith(b"RDX") and head[4:5] != b"\n":  # R's first line is like "RDX3". This is a column's name.
+    # In a file of R, the first line has four bytes, such as "RDX3". Any other "RDX" begins the name of a column.
+    if head.startswith(b"RDX") and head[4:5] != b"\n":
         return
     what = next((what for signature, what in _NO_TABLES.items() if head.startswith(signature)), None)
     if what is not None:

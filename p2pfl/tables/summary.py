@@ -142,14 +142,16 @@ def _lacks_header(columns: Columns) -> bool:
     """Return whether the first row seems to be data. A summary would then show that person's values as column names."""
     names = [name for name in columns.names if name]
     starts_counting = names[:3] in (["0", "1", "2"], ["1", "2", "3"])
-    if starts_counting and names[-1] == str(int(names[0]) + len(names) - 1):  # pandas numbers columns without names
-        return False
+    if starts_counting:
+        last_number = int(names[0]) + len(names) - 1
+        if names[-1] == str(last_number):  # The header numbers the columns, as pandas does if they have no names.
+            return False
     cells_below = {name: columns.head(name, HEAD) for name in names[:HEAD]}
     if any(looks_like_data(name, cells) for name, cells in cells_below.items()):
         return True
     # In data, many values of the first row occur again further down in their column. Real names hardly ever do.
     names_among_cells = sum(name in cells for name, cells in cells_below.items())
-    return 2 * names_among_cells >= max(3, len(cells_below))
+    return names_among_cells >= max(2, len(cells_below) / 2)
 
 
 def _summarize(columns: Columns, name: str, *, is_target: bool, stays_here: bool) -> Summarized:
@@ -230,10 +232,11 @@ def _are_codes(name: str, present: NDArray[np.float64], padded_share: float) -> 
     Codes are whole numbers. The column's name suggests them, or its leading zeros do; `padded_share` is the share of
     cells with these. Mainframes pad amounts with zeros, too, but amounts have many different values.
     """
-    if not padded_share and not names_codes(name):
-        return False
-    are_amounts = padded_share > 0.5 and not names_codes(name) and len(np.unique(present)) > MAX_CLASSES
-    return not are_amounts and bool((present == np.floor(present)).all())
+    if not names_codes(name):  # Then only leading zeros can suggest codes.
+        are_padded_amounts = padded_share > 0.5 and len(np.unique(present)) > MAX_CLASSES
+        if not padded_share or are_padded_amounts:
+            return False
+    return bool((present == np.floor(present)).all())
 
 
 def _is_category(

@@ -121,4 +121,6 @@ def _judge_overlap(side: Side, people: People, sizes: dict[str, matching.Size], 
     if side.terms.has_target and common < MIN_PEOPLE:
         raise RoundFailed(f"{overlap}, and {side.terms.aim} needs {MIN_PEOPLE}; {advice}")
     smallest_table = min(len(people.ids), *(size.ids for size in sizes.values()))
-    return [f"{overlap}; {advice}"] if common < smallest_table / SMALL_OVERLAP_DIVISOR else notes
+    if common < smallest_table / SMALL_OVERLAP_DIVISOR:
+        return [f"{overlap}; {advice}"]  # It describes all members' ids, and so replaces the notes on unmatched forms.
+    return notes

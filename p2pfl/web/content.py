@@ -94,7 +94,7 @@ class Badge(NamedTuple):
 def answer_of(view: JobView, name: str) -> Badge:
     """Return how far an invited member is with a job.
 
-    A member receives the proposal, approves it, is chosen to take part, signs, and reports its end. The tests go
+    A member receives the proposal, approves it, is chosen to take part, signs, and reports its end. The branches go
     through these stages backwards, so that the latest one decides.
     """
     if name == view.proposer and view.state is State.WITHDRAWN:

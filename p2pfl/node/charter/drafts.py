@@ -120,8 +120,8 @@ class Drafts:
         """
         with_same_keys = kept_keys(copy, self.present)
         source = next((member.name for member in self.present.members if member.peer_id == sender), None)
-        is_kept_false = kept is not None and not set(kept) <= set(with_same_keys)
-        if source is None or not continues(copy, self.present) or is_kept_false:
+        claims_unkept_member = kept is not None and not set(kept) <= set(with_same_keys)
+        if source is None or not continues(copy, self.present) or claims_unkept_member:
             raise InvalidConfig(f"version {copy.version} of {copy.name} does not continue {self._home.charter_path}")
         if sender not in copy.roster():
             copy = _terms_only(copy)
@@ -211,14 +211,15 @@ class Drafts:
         with suppress(OSError, ValidationError):  # drafts of release 0.1 have none
             record = Record.model_validate_json(path.with_name(RECORD_FILE).read_bytes())
         change = Change(draft_id(draft, record.kept).hex(), DraftStore(path, self.name), draft, record, signed, "open")
-        is_current = continues(draft, self.present)  # whether it is a successor of the present charter
+        follows_present = continues(draft, self.present)
+        has_predecessor = bool(draft.continues)  # This field is the hash of the charter that the draft follows.
         # The successor of another charter still matters if its version is higher, and this member has signed it.
-        is_later_and_signed = draft.continues and draft.version > self.present.version and self.name in signed
-        if not is_current and not is_later_and_signed:
+        is_later_and_signed = has_predecessor and draft.version > self.present.version and self.name in signed
+        if not follows_present and not is_later_and_signed:
             return None
-        if is_complete:  # All signatures count over any stance.
+        if is_complete:  # Once all have signed, a withdrawal or a refusal no longer counts.
             return replace(change, state="in force")
-        if not is_current:
+        if not follows_present:
             return replace(change, state="lapsed")
         return replace(change, state=self._state_by_stances(change))
 

@@ -67,8 +67,9 @@ def is_own_host(host: str, bound: str, names: Sequence[str] = ()) -> bool:
             Else all are allowed, because a forwarded port has another address outside.
         names: host names that the operator allows.
     """
-    # Cut the port off. An IPv6 address without a port ends with its bracket, and has colons of its own.
-    name = host if host.endswith("]") else host.rpartition(":")[0] or host
+    before_last_colon, _, _ = host.rpartition(":")
+    has_port = bool(before_last_colon) and not host.endswith("]")  # In [::1], the colons belong to the address.
+    name = before_last_colon if has_port else host
     if name.lower() in {"localhost", *(each.lower() for each in names)}:
         return True
     try:

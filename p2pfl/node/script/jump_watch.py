@@ -26,7 +26,7 @@ from p2pfl.node.script.shards import shard_of
 _WATCHED_TENSORS = 16
 _SAMPLE_SIZE = 256
 _NEAR = 0.25
-"""A model has jumped back if its distance from its old weights is less than this share of that from the average."""
+"""A model has jumped back if: distance from its old weights < `_NEAR` * distance from the average."""
 
 
 class JumpWatch:

@@ -58,7 +58,19 @@ class _Counts:
         return self._repeats @ value, self._repeats @ by_theta, self._repeats @ by_theta_twice
 
     def likelihood(self, eta: Array, theta: float) -> tuple[float, Array, Array]:
-        """Return the log likelihood, its gradient and the observed information. The last parameter is log theta."""
+        """Return the log likelihood, its gradient and the observed information. The last parameter is log theta.
+
+        With total = theta + mean and residual = (y - mean) / total, a row adds this to `gamma_terms`:
+
+            log likelihood          (theta + y) log(theta / total) + y (eta - log theta)
+            by eta                  theta residual
+            by eta twice            -theta mean (theta + y) / total²
+            by theta                log(theta / total) - residual
+            by theta twice          (mean / theta + residual) / total
+            by eta and theta        mean residual / total
+
+        The chain rule turns those by theta into those by log theta. The information is minus the second derivatives.
+        """
         z, y = self.z, self.y
         eta = np.minimum(eta, LARGEST_EXPONENT)
         mean = np.exp(eta)

@@ -91,6 +91,7 @@ class Crosstab(Study):
             raise NoAnswer(f"each cell of {down.name} and {across.name} has too few rows; {LOWER_MIN_ROWS}")
 
         # The test takes only the large levels. The answer also lists the small ones, hidden. Neither has empty levels.
+        # In `pooled`, small and empty levels have only zeros. `HIDDEN_COUNT` is not 0, so `any` finds each large level.
         is_large_down, is_large_across = np.asarray(pooled.any(1)), np.asarray(pooled.any(0))
         tested = _Grid(down.levels, across.levels, pooled).only(is_large_down, is_large_across)
         all_levels = _Grid(down.levels, across.levels, np.where(is_in_small_level, HIDDEN_COUNT, pooled))

@@ -59,10 +59,10 @@ class _Fits(NamedTuple):
 
 
 class _Pooled(NamedTuple):
-    """The pooled coefficients. Each array is [coefficients]; `fits` counts the members with an estimate."""
+    """The pooled coefficients. Each array is [coefficients]; `fit_counts` counts the members with an estimate."""
 
     names: list[str]
-    fits: Array
+    fit_counts: Array
     estimates: Array
     variances: Array
     spread: Heterogeneity
@@ -244,7 +244,8 @@ def _fits_of_all(member: StudyMember, own: _Fits) -> Sums[_Fits]:
     """Return the fits of all members. Each fills its own row of a sum, and leaves 0 in the others."""
     is_own_row = np.arange(member.members)[:, None] == member.place  # [members, 1]
     is_own_estimate = is_own_row & np.isfinite(own.variances)  # [members, coefficients]
-    # A name travels as its bytes. Of a long one the end is kept: in a trial run on files, a name is that of a file.
+    # A name travels as its bytes. Of a long one the end is kept: a rehearsal names its members after their files,
+    # whose paths often begin alike.
     padded_name = member.name.encode(errors="replace")[-NAME_BYTES:].ljust(NAME_BYTES)
     own_letters = np.where(is_own_row, np.frombuffer(padded_name, np.uint8), 0)  # [members, NAME_BYTES]
     letters, has_estimate = yield from add_up("members", own_letters, is_own_estimate, kind=np.int64)
@@ -262,8 +263,8 @@ def _heterogeneity(pooled: _Pooled) -> Table:
         "tau squared": pooled.spread.tau_squared,
         "I squared %": pooled.spread.i_squared(),
         "Q": pooled.spread.q,
-        "df": pooled.fits - 1,
-        "p": [*map(chi_squared_p, pooled.spread.q, pooled.fits - 1)],
+        "df": pooled.fit_counts - 1,
+        "p": [*map(chi_squared_p, pooled.spread.q, pooled.fit_counts - 1)],
         "prediction 2.5 %": low,
         "prediction 97.5 %": high,
     }

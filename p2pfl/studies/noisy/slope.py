@@ -115,7 +115,8 @@ def slope_at(
 def row_terms(sample: Sample, estimates: Array, whitened: Array, bound: float) -> RowTerms:
     """Return what each row adds to the sums. Its weight keeps its score within `bound` for either outcome."""
     chances = 1 / (1 + np.exp(-times(estimates, sample.x)))
-    lengths = np.sqrt(times(np.ones(len(whitened)), whitened * whitened))
+    lengths = np.sqrt(times(np.ones(len(whitened)), whitened * whitened))  # of each whitened row
+    # A row's score is the row times (y - chance). That factor has the size `chance` for y = 0, and 1 - chance for 1.
     weights = np.minimum(1, bound / (lengths * np.maximum(chances, 1 - chances)))
     scores = whitened * (weights * (sample.y - chances))
     roots = whitened * np.sqrt(weights * chances * (1 - chances))
@@ -132,6 +133,7 @@ def mean_of_slopes(slopes: list[Slope]) -> Slope:
 def shrunk_toward(noisy: Array, guess: Array, deviation: float) -> Array:
     """Return a noisy symmetric matrix, moved toward a guess as far as noise explains their distance (James-Stein)."""
     width = len(noisy)
+    # Noise adds deviation² for each value on the diagonal, and half of that for each of the width² - width others.
     expected_from_noise = deviation**2 * width * (width + 1) / 2
     squared_distance = ((noisy - guess) ** 2).sum()
     kept_fraction = 1 - expected_from_noise / max(squared_distance, expected_from_noise)

@@ -138,7 +138,8 @@ def hinted_matrix(party: Party, owner: int, matrix: Any, shape: tuple[int, int])
 def _empty_queries(vectors: Array) -> Array:
     """Return room for the queries of vectors [people, k].
 
-    A query is `KEY_WORDS` words of key, and then a mask plus the vector. What is added to those is added to the vector.
+    A query has `KEY_WORDS` words of key, and then a word for each person: a mask plus the vector's entry. So adding
+    a vector to `query[KEY_WORDS:]` adds it to the encrypted one.
     """
     if vectors.dtype != np.uint32:
         raise ValueError(f"sums over people take uint32, not {vectors.dtype}")

@@ -62,7 +62,7 @@ class Quantize(Codec):
 
         With L levels and step u, a value f u has the expected squared error f (1 - f) u^2 and adds f^2 u^2 to the
         squared norm. The largest value adds L^2 u^2. In a bucket of B values, the error divided by the squared norm is
-        at most (sqrt(1 + B / L^2) - 1) / 2, whatever f is.
+        thus at most B f (1 - f) / (L^2 + B f^2). Its maximum over f is (sqrt(1 + B / L^2) - 1) / 2, which is 1 - delta.
         """
         return 1.0 - (math.sqrt(1.0 + min(self.bucket, values) / self.levels**2) - 1.0) / 2.0
 
