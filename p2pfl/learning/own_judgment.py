@@ -57,7 +57,8 @@ class Losses(NamedTuple):
 
         1. Its fitted loss is higher by a large gap.
         2. Its fitted loss is higher by a small gap, and there are enough blocks to prove that.
-        3. Its plain loss has doubled. That catches a false bias, with which a classifier always predicts one class.
+        3. Its plain loss has doubled, and has risen by more than the blank model's loss. That catches a false bias,
+           with which a classifier always predicts one class.
 
         Args:
             other: the losses of the other model.
@@ -74,16 +75,16 @@ class Losses(NamedTuple):
             margin = max(LOST_SHARE * learned, share_of_blank * blank_loss)
             return _exceeds(gaps[FITTED], margin, standard_errors)
 
-        if has_fitted_gap(LARGE_GAP, LENIENT_ERRORS):
+        if has_fitted_gap(LARGE_GAP, LENIENT_ERRORS):  # case 1
             return True
         if len(gaps[FITTED]) < FEWEST_BLOCKS:  # The standard error is too uncertain for the other two cases.
             return False
         doubling_margin = max(float(other.model[PLAIN].mean()), blank_loss)
         is_plain_doubled = _exceeds(gaps[PLAIN], doubling_margin, STRICT_ERRORS)
-        if not is_plain_doubled:
-            return has_fitted_gap(SMALL_GAP, STRICT_ERRORS)
-        # Even where case 3 does not apply, the doubling is evidence. So the lenient test is enough for case 2.
-        return counts_bias or has_fitted_gap(SMALL_GAP, LENIENT_ERRORS)
+        if is_plain_doubled and counts_bias:  # case 3
+            return True
+        # Case 2. A doubled plain loss is evidence even without `counts_bias`, so then the lenient test is enough.
+        return has_fitted_gap(SMALL_GAP, LENIENT_ERRORS if is_plain_doubled else STRICT_ERRORS)
 
     def are_as_low_as(self, other: "Losses") -> bool:
         """Return whether this model is at least as good as another; True if the two have different blocks."""

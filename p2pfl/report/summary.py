@@ -118,9 +118,10 @@ def groups_summary(run: Run) -> GroupsSummary:
     """Describe the charter's groups, and how their rounds ended."""
     charter = run.charter
     plan = GroupPlan.for_peer(charter, charter.roster()[0])  # Every member draws the same groups.
-    count = len(plan.groups(Round(0)))
-    contraction = (count - 1) / max(1, len(charter.members) - 1)
-    return GroupsSummary(plan.group_size, count, contraction, rounds_by_outcome(run), _absences(run.peers))
+    group_count = len(plan.groups(Round(0)))
+    # Averaging N members in k random groups leaves, in expectation, (k - 1) / (N - 1) of the variance between them.
+    contraction = (group_count - 1) / max(1, len(charter.members) - 1)
+    return GroupsSummary(plan.group_size, group_count, contraction, rounds_by_outcome(run), _absences(run.peers))
 
 
 def privacy_summary(run: Run, baselines: Baselines, metric: str) -> PrivacySummary | None:

@@ -161,8 +161,9 @@ def _likely_rates(member: StudyMember, rough_counts: Array, common_rate: float) 
     The rows that rounding may have dropped are assumed to have the rate of all rows, `common_rate`. This draws the
     estimate of a group with few rows toward that rate.
     """
-    others, events = rough_counts.T
-    sizes = others + events
+    non_events, events = rough_counts.T
+    sizes = non_events + events
+    # On average, each member's rounding drops about `min_rows` / 2 rows of each of the two classes.
     lost_rows = member.members * member.min_rows
     rates: Array = (events + common_rate * lost_rows) / (sizes + lost_rows)
     rates[sizes == 0] = common_rate  # exactly, as the division may be off in the last digit

@@ -254,11 +254,14 @@ class Study(Settings):
     def _verify_filtered_rows(self, member: StudyMember, rows: Rows) -> Sums[None]:
         """Refuse a filter that leaves few rows, or so few members with rows that these learn each other's sums."""
         yield from verify_enough_rows(member, rows, self.where)
-        # A study on shares may have too few members anyway. Its proposal has then told them what the others learn.
-        if member.members == 1 or (self.on_shares and member.members < fewest_members(self.colluders)):
+        # A study on shares may run with few members, filter or not. Its proposal has said what the others then learn.
+        has_few_members_anyway = self.on_shares and member.members < fewest_members(self.colluders)
+        if member.members == 1 or has_few_members_anyway:
             return
+        # --open-sums waives the check of the members, unless the study shows small cells and is not on shares.
         may_waive = self.on_shares or not self.detail()
-        if not (self.open_sums and may_waive):
+        is_waived = self.open_sums and may_waive
+        if not is_waived:
             yield from verify_enough_members(member, rows, self.colluders, may_waive=may_waive)
 
     def groups(self, member: StudyMember, rows: Rows) -> Sums[tuple[dict[str, Rows], list[str]]]:

@@ -31,7 +31,14 @@ from p2pfl.vertical.side import Side, receive_array, send_array
 
 
 class PartnerResult(NamedTuple):
-    """What a partner ends with: its score, the unit to which that is rounded, its number of sums, and notes."""
+    """What a partner ends with.
+
+    Attributes:
+        score: its part of the model, which computes an id's score from the inputs.
+        unit: scores are rounded to multiples of this.
+        sums: how many sums its gradient had in each step.
+        notes: for the user.
+    """
 
     score: Linear
     unit: float
@@ -77,16 +84,16 @@ def follow(side: Side, sample: Sample, names: list[str], free_columns: Collectio
 
     coefficients = yield from receive_array(holder, "<f8", len(directions))
     weights = axes @ (coefficients @ directions)  # [inputs]
-    score = Linear(inputs=inputs, weights=tuple(weights.tolist()))
+    model = Linear(inputs=inputs, weights=tuple(weights.tolist()))
     if side.terms.monotone:
-        score = yield from computed(monotone, score, x, free_columns, text="making the points monotone")
-    unit = yield from _send_final_scores(side, sample, score)
-    return PartnerResult(score, unit, sum_count, notes)
+        model = yield from computed(monotone, model, x, free_columns, text="making the points monotone")
+    unit = yield from _send_final_scores(side, sample, model)
+    return PartnerResult(model, unit, sum_count, notes)
 
 
-def _send_final_scores(side: Side, sample: Sample, score: Linear) -> Script[float]:
+def _send_final_scores(side: Side, sample: Sample, model: Linear) -> Script[float]:
     """Send the finished model's scores of the held-out rows, and return the unit to which they are rounded."""
-    totals = yield from computed(score.of, sample.x)
+    totals = yield from computed(model.of, sample.x)
     unit = score_unit(totals[sample.training])
     if side.terms.monotone:  # `monotone` has changed the weights, so the label holder needs new training scores too.
         yield send_array(side.terms.holder, rounded(totals[sample.training], unit), "<f8")
@@ -95,7 +102,7 @@ def _send_final_scores(side: Side, sample: Sample, score: Linear) -> Script[floa
 
 
 def _next_direction(whitening: Array, whitened_gradient: Array, earlier: Array) -> Array:
-    """Return a Newton direction [inputs] that is orthonormal to the `earlier` ones [steps, inputs].
+    """Return a Newton direction [sums] that is orthonormal to the `earlier` ones [steps, sums].
 
     So the label holder's penalty on the coefficients of scores equals the penalty on this partner's weights.
     """
@@ -103,6 +110,7 @@ def _next_direction(whitening: Array, whitened_gradient: Array, earlier: Array) 
     def without_earlier(vector: Array) -> Array:
         return np.asarray(vector - earlier.T @ (earlier @ vector))
 
+    # The sums are over whitened inputs, so whitened_gradient = whitening.T @ gradient.
     gradient = without_earlier(np.linalg.solve(whitening.T, whitened_gradient))
     # whitening @ whitening.T is the inverse of the inputs' covariance, which stands in for the Hessian.
     direction = whitening @ (whitening.T @ gradient)

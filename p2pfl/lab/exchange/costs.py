@@ -101,7 +101,7 @@ class Bill:
         """Return the load of a round in which all peers that can reach each other do one all-reduce."""
         presence = self._schedule.presence
         sizes = [len(group) for group in presence.parts(round)]  # An offline peer is a group of its own.
-        total = sum(2 * (m - 1) for m in sizes)
+        total = sum(2 * (m - 1) for m in sizes)  # Each of a group's m members sends 2 (m - 1) / m vectors.
         return Load(mean=total / presence.peers, largest=max(2 * (m - 1) / m for m in sizes))
 
     def _cached_load(self, exchange: int) -> Load:

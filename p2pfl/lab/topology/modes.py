@@ -163,7 +163,8 @@ def groups_mode(peers: int, size: int, colluders: int, alpha_min: float) -> Mode
         after_dropouts=min_survivors - 1,
         cosine=worst_cosine(members, colluders, alpha_min),
         cosine_after_dropouts=worst_cosine(min_survivors, colluders, alpha_min),
-        # A member uploads its update in chunks, sums one chunk, and sends that sum to each of the others.
+        # In a group of m, a member uploads all m chunks of its update. It then sums one chunk, and sends that sum to
+        # the m - 1 others. That makes 2 m - 1 chunks, each 1 / m of the model's length.
         sent_mean=(2 * members - 1) / members,
         sent_most=(2 * largest - 1) / largest,
     )

@@ -67,7 +67,7 @@ def with_initial_model(
         _draw_weights(model, draft.task.source, named_seed)
 
     averaged_terms = _averaged_terms(draft, loaded.task, model, data)
-    # Record the tensors that are not averaged in the task, and mark them in the model. `layout` then leaves them out.
+    # Some tensors are not averaged. The task stores them, and the model gets their names, so `layout` leaves them out.
     store_agreed_constants(loaded.task, model, draft.model.model_copy(update=averaged_terms))
     apply_constants(loaded.task, model)
 

@@ -133,8 +133,10 @@ def _verify_may_approve(file: LedgerFile, job: JobEntries) -> None:
     file.verify_not_restored()
     if me not in proposal_of(job).invited:
         raise InvalidConfig(f"{what}: {me} is not invited")
-    if not status.state.is_open or job.first(End, me) is not None:
-        state = status.state if not status.state.is_open else State.LAPSED
+    has_ended_own_part = job.first(End, me) is not None
+    # If this member has ended its part in a job that is still open, the job has lapsed for this member.
+    state = State.LAPSED if status.state.is_open and has_ended_own_part else status.state
+    if not state.is_open:
         raise InvalidConfig(f"{what} takes no approval: its state is {state}; {job.proposer} can propose it again")
     if status.participants is not None and me not in status.participants.members:
         raise InvalidConfig(f"{what} has started without {me}")

@@ -273,8 +273,10 @@ async def _waiting_socket(route: _Route, name: str, peer: PeerId) -> SocketLane 
 async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, carries_output: bool) -> None:
     """Copy both directions until one side ends.
 
-    `carries_output` says that the process writes on this lane. If it ends first, the stream is then closed in order, so
-    that its last data is delivered.
+    *Inward* is from the member's `stream` to the process's socket, `lane`, and *outward* is the other way.
+
+    `carries_output` says that the process writes on this lane. If so, and the outward direction ends first, the stream
+    is closed gracefully, so that the process's last data is delivered.
     """
 
     async def inward() -> None:
@@ -297,7 +299,7 @@ async def _copy(lane: SocketLane, stream: MuxedDuplexStream, *, carries_output: 
         with suppress(StreamReset, *BROKEN):
             while size := await lane.socket.recv_into(view):
                 await stream.write(view[:size])
-        outward_has_ended = True
+        outward_has_ended = True  # not reached if `inward` has cancelled the loop above
         nursery.cancel_scope.cancel()
     if outward_has_ended and carries_output:
         await stream.close()

@@ -47,7 +47,7 @@ ROUND_TRIPS = 5
 """Number of measured round trips, of which the fastest counts, because other traffic only ever slows them. A guess."""
 FIRST_TRANSFER = 256 * 1024
 """Size of the first transfer, in bytes. A guess."""
-SHORT = 0.5
+QUICK_TRANSFER_SECONDS = 0.5
 """If the first transfer takes less than this, in seconds, one of `MAX_TRANSFER` bytes follows. A guess."""
 
 
@@ -174,24 +174,27 @@ async def ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers:
 
 
 async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers:
-    # First the round trips: opening the stream takes one of its own, which must not count for the clock.
-    trips = [await _measure_transfer(stream, 0) for _ in range(ROUND_TRIPS)]
-    asked = now()
+    # Empty transfers measure round trips. They come first, because a stream's first question also waits for the stream
+    # to open, and that delay would distort the comparison of the clocks.
+    round_trips = [await _measure_transfer(stream, 0) for _ in range(ROUND_TRIPS)]
+    asked_at = now()
     started = trio.current_time()
     info = await _ask(stream, InfoRequest(), MemberInfo)
-    trip = trio.current_time() - started
-    ahead = info.clock - (asked + trip / 2)
+    half_info_trip = (trio.current_time() - started) / 2
+    ahead = info.clock - (asked_at + half_info_trip)  # Assume that the member read its clock halfway through.
     dialed_back = (await _ask(stream, DialBack(), DialResults)).results
     size = FIRST_TRANSFER
     seconds = await _measure_transfer(stream, size)
-    if seconds < SHORT:
+    if seconds < QUICK_TRANSFER_SECONDS:
         size = MAX_TRANSFER
         seconds = await _measure_transfer(stream, size)
     await stream.close()
-    fastest = min(trips)
+    fastest = min(round_trips)
     # Half a round trip is the answer's way back.
     speed = size / max(seconds - fastest / 2, 1e-6)
-    return Answers(info, ahead, within=trip / 2, round_trip=fastest, bytes_per_second=speed, dialed_back=dialed_back)
+    return Answers(
+        info, ahead, within=half_info_trip, round_trip=fastest, bytes_per_second=speed, dialed_back=dialed_back
+    )
 
 
 async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:

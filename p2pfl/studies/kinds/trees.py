@@ -170,7 +170,8 @@ class Trees(Study):
         return Examples(columns, [len(rows[name].levels) for name in self.columns], y, weights, is_held)
 
     def _terms(self, member: StudyMember, objective: Objective) -> TrainingTerms:
-        """Return the options as the training takes them. It divides the rows' weights by `weight_scale`, and so l2."""
+        """Return the options as the training takes them."""
+        # The training divides the rows' weights by `weight_scale`. l2 is in the same unit, so it is divided, too.
         l2 = min(max(self.l2 / objective.weight_scale, LEAST_L2), LARGEST_L2)
         rules = GrowthRules(self.trees, self.depth, self.rate, l2, floor=max(self.leaf_rows, member.min_rows))
         directions = dict.fromkeys(self.increasing, 1) | dict.fromkeys(self.decreasing, -1)

@@ -51,15 +51,15 @@ def interval_ends(
 def _candidates(member: StudyMember, groups: Sequence[FollowUp], counts: Array) -> Sums[list[Array]]:
     """Return for each group some quantiles of its events' times, and the latest time that `min_rows` rows reach."""
     # `values_at` finds the values at given ranks, counted from 0, in samples that are spread over the members. Each
-    # group adds two samples in a row: the times of its events, and the times of all its rows.
+    # group adds two consecutive samples: its events' times for the quantiles, and all its times for the latest one.
     samples = []
     ranks = []
     for group, (rows, events) in zip(groups, counts.tolist(), strict=True):
         samples += [group.event_times(), group.time]
         ranks += [_ranks_of_quantiles(events, member.min_rows), np.array([rows - member.min_rows])]
     times = yield from values_at(member, samples, ranks)
-    of_events, of_all_rows = times[::2], times[1::2]
-    return [np.union1d(one.values, other.values) for one, other in zip(of_events, of_all_rows, strict=True)]
+    by_group = zip(times[::2], times[1::2], strict=True)
+    return [np.union1d(quantiles.values, latest.values) for quantiles, latest in by_group]
 
 
 def _ranks_of_quantiles(events: int, min_rows: int) -> Array:

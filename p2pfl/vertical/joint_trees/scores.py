@@ -59,10 +59,12 @@ def _scores(columns: Columns, derivatives: Derivatives, totals: Array, side_sums
     step_bits = yield from bits_of_steps(party, derivatives, totals)
     gradients, hessians = side_sums[..., GRADIENT].T, side_sums[..., HESSIAN].T  # [nodes, questions]
     expected = yield from by_bits(party, step_bits, hessians)  # step * H'
+    # A step has `STEP_FRACTION` bits behind the point, and so has step * H'. Shift G' to match.
     differences = (gradients << np.uint64(STEP_FRACTION)) - expected
 
-    # A score is at most the sum of |G'| + 2 H' over all nodes, so it needs two bits more than one sum.
-    # Keep only its highest `SCORE_BITS`, which makes the comparisons cheaper.
+    # Steps lie between -2 and 2, so a score is at most the sum of |G'| + 2 H' over all nodes. The sums of |G'| and of
+    # H' each fit into `sum_bits`, and three times as much needs two bits more.
+    # Keep only a score's highest `SCORE_BITS`, which makes the comparisons cheaper.
     most_bits = derivatives.sum_bits + STEP_FRACTION + 2
     differences = shift(party, differences, most_bits - SCORE_BITS, np.uint32)
     distances = yield from absolute(party, differences, SCORE_BITS + 1)

@@ -125,7 +125,7 @@ class OwnBest:
                 self._best.losses = Losses(model=file.get_tensor("own"), blank=file.get_tensor("blank"))
 
     def see(self, rounds: int, model: Vector, mean_loss: float | None) -> None:
-        """Judge the model after so many rounds, given its mean held-out loss, if that is due.
+        """Judge the model that `rounds` rounds have made, if a judgment is due. `mean_loss` is on the held-out rows.
 
         Raises:
             StoreFailed: the model is the best so far, and cannot be written; but see `_noting_failure`.
@@ -239,7 +239,8 @@ class OwnBest:
         try:
             model = make_model(task)
             load_model(federation.model_path, model)
-            for vector in alone_models(task, peer.data, flatten(model), rounds, training):  # noqa: B007 - the last
+            # Each item is the model after one more round. Only the last one that is reached is measured.
+            for vector in alone_models(task, peer.data, flatten(model), rounds, training):  # noqa: B007
                 if time.monotonic() > until:
                     break
             return self._losses(vector, peer.trainer.evaluate(vector).get("loss"))
