@@ -219,7 +219,7 @@ def scorecard(
 ) -> None:
     """Show this member's part of a scorecard: the points of each bin of its columns."""
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.node.jobs.vertical.files import write_for_people
+    from p2pfl.node.jobs.vertical.files import write_for_spreadsheets
     from p2pfl.node.jobs.vertical.result import VerticalResult
 
     result = Consortium(folder).job(job).result()
@@ -230,7 +230,7 @@ def scorecard(
         for line in card.text():
             say(printable(line))
     else:
-        write_for_people(output, card.table())
+        write_for_spreadsheets(output, card.table())
         say(f"wrote {output}")
 
 

@@ -23,7 +23,8 @@ Arrays = Mapping[str, NDArray[Any]]
 
 def is_client_app(value: object) -> bool:
     """Return whether a value is a `ClientApp` of Flower."""
-    return isinstance(value, getattr(sys.modules.get("flwr.clientapp.client_app"), "ClientApp", ()))
+    module = sys.modules.get("flwr.clientapp.client_app")  # If it is not imported, no app can exist.
+    return isinstance(value, getattr(module, "ClientApp", ()))
 
 
 class FlowerApp:
@@ -48,7 +49,7 @@ class FlowerApp:
             run_id=1, node_id=1, node_config=_flat(node_config), state=flwr.RecordDict(), run_config=_flat(run_config)
         )
         self._server_round = 0
-        """Of the last training. Flower counts from 1, and evaluates under the number of the round before."""
+        """The round that was last trained, counted from 1 as in Flower. An evaluation is sent with this number too."""
 
     def train(self, arrays: Arrays, round: int, config: Mapping[str, Any]) -> tuple[Arrays, float | None]:
         """Let the app train in a round, counted from 0. Return its arrays, and its `train_loss` or `loss` if any.

@@ -51,7 +51,7 @@ class RocCurve(NamedTuple):
     thresholds: NDArray[np.float64]
 
 
-def evaluation_of(labels: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
+def evaluation_of(predicted: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
     """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n]."""
     classes = probabilities.shape[1]
     ranked_classes = [1] if classes == 2 else range(classes)
@@ -59,9 +59,9 @@ def evaluation_of(labels: NDArray[Any], probabilities: NDArray[np.float64], targ
     defined = [each for each in rankings if not math.isnan(each.auc)]
     confusion = np.zeros((classes, classes), np.int64)
     is_class = np.isin(targets, range(classes))  # A task may mark examples to ignore with a target such as -100.
-    np.add.at(confusion, (targets[is_class].astype(np.int64), labels[is_class]), 1)
+    np.add.at(confusion, (targets[is_class].astype(np.int64), predicted[is_class]), 1)
     return Evaluation(
-        accuracy=float((labels == targets).mean()),
+        accuracy=float((predicted == targets).mean()),
         auc=float(np.mean([each.auc for each in defined])) if defined else math.nan,
         ks=float(np.mean([each.ks for each in defined])) if defined else math.nan,
         confusion=confusion,

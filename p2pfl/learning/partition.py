@@ -35,9 +35,9 @@ def dirichlet(targets: ArrayLike, peers: int, alpha: float, seed: int, minimum: 
     For each peer in turn, the class proportions q are drawn from Dir(alpha * C * p), where C is the number of classes
     and p their proportions over all examples. The peer's share is drawn according to q without replacement. A class
     without remaining examples is removed from q. This is the procedure of Hsu, Qi and Brown 2019 (arXiv 1909.06335).
-    Their alpha is the sum of the parameters, C times this one. If classes are equally frequent, alpha is each
-    parameter, as in the common notation Dir(0.5). Every example is distributed, and the sizes of the shares differ by
-    at most one.
+    Their alpha lacks the factor C, so it is C times the one here. With equally frequent classes, each parameter of the
+    distribution equals `alpha`, as in the common notation Dir(0.5). Every example is distributed, and the sizes of the
+    shares differ by at most one.
 
     Args:
         targets: the class of each example, [n].

@@ -158,7 +158,7 @@ def _read_trees(values: Any, where: str) -> Fitted | None:
     described = validate(About, json.loads(values["learner"]["attributes"]["p2pfl"]), where)
     plain = without_export(values, list(described.columns))
     forest = Forest.from_xgboost(plain)
-    # The values must be exactly what `to_json` or `to_file` gives for these trees.
+    # The values must be exactly what `to_json` gives for these trees, which is `plain`, or what `to_file` gives.
     if values not in (plain, exported(plain, described.columns)):
         return None
     categories = tuple(terms.kind == "category" for terms in described.columns.values())
@@ -169,7 +169,8 @@ def _read_trees(values: Any, where: str) -> Fitted | None:
 def _read_additive(values: Any, where: str) -> Fitted | None:
     """Return a regression or a scorecard; None if its terms do not fit its description."""
     body: Additive | ClassModel
-    if "scores" in values["model"]:
+    is_class_model = "scores" in values["model"]  # Each of its scores is an `Additive`.
+    if is_class_model:
         body = validate(ClassModel, values["model"], where)
         scores = body.scores
         classes = body.classes
@@ -178,9 +179,9 @@ def _read_additive(values: Any, where: str) -> Fitted | None:
         scores = (body,)
         classes = 2 if body.link == "logit" else 0
     described = validate(About, {key: value for key, value in values.items() if key != "model"}, where)
-    parts = [part for score in scores for part in score.unknown]
-    parts += [part for score in scores for term in score.terms for part in term.parts]
-    has_columns = all(part.column in described.columns for part in parts)
+    parts_of_unseen_levels = [part for score in scores for part in score.unknown]
+    parts_of_terms = [part for score in scores for term in score.terms for part in term.parts]
+    has_columns = all(part.column in described.columns for part in parts_of_unseen_levels + parts_of_terms)
     return Fitted(described, body) if has_columns and len(described.classes) == classes else None
 
 

@@ -36,10 +36,10 @@ class Heterogeneity(NamedTuple):
         return np.asarray(100 * self.tau_squared / (self.tau_squared + self.typical_variance))
 
 
-def heterogeneity(estimates: Array, variances: Array, fits: Array) -> Sums[Heterogeneity]:
+def heterogeneity(estimates: Array, variances: Array, fit_counts: Array) -> Sums[Heterogeneity]:
     """Return the heterogeneity by the method of DerSimonian and Laird (1986).
 
-    `fits` is the number of estimates of each coefficient over all members, [coefficients]; at least 2.
+    `fit_counts` is the number of estimates of each coefficient over all members, [coefficients]; at least 2.
     """
     weights = 1 / variances
     own_sums = weights.sum(0), (weights * estimates).sum(0), (weights**2).sum(0)
@@ -48,7 +48,7 @@ def heterogeneity(estimates: Array, variances: Array, fits: Array) -> Sums[Heter
     q = yield from total_of("heterogeneity", (weights * (estimates - mean) ** 2).sum(0))
     # Q is expected to be df + scale * tau². The floor keeps `scale` above 0 if one fit has nearly all the weight.
     scale = np.maximum(total_weight - squared_weights / total_weight, total_weight * np.finfo(float).eps)
-    df = fits - 1
+    df = fit_counts - 1
     return Heterogeneity(q, tau_squared=np.maximum(q - df, 0) / scale, typical_variance=df / scale)
 
 
@@ -64,7 +64,7 @@ def reml_tau_squared(estimates: Array, variances: Array) -> float:
 
     The caller must have all members' estimates, [fits]. Sums would not hide them, since the search needs so many.
     """
-    from scipy.optimize import brentq  # noqa: PLC0415 - a standing peer reads the terms of studies
+    from scipy.optimize import brentq  # noqa: PLC0415 - a standing peer imports this file, and needs no scipy
 
     has_estimate = np.isfinite(variances)
     estimates = estimates[has_estimate]
@@ -75,10 +75,12 @@ def reml_tau_squared(estimates: Array, variances: Array) -> float:
         return weights, estimates - weights @ estimates / weights.sum()
 
     def likelihood(tau_squared: float) -> float:
+        """Return twice the restricted log likelihood, without its constant."""
         weights, residuals = weights_and_residuals(tau_squared)
         return float(np.log(weights).sum() - np.log(weights.sum()) - weights @ residuals**2)
 
     def slope(tau_squared: float) -> float:
+        """Return the derivative of `likelihood` by tau². That of each weight w is -w²."""
         weights, residuals = weights_and_residuals(tau_squared)
         return float(weights**2 @ residuals**2 - weights.sum() + weights @ weights / weights.sum())
 

@@ -19,7 +19,8 @@ OTHER = "(other)"
 """The last level of each category, for values that the study does not list."""
 SMALLEST = 1e-22
 LARGEST = 1e30
-"""The range of a column's largest value. Sums are fixed-point, with 256 bits on each side, and must hold its square."""
+"""The range of a column's largest value. Its square must fit into sums, which have 256 bits before the binary point and
+256 after it."""
 NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
 EVENTS = frozenset({"1", "yes", "y", "true", "t", "bad", "dead", "died", "ja", "oui", "是"})
 """Values of an outcome that count as the event, unless the user names one with `positive`."""

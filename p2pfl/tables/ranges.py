@@ -34,14 +34,14 @@ def number_faults(
     if (doubt := column.doubt) is not None:
         reason = f"{what}: {doubt.problem}; {doubt.advice}"
         # Some cells can be read in two ways. If the unit of every number is unclear, the whole file is at fault.
-        # Only 0 is the same in all units.
-        is_of_file = doubt.is_of_unit and (doubt.cells | np.isnan(values) | (values == 0)).all()
-        rows = None if is_of_file else doubt.cells
+        needs_no_unit = np.isnan(values) | (values == 0)  # 0 is the same in all units.
+        is_file_at_fault = doubt.is_of_unit and (doubt.cells | needs_no_unit).all()
+        rows = None if is_file_at_fault else doubt.cells
         faults.append(Fault(f"{what}: {columns.problem_of(doubt)}", doubt.advice, rows, reason, doubt.setting))
         values = np.where(doubt.cells, low, values)  # so that they have no other fault
 
     is_no_number = np.isnan(values)
-    if terms.outside:  # Terms that do not clip refuse an infinite number below, as outside the range.
+    if terms.outside == "clip":  # Infinity must not be clipped. Without clipping, it fails as outside the range.
         is_no_number |= np.isinf(values)
     is_no_number &= ~column.empty
     if is_no_number.any():

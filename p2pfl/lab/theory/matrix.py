@@ -64,7 +64,7 @@ def from_links(n: int, parts: list[Links]) -> MixingMatrix:
     # Two stable sorts order the entries by receiver, and within a row by sender.
     order = np.argsort(_sort_keys(senders, n), kind="stable")
     order = order[np.argsort(_sort_keys(receivers, n)[order], kind="stable")]
-    # Begin with padding everywhere. A mask is assigned row by row, which is the order of the sorted entries.
+    # Begin with padding everywhere. Numpy then fills the used slots row by row, in the order of the sorted entries.
     is_used = np.arange(width) < row_lengths[:, None]  # [n, width]
     indices = np.repeat(np.arange(n, dtype=np.int64)[:, None], width, axis=1)
     weights = np.zeros((n, width))

@@ -42,9 +42,10 @@ def static(name: str, n: int, seed: int, *, weights: str = "metropolis-hastings"
 
 def _complete(n: int, weights: str) -> Schedule:
     """Return the schedule in which all peers average with all. It lists no links: 10 000 peers have 50 million."""
-    # Every rule for undirected graphs gives equal weights here. For any other, a tiny graph raises the usual error.
-    if weights not in WEIGHTS or weights == "push":
-        matrix_of_graph(nx.complete_graph(2), weights)
+    # Every rule for undirected graphs gives equal weights here, so `weights` only has to be checked.
+    is_unknown_or_directed = weights not in WEIGHTS or weights == "push"
+    if is_unknown_or_directed:
+        matrix_of_graph(nx.complete_graph(2), weights)  # Raises the same error as for any other undirected graph.
     return PeriodicSchedule(
         "complete", n, DOUBLY_STOCHASTIC, period=1, make=lambda _: all_average(n), overlay=lambda: nx.complete_graph(n)
     )
@@ -139,7 +140,8 @@ def moshpit(n: int, seed: int, *, dimensions: int = 2, side: int | None = None) 
     if dimensions < 1:
         raise InvalidConfig(f"averaging.options.dimensions: 1 or more, not {dimensions}")
     if side is None:
-        side = max(2, int(n ** (1 / dimensions)) - 1)  # a little less than the root, which is rounded
+        # The root of n is inexact as a float, so start just below it, and count up.
+        side = max(2, int(n ** (1 / dimensions)) - 1)
         while side**dimensions < n:
             side += 1
     cells = side**dimensions

@@ -140,11 +140,11 @@ class Meeting:
         drafts = self._drafts_of_next_version(draft)
         self._changes: ChangeExchange | None = None
         """Exchanges all drafts of the next version; None if this member exchanges only the one draft."""
-        self._present_members: dict[PeerId, Member] = {}
+        self._members_in_force: dict[PeerId, Member] = {}
         """The members of the charter in force, with whom `_changes` is used; empty if that is None."""
         if drafts is not None:
             self._changes = ChangeExchange(lambda: drafts, lambda line: self._tell_if_new(line, line))
-            self._present_members = {PeerId(member.peer_id): member for member in drafts.present.members}
+            self._members_in_force = {PeerId(member.peer_id): member for member in drafts.present.members}
         self._server = DraftServer(self._store if self._changes is None else self._changes.single_draft)
         """Answers visits of the first kind, and records the state of each visitor's copy."""
         self._missed_signatures = MissedSignatures(home, identity)
@@ -237,18 +237,18 @@ class Meeting:
         """Return the members who may already run under the draft, as their charter in force."""
         if not self._uses_p2pfl_channel:  # With libp2p's, a connection does not show under which charter a member runs.
             return visited
-        # A member that has gone on to the new charter refuses this meeting's channel.
+        # A member that runs under the draft refuses this meeting's channel, so the connected ones are ruled out.
         return [peer for peer in visited if not self._transport.is_connected(peer)]
 
     def _may_leave(self, draft: BaseCharter, complete_since: float) -> bool:
         """Return whether all others have a draft in which nobody is awaited, or have had the time to fetch it."""
         state = state_of(draft)
-        must_deliver = self._has_corrected(draft)
+        waits_without_limit = self._has_corrected(draft)
         contacts = self._admit_contacts(draft)
         behind = [contact.name for peer, contact in contacts.items() if not self._is_up_to_date(peer, state)]
         if not behind:
             return True
-        if must_deliver:
+        if waits_without_limit:
             self._tell_if_new(WAITING, f"waiting for {', '.join(behind)} to fetch the corrected draft, with p2pfl sign")
             return False
         return trio.current_time() > complete_since + LINGER
@@ -267,7 +267,7 @@ class Meeting:
     def _is_up_to_date(self, peer: PeerId, state: bytes) -> bool:
         """Return whether somebody has the draft in this state, or does not need it."""
         # A member that the draft removes gets it if it is connected, but is not waited for.
-        is_left_out = peer in self._present_members and peer not in self._store.read().roster()
+        is_left_out = peer in self._members_in_force and peer not in self._store.read().roster()
         if is_left_out and not self._transport.is_connected(peer):
             return True
         if self._changes is not None and state in self._changes.states.get(peer, ()):
@@ -276,7 +276,7 @@ class Meeting:
 
     def _admit_contacts(self, draft: BaseCharter) -> Mapping[PeerId, _Contact]:
         """Return everybody to visit; and let these, and whoever has the invitation, connect."""
-        members = (*self._present_members.values(), *draft.members)
+        members = (*self._members_in_force.values(), *draft.members)
         others = {PeerId(member.peer_id): _Contact(member.name, member.addresses) for member in members}
         invitation = self._invitation
         if invitation is not None:
@@ -291,7 +291,7 @@ class Meeting:
         """Merge our copy of the draft with that of a member, if it answers, and fetch the files that are missing."""
         try:
             await self._transport.connect(peer, addresses, DIAL_SECONDS)
-            if self._changes is not None and peer in self._present_members:
+            if self._changes is not None and peer in self._members_in_force:
                 await self._changes.visit(self._transport, peer)
                 return
             stream = await self._transport.open_stream(peer, PROTOCOL)

@@ -29,6 +29,7 @@ RETRY_SECONDS = 600.0
 """Seconds before a member that has not confirmed the contact gets it again."""
 
 _MAX_FRAME = 4 * MAX_CONTACT + 64
+"""In bytes: up to 4 for each character in UTF-8, and room for the encoding of the message."""
 _LENGTH_BYTES = 2
 
 
@@ -85,9 +86,8 @@ class Contacts:
             contact = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, Contact)
             self.received[name] = " ".join(contact.text.split())
             await write_frame(stream, encode(Contact("")), _LENGTH_BYTES)
-            await stream.read_into(
-                memoryview(bytearray(1))
-            )  # Wait until the sender has the answer and ends the stream.
+            # Nothing more is sent, so this read waits until the sender has the answer and ends the stream.
+            await stream.read_into(memoryview(bytearray(1)))
 
 
 async def _send(transport: PeerTransport, peer: PeerId, contact: str) -> bool:

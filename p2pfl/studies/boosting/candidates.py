@@ -74,8 +74,8 @@ class Candidates:
         ranges = [all_rows, *(_left_bins(binned, split) for split in splits)]
         self._left_ranges = np.array(ranges).T.copy()  # [4, candidates]
 
-        self._counts = np.array([len(of_column) for of_column in by_column], np.int64)
-        self._quotas = _quotas(self._counts)
+        self._split_counts = np.array([len(of_column) for of_column in by_column], np.int64)
+        self._quotas = _quotas(self._split_counts)
         self.tried_per_node = 1 + int(self._quotas.sum())
 
     def tried(self, shifts: Array) -> Array:
@@ -87,13 +87,14 @@ class Candidates:
             shifts: public random numbers, unsigned [columns, nodes]. They decide where in a column the quota starts.
         """
         # For each candidate that a node tries: its column, and its index in the column's quota. Both are [tried - 1].
-        column = np.repeat(np.arange(len(self._counts)), self._quotas)
+        column = np.repeat(np.arange(len(self._split_counts)), self._quotas)
         index_in_quota = np.concatenate([np.arange(quota) for quota in self._quotas])
-        count = self._counts[column, None]
+        count = self._split_counts[column, None]
         quota = self._quotas[column, None]
         shift = shifts[column] % count  # [tried - 1, nodes]
         within_column = (index_in_quota[:, None] * count + shift) // quota  # steps of count / quota, rounded down
-        first_of_column = 1 + np.cumsum(self._counts) - self._counts  # in `listed`, which begins with `NO_SPLIT`
+        # The place of each column's first split in `listed`, which begins with `NO_SPLIT`.
+        first_of_column = 1 + np.cumsum(self._split_counts) - self._split_counts
         no_split = np.full((1, shifts.shape[1]), NO_SPLIT)
         return np.concatenate([no_split, first_of_column[column, None] + within_column])
 

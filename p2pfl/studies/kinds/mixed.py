@@ -143,7 +143,7 @@ class Mixed(FormulaStudy):
             advice = "leave rare columns out, or use the study regression with --member-intercepts"
             raise NoAnswer(f"a member's own mean of some column would be about too few rows; {advice}")
 
-    def _cluster_count(self, member: StudyMember, sizes: Array, rows: int) -> Sums[int]:
+    def _cluster_count(self, member: StudyMember, sizes: Array, row_count: int) -> Sums[int]:
         """Return the number of all clusters, given the `sizes` of this member's clusters and the number of all rows.
 
         Raises:
@@ -157,7 +157,7 @@ class Mixed(FormulaStudy):
             if (yield from is_small_count(member, int(sizes[sizes > 1].sum()))):
                 raise NoAnswer(f"too few rows share a cluster; {advice}")
         clusters = int((yield from total_of("clusters", len(sizes), np.int64)))
-        if not 1 < clusters < rows:
+        if not 1 < clusters < row_count:
             raise NoAnswer(f"the model needs several clusters, and some with several rows; {advice}")
         return clusters
 
@@ -172,7 +172,9 @@ class Mixed(FormulaStudy):
     def _figures(self, fit: Profile, columns: Whitened, clusters: int) -> Table:
         deviance = fit.deviance
         if self.method == "REML":  # The restricted likelihood depends on the columns' units, so undo the whitening.
-            deviance -= 2 * np.log(np.diag(columns.basis[columns.is_used])).sum()
+            whitening = columns.basis[columns.is_used]  # triangular, so its diagonal gives its determinant
+            log_determinant = np.log(np.diag(whitening)).sum()
+            deviance -= 2 * log_determinant
         parameters = len(fit.parameters) + 2  # with the two variances
         figures = {
             "rows": columns.rows,

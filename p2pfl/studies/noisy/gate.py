@@ -10,8 +10,9 @@ privacy budget that it wants to spend. The gate then
 4. yields them as a `SumRequest`, is sent the total of all members, and scales that back.
 
 The noise never changes: a larger share buys a larger L, and so less noise relative to the rows. That keeps the account
-in integers. The L^2 of all sums add up to at most the *allowance*, 2 rho h `NOISE`^2, where rho is the job's budget and
-h is the number of members that surely add their noise. docs/design/noisy-studies.md proves the guarantee.
+in integers. If h members surely add their noise, its variance is h `NOISE`^2, and a sum costs L^2 / (2 h `NOISE`^2) of
+the job's budget rho. So the L^2 of all sums may add up to at most 2 rho h `NOISE`^2, the *allowance*.
+docs/design/noisy-studies.md proves the guarantee.
 
 A study must keep one rule: **a row's vector follows from that row, the terms and earlier totals, and from no other
 row.**
@@ -99,6 +100,7 @@ class Gate:
 
     def multiplier(self, share: float) -> float:
         """Return the deviation of the noise that a total with this share would have, for a bound of 1."""
+        # The total's noise, NOISE * sqrt(members), is scaled back by L = sqrt(share * allowance).
         return NOISE * math.sqrt(self.members / (share * self.allowance))
 
     def vectors(self, label: str, share: float, rows: Array, bound: float) -> Sums[Noisy]:
@@ -231,7 +233,7 @@ def _squared_lengths(rows: Array) -> Array:
 
 def _rounding_room(width: int) -> float:
     """Return how much longer a row can become by rounding, and 1 more for the errors of floats."""
-    return math.sqrt(width) / 2 + 1
+    return math.sqrt(width) / 2 + 1  # Each of the `width` values changes by at most 1/2.
 
 
 def _verify_length(length: int, width: int) -> None:

@@ -24,10 +24,10 @@ from p2pfl.studies.time_to_event.life_tables import LifeTable, event_times, exac
 from p2pfl.studies.time_to_event.medians import exact_medians, interval_medians
 
 CELLS_AT_A_TIME = 5
-"""The cells of a curve at a given time: the rows at risk, the share, its error, and the two ends of its interval."""
+"""The cells of a curve at a given time: the rows at risk, the share, its error, and its two confidence limits."""
 _SURVIVAL_AT_START = (1.0, 0.0, 1.0, 1.0)
 _INCIDENCE_AT_START = (0.0, 0.0, 0.0, 0.0)
-"""The share, its error and its interval before the first event."""
+"""The share, its error and its confidence limits before the first event."""
 
 
 class Estimate(NamedTuple):
@@ -35,7 +35,7 @@ class Estimate(NamedTuple):
 
     Attributes:
         incidences: two curves, of the event and of the competing events. Empty if the study has no competing events.
-        medians: the median time, and the ends of its 95 % interval.
+        medians: the median time, and its two 95 % confidence limits.
         is_time_shown: for each given time, whether the answer may show the curves' values there.
         rows_at_risk: at each given time, unweighted; `HIDDEN_COUNT` if they are few.
     """
@@ -52,7 +52,7 @@ class Estimate(NamedTuple):
         return self.medians[0]
 
     def cells_at(self, index: int, time: float) -> list[list[Cell]]:
-        """Return for each curve the rows at risk, the share, its error and its interval at the given time `index`."""
+        """Return each curve's cells (see `CELLS_AT_A_TIME`) at `time`, which has this `index` among the given times."""
         curves = [self.survival, *self.incidences]
         if not self.is_time_shown[index]:
             return [[HIDDEN] * CELLS_AT_A_TIME for _ in curves]

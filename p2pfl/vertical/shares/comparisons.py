@@ -27,7 +27,8 @@ from p2pfl.vertical.shares.words import select
 
 _DIGIT_BITS = 4
 """A longer digit would save few transfers, and each further bit doubles its table."""
-_DIGITS = 1 << _DIGIT_BITS
+_BASE = 1 << _DIGIT_BITS
+"""The number of values that a digit can have."""
 _GENERATES, _PROPAGATES = 1, 2
 """The two bits that say whether the sum of two digits makes a carry, or hands on one that enters it."""
 
@@ -67,7 +68,7 @@ def _digits_of(words: Array, bits: int) -> Array:
     digit_count = math.ceil(bits / _DIGIT_BITS)
     left_aligned = words << (64 - bits)
     shifts = np.arange(64 - digit_count * _DIGIT_BITS, 64, _DIGIT_BITS, dtype=np.uint64)
-    return np.asarray((left_aligned >> shifts[:, None]).astype(np.uint8) % _DIGITS)
+    return np.asarray((left_aligned >> shifts[:, None]).astype(np.uint8) % _BASE)
 
 
 def _carries_of_digits(party: Party, digits: Array) -> Circuit[Array]:
@@ -78,13 +79,13 @@ def _carries_of_digits(party: Party, digits: Array) -> Circuit[Array]:
     the two shares.
     """
     if not party.is_holder:
-        placeholder = np.zeros((len(digits), _DIGITS, 1), np.uint8)  # for the tables, which the partner does not know
+        placeholder = np.zeros((len(digits), _BASE, 1), np.uint8)  # for the tables, which the partner does not know
         entries = yield from choose(party, placeholder, digits, width=2)
         return np.asarray(entries)[:, 0]
-    sums = np.arange(_DIGITS)[:, None] + np.arange(_DIGITS)  # [label holder's digit, partner's digit]
+    sums = np.arange(_BASE)[:, None] + np.arange(_BASE)  # [label holder's digit, partner's digit]
     carries = np.zeros(sums.shape, np.uint8)
-    carries[sums >= _DIGITS] = _GENERATES
-    carries[sums == _DIGITS - 1] = _PROPAGATES
+    carries[sums >= _BASE] = _GENERATES
+    carries[sums == _BASE - 1] = _PROPAGATES
     masks = party.random(digits.shape, np.uint8)
     tables = carries[digits] ^ masks[:, None]
     yield from choose(party, tables[..., None], digits, width=2)

@@ -11,11 +11,16 @@ For the people's values [a, b, c], `spread` gives the rows [a, a, b, c, c]. It s
 bit 1 copies c two positions on, and that for bit 0 copies a, b and c one position on. `gather` goes the other way.
 Values are *shared words*: integers of which each of the two members has an additive secret share.
 
-`spread` moves each person's value down by the lags of its rows, in one step for each bit of the lags, the highest
-first. After the step for bit k, the value for row i is at the position i - (g mod 2^k). That position is the person
-plus the lag's high bits, and neither of these falls from one row to the next. So rows meet at one position only if they
-have the same person and the same high bits, and want the same move. This is the oblivious distribution of Krastnikov,
-Kerschbaum and Stebila (VLDB 2020), with copies, and with moves that the label holder knows in the clear.
+In general, the value for row i has to move g positions on, from its person's position to i. `spread` takes one step for
+each bit of the lags, the highest first. The step for bit k moves the value by 2^k if that bit of g is set. After it,
+g mod 2^k positions remain to go, so the value is at
+
+    i - (g mod 2^k) = person + (g with its k lowest bits set to 0)
+
+Neither term on the right ever falls from one row to the next. So two rows have the same position only if both terms are
+equal. Then they need the same value and the same move, and no row overwrites what another needs. This is the oblivious
+distribution of Krastnikov, Kerschbaum and Stebila (VLDB 2020), with copies, and with moves that the label holder knows
+in the clear.
 
 Each step multiplies shared words by the label holder's secret bits (`words.times`), once for each row. So the cost is
 the rows times the logarithm of the repeats.
@@ -56,8 +61,8 @@ class Duplicates:
             raise ValueError("the rows must be sorted by person, and each person must have one")
         lags = np.arange(rows) - persons
         for bit, moves in enumerate(self._moves):
-            positions = np.arange(rows) - lags % (1 << bit)
-            moves[positions] = (lags >> bit) & 1
+            positions_after_step = np.arange(rows) - lags % (1 << bit)
+            moves[positions_after_step] = (lags >> bit) & 1
 
     def spread(self, party: Party, x: Array) -> Circuit[Array]:
         """Return for each row its person's value: shared words [rows, ...] for shared words [people, ...]."""

@@ -163,8 +163,8 @@ def load_model(folder: Path) -> Model | Part | None:
     return load_json(folder / MODEL, kinds) if (folder / MODEL).exists() else None
 
 
-def write_for_people(path: Path, table: Table) -> None:
-    """Write a table as `write_table` does, but CSV with a byte order mark, without which Excel garbles other scripts.
+def write_for_spreadsheets(path: Path, table: Table) -> None:
+    """Write a table as `write_table` does, but CSV with a byte order mark, or Excel would garble non-ASCII text.
 
     Raises:
         InvalidConfig: the file cannot be written.

@@ -24,7 +24,7 @@ from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Progress
 from p2pfl.node.disk.store import make_folder
 from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
-from p2pfl.node.jobs.vertical.files import remove_outcome, store_outcome, write_for_people
+from p2pfl.node.jobs.vertical.files import remove_outcome, store_outcome, write_for_spreadsheets
 from p2pfl.tables.matching import folded
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.reader import read_columns
@@ -152,7 +152,7 @@ def _write_card(path: Path, outcome: Outcome, terms: VerticalTerms) -> None:
     if card is None:
         path.unlink(missing_ok=True)
     else:
-        write_for_people(path, card.table())
+        write_for_spreadsheets(path, card.table())
 
 
 def _member_names(files: Sequence[Path]) -> list[str]:

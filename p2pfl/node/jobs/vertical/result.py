@@ -211,7 +211,7 @@ class VerticalResult:
             write_atomic(path, _xgboost_file(part, part.together))
         else:
             _verify_ending(path, (".csv", ".xlsx", ".parquet"))
-            files.write_for_people(path, points_of(part))
+            files.write_for_spreadsheets(path, points_of(part))
 
 
 def _xgboost_file(model: Model, trees: Trees) -> bytes:

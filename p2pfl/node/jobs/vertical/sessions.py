@@ -73,7 +73,8 @@ class Sessions:
     ) -> Result:
         """Return the circuit's result. Only if there is one does the engine become idle again."""
         exchanges = engine.run(circuit)
-        # If both wrote first, two large messages would block each other. In turns, an exchange takes half a round trip.
+        # If both wrote first, two large messages would block each other. So one writes first, and they take turns at
+        # that: whoever wrote last goes straight on to its next message, and an exchange takes only half a round trip.
         writes_first = role == HOLDER
         while isinstance(step := await _next_step(exchanges, in_thread=in_threads), Post):
             if writes_first:
