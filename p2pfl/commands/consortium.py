@@ -113,7 +113,8 @@ def propose(
         "contributions": {} if contributions else None,
     }
     given = {key: value for key, value in from_options.items() if value is not None}
-    settings = merged(given, settings_from(changes or ()))
+    from_set = settings_from(changes or ())  # These are the values of `--set`, not changes of the charter.
+    settings = merged(given, from_set)
     tell = _say_on_stderr if as_json else say
     job = Consortium(folder).propose(
         file,

@@ -107,5 +107,6 @@ def to_safetensors(tensors: Mapping[str, RawTensor], metadata: Mapping[str, str]
         header[name] = {"dtype": DTYPES[tensor.dtype], "shape": tensor.shape, "data_offsets": [start, end]}
         start = end
     text = json.dumps(header).encode()
-    text += b" " * (-len(text) % 8)
-    return [len(text).to_bytes(8, "little"), text, *(tensors[name].data.data for name in names)]
+    text += b" " * (-len(text) % 8)  # up to a multiple of 8 bytes, the size of the widest dtype
+    contents = [tensors[name].data.data for name in names]  # An array's own `data` is a memoryview of its bytes.
+    return [len(text).to_bytes(8, "little"), text, *contents]

@@ -182,13 +182,15 @@ def _parse(path: Path, layout: Layout, places: Collection[int], on_irregular: An
     import pyarrow.csv as arrow_csv  # noqa: PLC0415
 
     names = [str(place) for place in range(layout.width)]
+    header_length = sum(map(len, layout.names))
+    block_bytes = max(BLOCK_BYTES, 8 * header_length)  # A block must hold a whole line, and a wide table has long ones.
     with open_bytes(path) as source:
         return arrow_csv.read_csv(
             source,
             # Arrow parses "utf8" without decoding it first.
             read_options=arrow_csv.ReadOptions(
                 column_names=names, skip_rows=layout.text.header, use_threads=use_threads,
-                block_size=max(BLOCK_BYTES, 8 * sum(map(len, layout.names))),
+                block_size=block_bytes,
                 encoding="utf8" if layout.encoding in {"utf-8", "utf-8-sig"} else layout.encoding,
             ),
             parse_options=arrow_csv.ParseOptions(

@@ -26,11 +26,11 @@ CHUNK = 1 << 22
 _COLUMN_Z = 26
 
 # A cell with a value is written <c r="B7" s="3"><v>0.12</v></c>: column B, row 7, style 3. A formula adds <f>...</f>.
-# A tag may have a prefix, as in <x:c>. In the next four patterns, the groups are the column's letters and the row.
+# In the next four patterns, the groups are the column's letters and the row.
 FILLED_CELL = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>(?!</)')
-"""The opening tag of a cell that is not empty."""
+"""The opening tag of a cell that is not empty, so neither <c .../> nor <c ...></c>. It may have a prefix: <x:c>."""
 _FORMULA = rb'<c r="([A-Z]{1,3})(\d{1,9})"(?![^>]* t="str")[^>]*><f\b[^>]*(?:/>|>[^<]*</f>)'
-"""A cell up to the end of its formula, unless the result is a text."""
+"""A cell up to the end of its formula, <f .../> or <f>...</f>. Not one with t="str", whose result is a text."""
 _FORMULA_WITHOUT_RESULT = re.compile(_FORMULA + rb"(?:<v ?/>|<v></v>)?</c>")
 _FORMULA_WITH_ZERO = re.compile(_FORMULA + rb"<v>0</v>")
 
@@ -197,4 +197,5 @@ def _chunks(archive: zipfile.ZipFile, part: str) -> Iterator[bytes]:
 
 def column_number(letters: bytes) -> int:
     """Return 1 for the column A, and 27 for AA."""
-    return sum((letter - ord("@")) * 26**place for place, letter in enumerate(reversed(letters)))
+    digits = [letter - ord("A") + 1 for letter in letters]  # in base 26, from A = 1 to Z = 26
+    return sum(digit * 26**place for place, digit in enumerate(reversed(digits)))

@@ -97,17 +97,21 @@ def _effects_alone(model: Model, x: Array) -> Array:
 
 
 def _effects_in_trees(trees: Trees, x: Array, answers: list[Array], answer_counts: list[int]) -> Array:
-    """Return the effects in joint trees. To these, each answer is one more column; a partner's effect is their sum."""
+    """Return the effects in joint trees, [columns + partners, rows].
+
+    The trees take the partners' answers as further columns, after those of `x`. A partner's effect is the sum of the
+    effects of its answers.
+    """
     effects = trees.effects(np.concatenate([x, *answers], dtype=np.float32))
-    partner_starts = np.cumsum([len(x), *answer_counts])[:-1]
-    of_columns, *of_partners = np.split(effects, partner_starts)
+    block_ends = np.cumsum([len(x), *answer_counts])  # of the block of own columns, and of each partner's answers
+    of_columns, *of_partners = np.split(effects, block_ends[:-1])
     return np.vstack([of_columns, *(of_answers.sum(0) for of_answers in of_partners)])
 
 
-def _with_named_columns(model: Model, partner: str, given: Array) -> str:
+def _with_named_columns(model: Model, partner: str, given_for_row: Array) -> str:
     """Return a partner's name, with the columns that raise one person's score most, as the partner has told them."""
     columns = model.named_columns[partner]
-    _, code = given  # After the score comes one number that encodes the positions of these columns.
+    _, code = given_for_row  # After the score comes one number that encodes the positions of these columns.
     named = ", ".join(columns[place] for place in columns_in_code(code) if place < len(columns))
     return f"{partner}: {named}" if named else partner
 

@@ -100,8 +100,9 @@ class _History:
 class Recorder(Check):
     """Records each peer's model after each round, and what it has sent. Halts the network when the run is to end.
 
-    The row of a round is added when nothing can change it any more: when every peer has ended the next round as well,
-    or has finished. Peers that are away may delay this. So the rows do not depend on whether the run ends early.
+    Row k, the state at the end of round k - 1, is added when nothing can change it any more: when every peer has ended
+    round k as well, or has finished. Peers that are away may delay this. So the rows do not depend on whether the run
+    ends early.
 
     Args:
         scenario: the scenario.
@@ -189,7 +190,8 @@ class Recorder(Check):
     def _add_final_rows(self) -> None:
         """Add the rows that nothing can change any more: row k, once all peers that still run have ended round k."""
         last_rounds = [int(self._last_round[peer.place]) for peer in self.network.peers if not peer.finished]
-        self._add_rows_up_to(min([self._rounds, *last_rounds]))
+        ended_by_all = min(last_rounds, default=self._rounds)
+        self._add_rows_up_to(min(ended_by_all, self._rounds))  # The curve ends with the rounds that have training.
         if self.curve.outcome:
             self.network.halt()
 

@@ -38,7 +38,7 @@ def el_oracle(n: int, seed: int, *, sends: int | None = None) -> Schedule:
         offsets = np.append(0, 1 + random.choice(n - 1, count, replace=False))  # With 0, each peer hears itself.
         heard_positions = (np.arange(n)[:, None] + offsets) % n  # [position, offset]
         heard = np.empty((n, count + 1), np.int64)  # [peer, offset]
-        heard[peer_at] = peer_at[heard_positions]
+        heard[peer_at] = peer_at[heard_positions]  # The peer at position p hears the peers at heard_positions[p].
         return MixingMatrix(np.sort(heard, axis=1), np.full(heard.shape, 1.0 / (count + 1)))
 
     return RandomSchedule("el-oracle", n, "doubly", draw)
@@ -158,7 +158,9 @@ def _pushes(random: np.random.RandomState, n: int, sends: int) -> tuple[NDArray[
         pick = random.randint(0, last + 1, n)
         taken = (chosen[:, :place] == pick[:, None]).any(axis=1)
         chosen[:, place] = np.where(taken, last, pick)
-    chosen += chosen >= np.arange(n)[:, None]  # Each drew among n - 1 numbers; this skips its own.
+    # Each peer has drawn from 0 to n - 2. Numbers from its own on move up by one, so that it never sends to itself.
+    own_number = np.arange(n)[:, None]
+    chosen[chosen >= own_number] += 1
     return chosen.ravel(), np.repeat(np.arange(n, dtype=np.int64), sends)
 
 

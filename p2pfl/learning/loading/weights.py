@@ -19,7 +19,7 @@ from p2pfl.learning.starting_point import CARRIED, STARTED, weight_files
 from p2pfl.learning.tensor_names import bare
 
 _COPIES = re.compile(r"\.(original_module|modules_to_save\.[^.]+)(?=\.)")
-"""`peft` keeps a head that it trains twice, under these names."""
+"""`peft` has two copies of a head that it trains. This matches the part that it adds to the name of either."""
 
 
 def read_weights(path: Path) -> dict[str, Tensor]:
@@ -54,8 +54,10 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
     saved, unused = _matched(read_weights(path), in_model)
     fitting = {name: tensor for name, tensor in in_model.items() if name in saved and saved[name].shape == tensor.shape}
     loaded = {id(tensor): tensor for tensor in fitting.values()}  # By identity, so that tied weights count once.
-    missing = _names_of_others(in_model, loaded)
-    if sum(tensor.numel() for tensor in loaded.values()) < sum(in_model[name].numel() for name in missing):
+    missing = _names_not_loaded(in_model, loaded.keys())
+    loaded_values = sum(tensor.numel() for tensor in loaded.values())
+    missing_values = sum(in_model[name].numel() for name in missing)
+    if loaded_values < missing_values:
         name = missing[0]
         problem = f"has the shape {list(saved[name].shape)}" if name in saved else "is not in it"
         raise InvalidConfig(
@@ -79,7 +81,7 @@ def load_checkpoint(path: Path, model: nn.Module) -> list[str]:
 
 
 def _matched(checkpoint: dict[str, Tensor], model_names: Collection[str]) -> tuple[dict[str, Tensor], list[str]]:
-    """Return a checkpoint's tensors by the names that they have in the model, and the names of those that it lacks."""
+    """Return a checkpoint's tensors by their names in the model, and the names of those that the model lacks."""
     saved = _renamed(checkpoint, model_names)
     matched = {}
     used = set()
@@ -92,11 +94,11 @@ def _matched(checkpoint: dict[str, Tensor], model_names: Collection[str]) -> tup
     return matched, [name for name in saved if name not in used]
 
 
-def _names_of_others(tensors: dict[str, Tensor], identities: Collection[int]) -> list[str]:
-    """Return the first name of each tensor whose `id` is not among `identities`."""
+def _names_not_loaded(tensors: dict[str, Tensor], loaded_ids: Collection[int]) -> list[str]:
+    """Return the names of the tensors whose `id` is not in `loaded_ids`; of tied weights only the first name."""
     first_names: dict[int, str] = {}
     for name, tensor in tensors.items():
-        if id(tensor) not in identities:
+        if id(tensor) not in loaded_ids:
             first_names.setdefault(id(tensor), name)
     return list(first_names.values())
 

@@ -41,7 +41,8 @@ def verify_policies(home: Home) -> None:
     Raises:
         InvalidConfig: one is wrong.
     """
-    # Without a policy for it, `[data]` may be only a task's, whose keys can have any meaning.
+    # `home.dataset` raises if a data set is wrong. The table `[data]` alone is checked only if a policy names it: else
+    # it may just be the settings of a user's task, whose keys can mean anything.
     for name in (*home.config.datasets, *(policy.dataset for policy in home.config.approve)):
         home.dataset(name)
     if unknown := {kind for policy in home.config.approve for kind in policy.kinds} - KINDS.keys():

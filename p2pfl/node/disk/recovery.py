@@ -53,22 +53,23 @@ def find_checkpoint(folder: Path, owner: Owner, parameters: int, contents: LogCo
     paths = checkpoint_paths(folder)  # the newest first
     faults: list[str] = []
     damaged: list[Path] = []
-    for position, (number, path) in enumerate(paths):
+    for position, (round, path) in enumerate(paths):
         try:
-            checkpoint, trainer, records = read_checkpoint(path, owner, parameters, number)
+            checkpoint, trainer, records_then = read_checkpoint(path, owner, parameters, round)
         except Unusable as error:
             faults.append(f"{path}: {error}")
             if not isinstance(error, Foreign):  # another peer's file is not ours to delete
                 damaged.append(path)
             continue
-        if records > contents.total:
+        if records_then > contents.total:
             raise InvalidConfig(
-                f"{folder / UPLOAD_LOG_FILE}: has had {contents.total} records, but {records} when {path.name} was "
-                f"written: it was cut short, or replaced by an older copy; {recovery_advice(folder)}"
+                f"{folder / UPLOAD_LOG_FILE}: has had {contents.total} records, but {records_then} when {path.name} "
+                f"was written: it was cut short, or replaced by an older copy; {recovery_advice(folder)}"
             )
-        if number < contents.newest_checkpoint and not faults:
+        log_names_newer_one = contents.newest_checkpoint > round
+        if log_names_newer_one and not faults:  # No newer file was even there to be tried.
             faults.append(f"{folder}: the checkpoint of round {contents.newest_checkpoint} is missing")
-        rounds = sorted(number for number, _ in paths[position:])
+        rounds = sorted(each for each, _ in paths[position:])
         return Newest(checkpoint, trainer, rounds, damaged, [f"{fault}; using {path.name}" for fault in faults])
     had_checkpoint = contents.newest_checkpoint > NO_CHECKPOINT
     if had_checkpoint and not paths:

@@ -127,7 +127,8 @@ class Directory:
         except BadSignature as error:
             raise BadSignature("sent an address record with an invalid signature", sender) from error
         if member == self._me:
-            # Our own record from before a restart, when the clock was ahead of now.
+            # This peer signed the record before a restart. If its clock has since been set back, that old record has
+            # the highest number, and the others would go on using its addresses.
             return self._supersede(record)
         self._records[member] = record
         self._learned_at[member] = now

@@ -174,7 +174,7 @@ class Race(Generic[Opened, Connection]):
             await self._changed.wait()
 
     async def _await_next_attempt(self) -> None:
-        """Wait until the next attempt may begin."""
+        """Wait out `ATTEMPT_DELAY`, and the time that a running handshake is given. A failure ends such a wait."""
         self._next_attempt_at = trio.current_time() + ATTEMPT_DELAY
         await self._until(lambda: max(self._next_attempt_at, self._next_handshake_at))
 

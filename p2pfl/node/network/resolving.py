@@ -169,5 +169,7 @@ class Lookup:
                     listed = parse(text.removeprefix("dnsaddr="))
                 except InvalidConfig:
                     continue  # for other transports, such as QUIC
-                if listed.relay or listed.peer in (None, self._peer):
+                # In an address through a relay, `peer` is the relay's id.
+                is_of_another_peer = not listed.relay and listed.peer not in (None, self._peer)
+                if not is_of_another_peer:
                     nursery.start_soon(self._resolve, listed, depth_left - 1)

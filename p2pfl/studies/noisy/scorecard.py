@@ -49,7 +49,8 @@ STEP = Shares(information=0.06, score=0.1399)
 LEAST_CLASS = 10
 """The rarer class must have at least this many times as many rows as the deviation of a cell's count."""
 _DEVIATIONS_PER_BIN = 5
-"""Limits the bins of a numeric column: the rarer class must have about this many deviations of rows in each."""
+"""Limits the bins of a numeric column: on average, a bin's rows of the rarer class must be this many times the
+deviation of its count."""
 _FEWEST_BINS = 3
 _ADVISED_FACTOR = 4
 """If no column stands out of the noise, the error advises to bring this many times as many rows."""
@@ -203,7 +204,9 @@ def _fit(gate: Gate, binnings: Mapping[str, Binning], labels: Array, class_rows:
     column_variances = np.array([1, *(max(binning.information_value, WEAK) for binning in binnings.values())])
     scales = 1 / np.sqrt(column_variances * label_variance)
     scaled = x * scales[:, None]
-    # These limit what one row adds to a sum. A typical scaled row adds `width` to the trace of the information.
+    # The bounds limit what one row adds to a sum. To the trace of the information, a row adds its squared length times
+    # `label_variance`. That product is typically `width`. A row at the bound has the length
+    # sqrt(information_bound / label_variance). Its score is at most that length times the largest residual.
     information_bound = 1.5 * width
     largest_residual = max(sample.rate, 1 - sample.rate)
     bounds = Bounds(information_bound, score=math.sqrt(information_bound / label_variance) * largest_residual)
@@ -216,8 +219,10 @@ def _fit(gate: Gate, binnings: Mapping[str, Binning], labels: Array, class_rows:
         derivatives = yield from slope_at(gate, sample, estimates, scaled, shares, bounds)
         inverse_information = derivatives.power(-1)  # a matrix power of the information
         newton_target = estimates + scales * (inverse_information @ derivatives.score)
-        # The variance that the score's noise causes in each coefficient. It averages out over the steps.
-        amplification = (inverse_information * inverse_information).sum(1)  # by the product with that matrix
+        # Coefficient i moves by scales[i] * sum_j inverse_information[i, j] * score[j], and each score[j] has noise of
+        # its own. So the variance of that move is (scales[i] * score_noise)^2 * sum_j inverse_information[i, j]^2.
+        # It is divided by the number of steps so far, over which the noise averages out.
+        amplification = (inverse_information * inverse_information).sum(1)
         noise_variances = (scales * derivatives.score_noise) ** 2 * amplification / (step + 1)
         shrunk_target = _posterior_mean(prior, newton_target, noise_variances)
         # Steps 0 and 1 go all the way. From step 1 on, `estimates` is the running mean of the targets.

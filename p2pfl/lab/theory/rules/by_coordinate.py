@@ -15,7 +15,7 @@ from p2pfl.lab.theory.rules.rule import TOLERANCE, Floats, Pool, Weights, first_
 class CoordinateMedian(Pool):
     """The weighted median of each coordinate. Tolerates attackers with less than half of the weight.
 
-    If any value between two is a median, the result is their mean.
+    If the weight splits exactly in half between two neighboring values, the result is their mean.
     """
 
     name = "median"

@@ -111,9 +111,10 @@ class JoinedScript(LoopTask):
     """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
-        # p2pfl stores what it knows of a task, such as its constants, in attributes named `_p2pfl…`, which this wrapper
-        # takes over. Copies of a task share such attributes. So the wrapped task and the link get that prefix, too.
+        # p2pfl notes facts about a task, such as its constants, in attributes named `_p2pfl…`. They hold here, too.
         vars(self).update({name: value for name, value in vars(task).items() if name.startswith("_p2pfl")})
+        # `task_loader.copy_of` makes no deep copy of an attribute with that prefix. Hence the names `_p2pfl_task` and
+        # `_p2pfl_link`: all copies of this wrapper share one task and one link.
         self._p2pfl_task = task
         self._personal: dict[str, Tensor] = {}
         """The script's personal tensors whose shapes differ from those in the charter's model."""

@@ -39,7 +39,7 @@ from p2pfl.node.jobs.training.start_answers import Answers
 from p2pfl.node.monitoring.status_file import STATUS_FILE, Progress
 
 RETRY = 0.5
-"""Seconds between two rounds of questions. A guess."""
+"""Seconds until the other members are asked again. A guess."""
 PATIENCE = 30.0
 """How long to wait for members who do not answer, in seconds, once there is a model to begin with. A guess: the others
 change to the new charter at the end of the same round."""
