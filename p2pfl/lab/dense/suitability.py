@@ -133,10 +133,12 @@ def _numbers(prefix: str, values: dict[str, object]) -> dict[str, object]:
 
 
 def _are_same(old: object, new: object) -> bool:
-    """Return whether a value of `_state` counts as unchanged. A float that was NaN always does: NaN equals nothing."""
+    """Return whether a value of `_state` is unchanged. NaN counts as equal to NaN."""
     if isinstance(old, Tensor) and isinstance(new, Tensor):
         return old.shape == new.shape and bool(((old == new) | (old.isnan() & new.isnan())).all())
-    return old == new or (isinstance(old, float) and math.isnan(old))
+    if isinstance(old, float) and isinstance(new, float) and math.isnan(old):
+        return math.isnan(new)
+    return old == new
 
 
 def _gradients_agree(task: Task, few: Examples) -> bool:
