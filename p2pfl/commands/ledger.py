@@ -90,8 +90,8 @@ def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
     if not_heard_from:
         say(f"it has not heard from: {', '.join(not_heard_from)}")
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
-    for study in file.open_noisy_studies():
-        say(f"job {study.id[:8]} will end as failed: it is a study with noise, and may have run after the backup")
+    for job in file.doubtful_jobs():
+        say(f"job {job.id[:8]} will end as failed, and counts as run: it is signed, and may have run after the backup")
     access = Access(file.home.path)  # who may log in to this member's web page
     if access.folder.exists():
         say("all access to the page will end, since the backup may predate a revocation; p2pfl page gives it anew")

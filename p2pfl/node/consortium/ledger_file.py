@@ -32,7 +32,7 @@ from p2pfl.crypto.keyring import Signer
 from p2pfl.gossip.consortium.costs import is_noisy_study
 from p2pfl.gossip.consortium.entries import sign_entry
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger, Version
-from p2pfl.gossip.consortium.status import State, has_other_key, job_states
+from p2pfl.gossip.consortium.status import State, has_other_key, job_states, job_status
 from p2pfl.node.charter.membership import own_membership
 from p2pfl.node.consortium.entries_file import EntriesFile
 from p2pfl.node.consortium.entries_on_disk import EntriesOnDisk
@@ -323,19 +323,30 @@ class LedgerFile:
     def confirm(self) -> None:
         """Record the operator's word that a restored ledger is complete again, so that this member may write to it.
 
-        This member's open studies with noise (differential privacy) are ended as failed. Their restored journals may
-        lack sums that they have already sent. To send these again with new noise would spend privacy that no budget
-        accounts for.
+        The `doubtful_jobs` are ended as failed, and so count against their data sets as if they had run.
         """
         with self.locked():
             signer = None
-            for job in self.open_noisy_studies():  # First, so that neither a crash nor the peer can come between.
+            for job in self.doubtful_jobs():  # First, so that neither a crash nor the peer can come between.
                 signer = signer or self.signer()
                 self._entries.append([self.entry(End(job=job.id, outcome="failed"), signer, job.version).line])
                 self.refresh()
             write_atomic(self.folder / MARKER_FILE, b"", KEY_MODE)
 
-    def open_noisy_studies(self) -> list[JobEntries]:
-        """Return the studies with noise that this member has signed with its present key, and has not ended."""
-        studies = [job for job in self.ledger.unended_with(Sign, self.me) if is_noisy_study(job, self.me)]
-        return [job for job in studies if not has_other_key(self.ledger, job.version, self.me)]
+    def doubtful_jobs(self) -> list[JobEntries]:
+        """Return the jobs, signed with this member's present key and not ended, that must not go on after a restore.
+
+        * A study with noise (differential privacy). Its restored journal may lack sums that it has already sent. To
+          send these again with new noise would spend privacy that no budget accounts for.
+        * A job that lacks a signature here. It may have run after the backup, with a member that now withholds its
+          signature. The job would then lapse, and count as one that has shown nothing.
+        """
+        doubtful = []
+        for job in self.ledger.unended_with(Sign, self.me):
+            if has_other_key(self.ledger, job.version, self.me):
+                continue
+            participants = job_status(self.ledger, job, self.me).participants
+            is_in_force = participants is not None and participants.is_in_force
+            if is_noisy_study(job, self.me) or not is_in_force:
+                doubtful.append(job)
+        return doubtful

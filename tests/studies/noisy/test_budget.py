@@ -215,12 +215,18 @@ def test_a_job_that_never_came_into_force_is_no_job_without_noise(banks):
 def test_a_job_without_noise_counts_wherever_it_may_have_run(banks):
     job = exact_job_that_only_the_proposer_has_signed(banks)
     file = banks["bank-a"].file
-    (file.folder / MARKER_FILE).unlink()  # as in a backup
-    assert budget_of(banks["bank-a"])["without_noise"] == 1
-    file.confirm()
-    assert budget_of(banks["bank-a"])["without_noise"] == 0
     banks.step("bank-b", job)
     assert "1 job without noise that ran, or may have" in "".join(describe_datasets(dataset_budgets(file)))
+
+
+def test_a_signature_that_is_withheld_from_a_restored_folder_does_not_undo_a_job(banks):
+    job = exact_job_that_only_the_proposer_has_signed(banks)
+    file = banks["bank-a"].file
+    (file.folder / MARKER_FILE).unlink()  # as in a backup, after which bank-b may have signed
+    assert budget_of(banks["bank-a"])["without_noise"] == 1
+    file.confirm()
+    assert budget_of(banks["bank-a"])["without_noise"] == 1
+    assert file.find(job.id).first(End, "bank-a").outcome == "failed"  # So it cannot lapse.
 
 
 def test_a_later_exact_study_misses_no_record_of_a_noisy_one(banks):
