@@ -79,11 +79,13 @@ def spending_with(file: LedgerFile, dataset: Dataset, cost: Cost) -> str:
 def missing_spending(file: LedgerFile, dataset: str) -> Iterator[str]:
     """Yield warnings of spending that may belong to a data set, and is not counted.
 
-    That is spending under a name that is gone, or from before this ledger begins. A warning is not repeated after a
-    person has read it, so only the time since the data set's last reviewed job matters.
+    That is spending after a backup, under a name that is gone, or from before this ledger begins. A warning of the last
+    two is not repeated after a person has read it, so only the time since the data set's last reviewed job matters.
     """
     if file.home.dataset(dataset).limits.epsilon is None and policy_total(file, dataset) is None:
         return
+    if file.is_restored:
+        yield f"this folder seems restored from a backup, so {dataset} may have been in jobs that are not counted"
     names = names_of(file, dataset)
     names_of_any_dataset = set(names)
     for other in file.home.dataset_names():

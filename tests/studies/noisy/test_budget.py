@@ -229,6 +229,15 @@ def test_a_signature_that_is_withheld_from_a_restored_folder_does_not_undo_a_job
     assert file.find(job.id).first(End, "bank-a").outcome == "failed"  # So it cannot lapse.
 
 
+def test_a_restored_folder_warns_that_its_spending_may_be_too_low(banks):
+    file = banks["bank-a"].file
+    file.create()
+    (file.folder / MARKER_FILE).unlink()
+    assert "may have been in jobs that are not counted" in "".join(describe_datasets(dataset_budgets(file)))
+    file.confirm()
+    assert budget_of(banks["bank-a"])["warnings"] == []
+
+
 def test_a_later_exact_study_misses_no_record_of_a_noisy_one(banks):
     banks.run(approved(banks))
     (banks.folders["bank-a"] / "other.csv").write_bytes((banks.folders["bank-a"] / "loans.csv").read_bytes())
