@@ -150,7 +150,7 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
             intervals.append(["Brier score", *calibration.brier.cells(least=0, most=1)])
             tables.insert(0, calibration.table)
             plots.append(calibration.plot())
-        notes += [*notes_on_ties(counts), *self._hints(auc)]
+        notes += [*notes_on_ties(counts, auc), *self._hints(auc)]
         metrics = table_of_figures("metrics", "Quality", figures)
         return Answer([metrics, *tables, ks_bounds, intervals_table(["figure"], intervals)], notes, plots)
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from p2pfl.core.study import Array, Sums
 from p2pfl.studies.answer import Table
-from p2pfl.studies.noisy.errors import estimate_of, rising
+from p2pfl.studies.noisy.errors import Estimate, estimate_of, rising
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.survey import BELOW_ZERO, Cells, Histogram, noisy_counts
 from p2pfl.studies.plots import Plot, Series
@@ -26,6 +26,8 @@ _MANY_BANDS = 32
 _MOST_BANDS = 200
 MANY_TIES = 0.15
 """The AUC compares pairs of an event and another row. A note warns if more than this share of them tie in one band."""
+NOTABLE_BIAS = 0.5
+"""The note also warns if the bands are likely to move the AUC by more than this many standard errors."""
 
 
 class Bands(NamedTuple):
@@ -92,15 +94,20 @@ def auc_of(tables: Array) -> Array:
     return np.asarray((events * others_below).sum(-1) / pairs)
 
 
-def notes_on_ties(counts: Array) -> list[str]:
+def notes_on_ties(counts: Array, auc: Estimate) -> list[str]:
     """Return a warning if so many pairs share a band that their order within it would matter."""
     other_shares, event_shares = counts / counts.sum(1, keepdims=True)
     tied = other_shares @ event_shares
-    if not tied > MANY_TIES:
-        return []
-    return [
-        f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {tied / 2:.2f}."
-    ]
+    # Bands are very unequal if the survey has not resolved the scores, as beside a code like 9999. If the risk rises
+    # evenly with the rank, a band with the share w of the rows has within itself w times the AUC's distance from 0.5.
+    row_shares = counts.sum(0) / counts.sum()
+    likely_bias = abs(auc.value - 0.5) * math.fsum(other_shares * event_shares * row_shares)
+    if tied > MANY_TIES or likely_bias > NOTABLE_BIAS * auc.error:
+        most = tied / 2
+        return [
+            f"{tied:.0%} of the pairs share a band. Unless their scores are equal, the AUC can be off by {most:.2g}."
+        ]
+    return []
 
 
 def ks_with_bounds(counts: Array, deviation: float) -> tuple[float, Table]:

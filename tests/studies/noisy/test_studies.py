@@ -178,6 +178,16 @@ def test_a_count_has_the_same_auc_in_either_direction(random):
     assert sum(aucs) == pytest.approx(1, abs=0.005)
 
 
+def test_a_note_warns_if_a_code_makes_the_bands_so_wide_that_they_bias_the_auc(random):
+    scores = random.normal(650, 20, 50_000)
+    labels = (random.logistic(size=len(scores)) < (scores - 680) / 20).astype(float)
+    coded = np.where(random.random(len(scores)) < 0.17, 9999, scores)
+    for values, warns in ((scores, False), (coded, True)):
+        columns = {"score": values, "y": np.where(values == 9999, 1, labels)}
+        answer = answer_of(Evaluate(score="score", target="y", epsilon=1), columns, random)
+        assert any("share a band" in note for note in answer.notes) == warns
+
+
 def test_a_refusal_names_a_number_that_is_nearly_always_zero(random):
     columns = people(3000, random) | {"flag": (np.arange(3000) < 3).astype(float)}
     with pytest.raises(TooNoisy, match=r"add --levels flag=0,1 if .* or else leave out flag"):
