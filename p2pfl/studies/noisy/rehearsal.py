@@ -27,6 +27,7 @@ from p2pfl.studies.noisy.comparison import comparison_table, with_other_referenc
 from p2pfl.studies.noisy.files import draft_noisy, read_strictly
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import TooNoisy
+from p2pfl.studies.noisy.regression_limits import OF_ROWS
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rows import Rows, count, take
 from p2pfl.studies.study import Study
@@ -120,6 +121,10 @@ def _comparison(
     try:
         exact = rehearse_exact(_exact_terms(study), {"all tables": pooled})
         tables.append(comparison_table(exact, answer, pooled))
+        if any(OF_ROWS in table.columns for table in answer.tables):
+            notes.append(
+                "The exact fit also has the rows beyond the limits. A difference that these cause is not noise."
+            )
         # In a regression, the coefficients of a category compare its levels with one of them, the reference.
         if categories := with_other_reference(exact, answer):
             notes.append(

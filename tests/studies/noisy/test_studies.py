@@ -385,6 +385,17 @@ def test_a_rehearsal_compares_curves_at_the_noisy_times(random):
     assert noisy == pytest.approx(exact, abs=2 * noisy_error)
 
 
+def test_a_rehearsal_says_that_its_exact_fit_has_the_rows_beyond_the_limits(random):
+    columns = people(3000, random)
+    columns["age"][:3] = 9999
+    columns["y"][:3] = 0
+    frame = frame_of(columns)
+    answer = rehearse(logistic("y ~ age").changed(epsilon=10), [frame[:1500], frame[1500:]])
+    compared = {figure: (exact, noisy) for figure, exact, noisy, *_ in answer["comparison"].rows}
+    assert compared["age, estimate"] == pytest.approx((0, 0.04), abs=0.02)
+    assert any("The exact fit also has the rows beyond the limits" in note for note in answer.notes)
+
+
 def test_a_rehearsal_compares_no_coefficients_with_different_references(random):
     columns = people(3000, random)
     columns["job"][100:][columns["job"][100:] == 0] = 1  # Few clerks are left, and they are listed first.
