@@ -7,7 +7,7 @@ loads a trained network, and never runs a job's code.
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,6 +25,7 @@ from p2pfl.node.jobs.kind_inputs import OwnJob
 from p2pfl.node.jobs.training.contributions.statement import Statement
 from p2pfl.node.jobs.training.ending import result_warnings
 from p2pfl.studies.answer import Answer, Table
+from p2pfl.studies.noisy.regression_limits import OF_ROWS
 from p2pfl.studies.plots import Plot, Series
 
 if TYPE_CHECKING:
@@ -142,8 +143,18 @@ def _of_training(job: JobHandle, own_job: OwnJob[Any]) -> Outcome:
 
 def _of_study(answer: Answer) -> Outcome:
     files = {name: partial(bytes, content) for name, content in answer.files(plots=False)}
-    tables = [table for table in answer.tables if table.is_shown]
+    tables = [_without_repeated_limits(table) for table in answer.tables if table.is_shown]
     return Outcome(tables=tables, plots=[*answer.plots], notes=[*answer.notes], files={**files})
+
+
+def _without_repeated_limits(table: Table) -> Table:
+    """Return a noisy regression's coefficients without their last column, whose limits the title names too.
+
+    That column is for the CSV file, which has no title. Its cells have English words, and cells are not translated.
+    """
+    if table.name != "coefficients" or table.columns[-1] != OF_ROWS:
+        return table
+    return replace(table, columns=table.columns[:-1], rows=[row[:-1] for row in table.rows])
 
 
 def _of_vertical(job: JobHandle, own_job: OwnJob[Any], *, with_ids: bool) -> Outcome:

@@ -2,12 +2,14 @@
 
 import re
 
+import numpy as np
 import pytest
 
 from p2pfl.studies.noisy.catalog import NOISY
 from p2pfl.web import forms
 from p2pfl.web.mere_proposer import verify_request
-from tests.studies.noisy.banks import NAMES, offline_banks, signed
+from tests.studies.noisy.banks import EACH, NAMES, approved, offline_banks, signed
+from tests.studies.noisy.people import STUDIES, answer_of, people
 from tests.web.browser import Browser
 
 DEFAULT = {"target": "default", "levels": "default = no, yes"}
@@ -51,6 +53,16 @@ def test_an_approver_reads_the_verdict_and_then_what_is_spent(banks):
     overview = page.ask("en/").text
     assert "Studies with noise: 1, with ε 1 together, or 1.47 if all other members join forces." in overview
     assert "97% of the budget is left" in overview
+
+
+def test_a_regressions_result_names_its_limits_in_chinese(banks, monkeypatch):
+    random = np.random.default_rng(0)
+    answer = answer_of(STUDIES["regression"], people(3000, random), random)
+    monkeypatch.setattr("p2pfl.node.jobs.study.agreed_answer", lambda _: answer)
+    job = banks.run(approved(banks, EACH["regression"]))
+    shown = Browser(banks.folders["bank-a"]).enter().ask(f"zh/jobs/{job.id}").text
+    assert re.search(r"<h3>系数.只针对以下范围内的行.age in \[", shown)
+    assert "all these limits" not in shown
 
 
 def test_a_mere_proposer_may_list_values_only_with_noise():
