@@ -27,7 +27,7 @@ INCHES = (8.0, 5.0)
 DPI = 150
 """So a figure has 1200 by 750 pixels."""
 ROUNDS_DRAWN = 8
-"""Small pictures that fit into one figure and can still be read."""
+"""How many rounds get a small picture each. So many fit into one figure, and can still be read."""
 MAX_NAMES = 64
 """Up to so many peers, the names around a graph can be read."""
 

@@ -49,7 +49,9 @@ def loses_information(counts: Array, groups: Array) -> bool:
     joined = sums_by(groups, counts)
     if information_value(joined) >= KEPT_SHARE * information_value(counts):
         return False
-    expected = (joined / joined.sum(1, keepdims=True))[groups] * counts.sum(1, keepdims=True)
+    group_rates = joined / joined.sum(1, keepdims=True)  # each class's share of a group's rows, [groups, 2]
+    bin_sizes = counts.sum(1, keepdims=True)
+    expected = group_rates[groups] * bin_sizes  # the counts if each bin had the rates of its group
     is_filled = counts > 0
     statistic = 2 * math.fsum(counts[is_filled] * np.log(counts[is_filled] / expected[is_filled]))
     return bool(chi_squared_p(statistic, len(counts) - len(joined)) < CHANCE)
@@ -91,5 +93,6 @@ def _monotone_runs(counts: Array, direction: int) -> list[_Run]:
 def _may_follow(first: _Run, second: _Run, direction: int) -> bool:
     """Return whether both runs have both classes, and their odds are in order. Integers decide, so members agree."""
     has_both_classes = min(first.others, first.events, second.others, second.events) > 0
+    # The odds are events / others. This is the second's minus the first's, multiplied by both denominators.
     rise = second.events * first.others - first.events * second.others
     return has_both_classes and direction * rise > 0

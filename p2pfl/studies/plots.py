@@ -104,4 +104,4 @@ def _draw_named_rows(axes: Any, plot: Plot) -> None:
             axes.plot(x, places, "s", color=color, markersize=4)
     axes.axvline(0, color="grey", linewidth=0.8)
     axes.set_yticks(range(len(names)), names)
-    axes.set_ylim(len(names) - 0.4, -0.6)
+    axes.set_ylim(len(names) - 0.4, -0.6)  # inverted, so that row 0 is at the top; a margin of 0.6 rows at each end

@@ -34,9 +34,10 @@ MANY_INPUTS = 500
 STEPS, BATCH = 4, 256
 """Local steps in a round, and their rows. So 60 rounds suffice for the tables of `benchmarks/real_tables.py`."""
 TAIL = 0.1
-"""The share of an input's numbers at each end that do not widen its deviation. A long tail would squeeze all other rows
-together, and the few steps of a training with noise could not tell them apart. On the thyroid table of
-`benchmarks/real_tables.py`, that cost 0.07 AUC with the seeds 100 to 102; up to 0.25 did no better on average."""
+"""The share of an input's numbers at each end that are clipped before its mean and deviation are computed. A long tail
+would widen the deviation, so standardizing would squeeze all other rows together, and the few steps of a training with
+noise could not tell them apart. On the thyroid table of `benchmarks/real_tables.py`, not clipping cost 0.07 AUC with
+the seeds 100 to 102; shares of up to 0.25 did no better on average."""
 PATIENCE = 30
 """Rounds without a lower held-out loss, after which training ends. Waiting costs little, because the best model stays.
 Measured on members' held-out rows of six tables: with 10, the noise of the steps ends training up to 0.02 AUC early."""
@@ -195,7 +196,7 @@ def _scale_of_range(terms: ColumnTerms) -> dict[str, float]:
 
 
 def _rounded_scale(column: Column, tail: float) -> dict[str, float]:
-    """Return a number's deviation to one digit, and its mean to a quarter of that.
+    """Return a column's deviation, rounded to one significant digit, and its mean, rounded in steps of deviation / 4.
 
     Args:
         column: the numbers.

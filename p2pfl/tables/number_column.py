@@ -152,7 +152,8 @@ def _may_be_flag(values: NDArray[np.float64], span: Span | None) -> bool:
 def _yes_or_no(texts: list[str]) -> NDArray[np.float64]:
     """Return 1 for yes, 0 for no, and nan for other texts."""
     words = [text.lower() for text in texts]
-    # Beside other texts, a single Latin letter is neither: F may be female. A Chinese character has several bytes.
+    # A single Latin letter counts only if all texts are answers: beside M, an F means female and not false.
+    # Lengths are counted in bytes, so that an answer of one Chinese character always counts.
     has_only_answers = ANSWERS.issuperset(words)
     answers = [word for word in YES | NO if has_only_answers or len(word.encode()) > 1]
     value_of = {word: float(word in YES) for word in answers}

@@ -49,24 +49,25 @@ def read_columns(
     stored = None if wanted is None else sources_of(wanted, options.derive)
     with opened(path) as source:
         columns = _read(path, source.file, source.format, partial(_positions_to_read, path, stored), options)
-        lines = _lines_to_leave_out(columns, every_row)
+        unwanted_rows = _rows_to_leave_out(columns, every_row)
         has_unread_columns = len(columns.table.columns) < len(columns.names)
-        if lines and has_unread_columns:
+        if unwanted_rows and has_unread_columns:
             # Whether a row is really empty, or has totals, depends on its other cells too. So read again with all.
             columns = _read(path, source.file, source.format, _all_positions, options)
-            lines = _lines_to_leave_out(columns, every_row)
+            unwanted_rows = _rows_to_leave_out(columns, every_row)
     if not every_row:  # `options.skip` numbers the rows of the member's own table, not those of a file to predict for.
+        # Each row of the file is in the table, or has a wrong number of cells, or was left out while reading.
         last_row = len(columns) + len(columns.ragged) + len(columns.left_out)
-        lines |= {row: "its number in reading.skip" for row in options.skip if row <= last_row}
-    columns = replace(columns, options=options, every_row=every_row).without(lines)
+        unwanted_rows |= {row: "its number in reading.skip" for row in options.skip if row <= last_row}
+    columns = replace(columns, options=options, every_row=every_row).without(unwanted_rows)
     return columns if wanted is None else with_derived_columns(path, columns, wanted)
 
 
 def given_columns(path: Path, table: Any, wanted: Collection[str] | None, options: ReadOptions) -> Columns:
     """Like `read_columns` with `every_row`, but for an Arrow table in memory. `path` is only for messages."""
     columns = columns_of_named(table, {})
-    lines = _lines_to_leave_out(columns, every_row=True) if len(columns) else {}
-    columns = replace(columns, options=options, every_row=True).without(lines)
+    unwanted_rows = _rows_to_leave_out(columns, every_row=True) if len(columns) else {}
+    columns = replace(columns, options=options, every_row=True).without(unwanted_rows)
     return columns if wanted is None else with_derived_columns(path, columns, wanted)
 
 
@@ -74,7 +75,7 @@ def with_derived_columns(path: Path, file: Columns, wanted: Collection[str]) -> 
     """Return a file's columns, named as they are wanted, and after them the derived columns among the wanted.
 
     Raises:
-        InvalidConfig: the file does not fit a declaration.
+        InvalidConfig: a derived column cannot be computed from this file.
     """
     file = file.named_as(sources_of(wanted, file.options.derive))
     try:
@@ -149,7 +150,7 @@ def _decimal_of(table: Any) -> str | None:
     return decimal_mark(text for text in texts if text and not text.endswith(STORED))
 
 
-def _lines_to_leave_out(columns: Columns, every_row: bool) -> dict[int, str]:
+def _rows_to_leave_out(columns: Columns, every_row: bool) -> dict[int, str]:
     """Return the rows that hold no data, such as empty ones and totals: the reason for each, by its number."""
     positions_by_reason = empty_rows_and_headers(columns.table, columns.names)
     if not every_row:

@@ -101,8 +101,7 @@ def _run_holder(side: Side, people: People, sample: Sample) -> Script[tuple[tupl
 def _values_of_partner(side: Side, partner: str, sample: Sample, portions: ClassPortions) -> Script[list[ColumnValue]]:
     """Value a partner's columns with it, piece by piece, until all are done. `_run_partner` is the partner's side."""
     session = yield from start_session(side, partner)
-    # Each id's portion of each class, [ids, class].
-    of_ids = np.stack([np.bincount(sample.id_of_row, of_rows) for of_rows in portions.of_rows.T], axis=1)
+    id_portions = np.stack(_portions_by_group(portions, sample.id_of_row), axis=1)  # [ids, class]
     values: list[ColumnValue] = []
     while True:
         piece = yield from receive_message(partner, Piece)
@@ -110,7 +109,7 @@ def _values_of_partner(side: Side, partner: str, sample: Sample, portions: Class
             raise Malformed("it names more columns than it has")
         bin_counts = np.array([column.bins for column in piece.columns])
         circuit = information_values(
-            session.party, bins=None, sizes=bin_counts, portions=of_ids, least_portions=portions.floors
+            session.party, bins=None, sizes=bin_counts, portions=id_portions, least_portions=portions.floors
         )
         piece_values = yield from session.run(circuit, f"valuing the columns of {partner}", len(values), piece.total)
         for column, value in zip(piece.columns, np.asarray(piece_values).tolist(), strict=True):
@@ -125,17 +124,24 @@ def _own_values(member: str, names: list[str], sample: Sample, portions: ClassPo
     person_of_row = sample.persons_in(sample.training)
     for name, cells, levels in zip(names, sample.x, sample.levels, strict=True):
         bins = bins_of(cells, levels, person_of_row)
-        of_bins = [np.bincount(bins, of_rows) for of_rows in portions.of_rows.T]  # [class, bins]
-        p, q = np.maximum(of_bins, portions.floors[:, None])
+        bin_portions = _portions_by_group(portions, bins)  # [class, bins]
+        p, q = np.maximum(bin_portions, portions.floors[:, None])  # The floors avoid ln(0) where a bin lacks a class.
         values.append(_column_value(member, name, len(p), rounded((p - q) @ np.log(p / q)), portions))
     return values
+
+
+def _portions_by_group(portions: ClassPortions, group_of_row: Array) -> list[Array]:
+    """Add up the rows' portions within groups, such as ids or bins. Return an array [groups] for each class."""
+    return [np.bincount(group_of_row, weights=of_class) for of_class in portions.of_rows.T]
 
 
 def _column_value(member: str, column: str, bins: int, value: float, portions: ClassPortions) -> ColumnValue:
     """Return a column's line of the report, with the threshold that its value may reach by chance."""
     if bins == 1:  # One bin always has the value 0, even if the column does tell something.
         return ColumnValue(member=member, column=column, bins=bins, value=None, chance=None)
-    chance = round(portions.chi_squared_scale * float(chdtri(bins - 1, CHANCE)), 3)
+    # The value of a column that tells nothing is about a scaled chi-squared variable with bins - 1 degrees of freedom.
+    critical_value = float(chdtri(bins - 1, CHANCE))
+    chance = round(portions.chi_squared_scale * critical_value, 3)
     return ColumnValue(member=member, column=column, bins=bins, value=value, chance=chance)
 
 

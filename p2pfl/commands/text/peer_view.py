@@ -111,7 +111,7 @@ def _stage_in(reason: str) -> str:
 
 
 _PEER_ID = re.compile(r"^12D3KooW\w+: ")
-"""The beginning of a link's reason. The neighbor is named already."""
+"""The peer id with which the reason for a lost link may begin. `remark` writes the neighbor's name instead."""
 
 
 def phase_line(view: PeerView, entry: Entry) -> str | None:
@@ -149,7 +149,7 @@ def _names_text(names: Sequence[str], peers: int) -> str:
 def progress_line(views: Sequence[PeerView], rounds: int) -> str:
     """Sum up the progress in one line, as means over the peers that are not far behind.
 
-    A peer is far behind if the median peer has completed a tenth of all rounds more.
+    A peer is far behind if it trails the median peer by more than a tenth of all rounds.
     """
     median = int(statistics.median_low([view.rounds for view in views]))
     rounds_per_tenth = max(1, math.ceil(rounds / 10))

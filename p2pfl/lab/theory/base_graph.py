@@ -8,8 +8,8 @@ k, the `degree`, is the most others that a peer meets in a round. Each of three 
 1. `_hypercube` works if n has no prime factor above k + 1. Six nodes form a 3 x 2 grid. If the columns average in one
    round and the rows in the next, all have the exact average. The paper calls this a hyper-hypercube.
 2. `simple_base_graph` works for any n. It splits the nodes into *parts* that each have a hypercube, and adds rounds in
-   which the parts exchange. A part consists of equal *blocks*. With k = 2, seven nodes are 21 in base 3: one part has
-   two blocks of three nodes, and the other has one block of one node.
+   which the parts exchange. A part consists of equal *blocks*. Their sizes follow from the digits of n in base k + 1.
+   With k = 2, 7 = 2 * 3 + 1 * 1: one part has two blocks of three nodes, and the other has one block of one node.
 3. `base_graph` combines the two, which can save rounds if n has both small and large prime factors.
 """
 
@@ -49,7 +49,7 @@ def base_graph(n: int, degree: int) -> list[Round]:
     for factor in range(2, degree + 2):
         while q % factor == 0:
             q //= factor
-    if q in {1, n}:
+    if q in {1, n}:  # n has only small prime factors, or only large ones, so there is nothing to combine.
         return simple
     subsets = nodes.reshape(n // q, q)
     rounds = []
@@ -169,7 +169,10 @@ def _hypercube(blocks: Nodes, degree: int) -> list[Nodes]:
 
 
 def _parts(nodes: Nodes, base: int) -> list[Nodes]:
-    """Divide nodes by the digits of their number: digit a at place p gives a part [a, base^p], largest first."""
+    """Split the nodes into parts, largest first.
+
+    Write `len(nodes)` in this base. A digit d > 0 at the place p gives a part with d blocks of base^p nodes each.
+    """
     parts = []
     start = 0
     for place in range(_digit_count(len(nodes), base) - 1, -1, -1):

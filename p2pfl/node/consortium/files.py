@@ -59,26 +59,26 @@ class JobFileSize:
     size: Annotated[int, Field(ge=UNAVAILABLE)]
 
 
-def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | None:
+def path_for(ledger_file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | None:
     """Return the file that a member asks for; None if it may not have it.
 
     The proposal's files are for all who are invited. The result is for those who took part, once it is done here.
     """
-    asker = next((member.name for member in file.charter.members if member.peer_id == peer), "")
-    job = file.ledger.job(job_id)
+    asker = next((member.name for member in ledger_file.charter.members if member.peer_id == peer), "")
+    job = ledger_file.ledger.job(job_id)
     if job is None or job.proposal is None:
         return None
-    member = file.ledger.versions[job.version].charter.member(asker)
+    member = ledger_file.ledger.versions[job.version].charter.member(asker)
     if member is None or member.peer_id != peer:  # it was no member under the job's version of the charter
         return None
-    folder = JobFolder.of(file.home, job.id)
+    folder = JobFolder.of(ledger_file.home, job.id)
     proposal = proposal_of(job)
     if name != RESULT:
         may_have_it = asker in proposal.invited and name in proposal.files
         return folder.files / name if may_have_it else None
 
-    participants = job_status(file.ledger, job, file.me).participants
-    end = job.first(End, file.me)
+    participants = job_status(ledger_file.ledger, job, ledger_file.me).participants
+    end = job.first(End, ledger_file.me)
     has_taken_part = participants is not None and asker in participants.members
     is_done_here = end is not None and end.outcome == "done"
     if not (has_taken_part and is_done_here):
@@ -87,7 +87,7 @@ def path_for(file: LedgerFile, peer: PeerId, job_id: str, name: str) -> Path | N
     return None if shared is None else folder.path / shared
 
 
-async def serve_file(file: LedgerFile, stream: DuplexStream) -> None:
+async def serve_file(ledger_file: LedgerFile, stream: DuplexStream) -> None:
     """Answer one request."""
     timeout = trio.move_on_after(PIECE_SECONDS)
 
@@ -96,14 +96,14 @@ async def serve_file(file: LedgerFile, stream: DuplexStream) -> None:
 
     with timeout:
         request = decode(await read_answer(stream, _MAX_FRAME, _LENGTH_BYTES), stream.peer, JobFileRequest)
-        path = path_for(file, stream.peer, request.job.hex(), request.name)
+        path = path_for(ledger_file, stream.peer, request.job.hex(), request.name)
         size = path.stat().st_size if path is not None and path.is_file() else UNAVAILABLE
         await write_frame(stream, encode(JobFileSize(size)), _LENGTH_BYTES)
         if path is not None and size > 0:
             with path.open("rb") as opened:
                 await send_file(stream, opened, size, restart_timeout)
-        # A reset would discard what is on its way, so wait until the other member has ended the stream.
-        # The read returns then. Until then, the whole file may still be in buffers, which takes time.
+        # A reset would discard what is on its way, so read, which waits until the other member has ended the stream.
+        # The whole file may still be in buffers, so allow the time for all its pieces once more.
         timeout.deadline += size / PIECE_BYTES * PIECE_SECONDS
         await stream.read_into(memoryview(bytearray(1)))
 

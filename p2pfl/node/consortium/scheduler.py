@@ -1,8 +1,8 @@
 """Takes each job through its steps at one member, inside the long-running process `p2pfl serve`.
 
 Members propose, approve and sign jobs by entries in the *ledger*, of which each has a copy. `JobScheduler.keep` watches
-it. Whenever something is new, and every few seconds, it makes a *review*: it takes the next step for each open job, in
-`_look_after`. Ordinarily, a job's steps at this member are:
+it. Whenever something is new, and every few seconds, it makes a *review*: it takes the next step for each *active* job,
+one that is not settled yet, in `_look_after`. Ordinarily, a job's steps at this member are:
 
 1. Fetch the proposal's files from another member.
 2. Apply the *policies*, the operator's rules for approving jobs automatically. If none fits, a person approves.
@@ -47,7 +47,7 @@ from p2pfl.node.consortium.views import job_view
 POLL_SECONDS = 0.1
 """Seconds between two looks at the ledger's size."""
 REVIEW_SECONDS = 2.0
-"""Seconds between two reviews of the open jobs, if nothing happens."""
+"""Seconds between two reviews of the active jobs, if nothing happens."""
 CHECK_AGAIN_SECONDS = 600.0
 """Seconds before a policy's check that has failed is repeated."""
 
@@ -56,7 +56,7 @@ Tell = Callable[[str, int], None]
 
 
 @dataclass
-class _OpenJob:
+class _ActiveJob:
     """What the scheduler remembers of a job that is not settled.
 
     Attributes:
@@ -89,7 +89,7 @@ class JobScheduler:
         self._room = ProposalRoom(file)
         self._settings = SettingsWatcher(file)
         self._peer_state = PeerStateWriter(file, neighbors, tell)
-        self._open: dict[str, _OpenJob] = {}
+        self._active: dict[str, _ActiveJob] = {}
         """The jobs that each review looks at, by id: all that are neither settled nor put off."""
         self._tasks: dict[str, trio.CancelScope] = {}
         """By a job's id, what cancels its task, while it has one; see `_begin`."""
@@ -128,7 +128,7 @@ class JobScheduler:
         self._take_new_entries()
 
     def _take_earlier_jobs(self) -> None:
-        """Open the jobs from before this peer's start, without announcing them.
+        """Activate the jobs from before this peer's start, without announcing them.
 
         One that is over is settled at once. Else all jobs would be in memory together until the first review.
         """
@@ -136,13 +136,13 @@ class JobScheduler:
         self._entries_read = len(ledger.entries)
         for job in ledger.proposals():
             status = job_status(ledger, job, self._file.me)
-            self._open[job.id] = _OpenJob(job, status.state)
+            self._active[job.id] = _ActiveJob(job, status.state)
             with self._guarded(job):
                 if not status.state.is_open and next_duty(ledger, job, self._file.me, time.time()) is None:
                     self._settle(job, status)
 
     def _take_new_entries(self) -> None:
-        """Open the jobs that new entries are about, pass the entries on, and ask for a review."""
+        """Activate the jobs that new entries are about, pass the entries on, and ask for a review."""
         ledger = self._file.ledger
         new = ledger.entries[self._entries_read :]
         self._entries_read = len(ledger.entries)
@@ -150,12 +150,12 @@ class JobScheduler:
             job = ledger.job(entry.job)
             if job is None or job.proposal is None:
                 continue
-            if job.id not in self._open:
+            if job.id not in self._active:
                 is_new_proposal = entry.id == job.id
                 reported_state = None if is_new_proposal else job_status(ledger, job, self._file.me).state
-                self._open[job.id] = _OpenJob(job, reported_state)
+                self._active[job.id] = _ActiveJob(job, reported_state)
             elif entry.author == self._file.me:  # a person may have approved what a policy would not
-                self._open[job.id].retry_at = 0.0
+                self._active[job.id].retry_at = 0.0
         if new:
             self._neighbors.spread()
             self._has_news = True
@@ -164,8 +164,8 @@ class JobScheduler:
         self._read_settings()
         self._check_for_restore()
         for job in self._room.take_next():
-            self._open.setdefault(job.id, _OpenJob(job, State.WAITING))
-        for job in [each.entries for each in self._open.values()]:
+            self._active.setdefault(job.id, _ActiveJob(job, State.WAITING))
+        for job in [each.entries for each in self._active.values()]:
             if not self._is_stopping:
                 with self._guarded(job):
                     self._look_after(job)
@@ -182,8 +182,8 @@ class JobScheduler:
 
     def _read_settings(self) -> None:
         if self._settings.take_changes(self._tell):  # they may mend what has failed
-            for open_job in self._open.values():
-                open_job.retry_at = 0.0
+            for active_job in self._active.values():
+                active_job.retry_at = 0.0
 
     @contextmanager
     def _guarded(self, job: JobEntries) -> Iterator[None]:
@@ -192,8 +192,8 @@ class JobScheduler:
             yield
         except Exception as error:  # noqa: BLE001 - a proposer chooses the terms, and must not end this peer by them
             text = str(error) if isinstance(error, P2pflError) else f"{type(error).__name__}: {error}"
-            if job.id in self._open:  # one that is put off waits for its turn instead
-                self._open[job.id].retry_at = trio.current_time() + RETRY_SECONDS
+            if job.id in self._active:  # one that is put off waits for its turn instead
+                self._active[job.id].retry_at = trio.current_time() + RETRY_SECONDS
             try:
                 is_news = JobFolder.of(self._file.home, job.id).note_problem(text)
             except (P2pflError, OSError):  # the disk is full
@@ -211,9 +211,9 @@ class JobScheduler:
         if job.id in self._tasks:
             self._cancel_needless_task(job, status)
             return
-        # After a failure, a job pauses until `retry_at`. While it is open and this member has not approved it, that
-        # holds for all steps. Otherwise it holds only for duties.
-        is_paused = trio.current_time() < self._open[job.id].retry_at
+        # After a failure, a job pauses until `retry_at`. If it has not ended and this member has not approved it, all
+        # its steps pause. Otherwise only its duties do.
+        is_paused = trio.current_time() < self._active[job.id].retry_at
         if is_paused and status.state.is_open and not self._has_approved(job):
             return
         self._take_step(job, status, are_duties_paused=is_paused)
@@ -251,14 +251,14 @@ class JobScheduler:
 
     def _report_state(self, job: JobEntries, state: State) -> None:
         """Tell the operator of a new proposal, or of a job's new state."""
-        open_job = self._open[job.id]
-        if open_job.reported_state is None:
+        active_job = self._active[job.id]
+        if active_job.reported_state is None:
             self._say(job, f"{job.proposer} proposes {proposal_of(job).kind}: {proposal_of(job).title}")
-        elif state is not open_job.reported_state:
+        elif state is not active_job.reported_state:
             view = job_view(self._file, job, self._peer_state.state)
             has_cause = state in (State.FAILED, State.LAPSED) and view.causes
             self._say(job, f"{state}: {view.why_ended()}" if has_cause else state.value)
-        open_job.reported_state = state
+        active_job.reported_state = state
 
     def _cancel_needless_task(self, job: JobEntries, status: JobStatus) -> None:
         """Cancel a job's task, such as a fetch, if the job is over for this member.
@@ -275,7 +275,7 @@ class JobScheduler:
 
     def _settle(self, job: JobEntries, status: JobStatus) -> None:
         """Leave a job alone until another entry about it arrives."""
-        del self._open[job.id]
+        del self._active[job.id]
         if job.first(Sign, self._file.me) is not None:
             self._steps.offer_answers(job, status)
         else:
@@ -299,9 +299,9 @@ class JobScheduler:
     def _fetch(self, job: JobEntries) -> None:
         """Begin to fetch a job's files, if there is room for them and any member is linked."""
         try:
-            self._room.claim(job, (each.entries for each in self._open.values()))
+            self._room.claim(job, (each.entries for each in self._active.values()))
         except PutOff:
-            del self._open[job.id]
+            del self._active[job.id]
             raise
         if self._neighbors.linked:
             JobFolder.of(self._file.home, job.id).create()
@@ -310,7 +310,7 @@ class JobScheduler:
     async def _apply_policy(self, job: JobEntries) -> None:
         is_decided = await self._steps.apply_policies(job)
         if not is_decided:
-            self._open[job.id].retry_at = trio.current_time() + CHECK_AGAIN_SECONDS
+            self._active[job.id].retry_at = trio.current_time() + CHECK_AGAIN_SECONDS
 
     def _do(self, duty: Duty, job: JobEntries, status: JobStatus) -> None:
         # GIVE_UP means that this member is too late to run the job. The runner may still fetch its result.
@@ -328,7 +328,7 @@ class JobScheduler:
 
     def _write_peer_state(self) -> None:
         """Update the file from which commands learn whom this peer reaches, and who has received the proposals."""
-        waiting = [job for job, open_job in self._open.items() if open_job.reported_state is State.WAITING]
+        waiting = [job for job, active_job in self._active.items() if active_job.reported_state is State.WAITING]
         before = self._peer_state.state
         self._peer_state.update(waiting, tells_links=not self._is_stopping)
         after = self._peer_state.state

@@ -177,7 +177,7 @@ def reason_of(status: Status.ValueType) -> str:
 
 async def ask(stream: NetStream, message: Message) -> Message:
     """Send a message, and return the answer. Unless its status is OK, the stream is reset."""
-    answer = type(message)(status=Status.CONNECTION_FAILED)
+    answer = type(message)(status=Status.CONNECTION_FAILED)  # so an error or a cancellation resets the stream, too
     try:
         await write_delimited_msg(stream, message)
         answer = await read_delimited_msg(stream, type(message))

@@ -49,7 +49,7 @@ class Dialer:
         tcp: opens its sockets.
         site: has the proxy through which connections leave.
         identity: this peer's id.
-        roster: the members. Only these are dialed, and `relays`.
+        roster: the members. Nobody is dialed but these and `relays`.
         relays: the relays that are not members.
         needs: how many bytes and seconds a relay must allow for each circuit.
         is_connected: returns whether there is an authenticated connection to a peer.

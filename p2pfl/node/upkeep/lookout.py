@@ -52,7 +52,7 @@ class _Memory(Settings):
 
 
 class Lookout:
-    """Looks at a member's ledger, drafts, links and disk. The time of a look does not grow with the ended jobs."""
+    """Looks at a member's ledger, drafts, links and disk. Jobs that ended earlier do not slow a look."""
 
     def __init__(self, file: LedgerFile) -> None:
         self._file = file
@@ -126,7 +126,7 @@ class Lookout:
 
     def _absences(self, home: Home, peer: PeerState, now: float) -> Iterator[Notice]:
         """Yield a notice for each member that has been out of reach for too long."""
-        reached = {self._file.me, *peer.linked, *peer.without_jobs}  # The last are connected, but keep no ledger.
+        reached = {self._file.me, *peer.linked, *peer.without_jobs}  # `without_jobs`: connected, but no ledger
         away = set(self._file.charter.names()) - reached
         self._away_since = {name: self._away_since.get(name, now) for name in sorted(away)}
         for name, since in self._away_since.items():

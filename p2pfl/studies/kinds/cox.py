@@ -101,7 +101,8 @@ class Cox(WeightedStudy):
             self.zph,
             formula.strata,
         )
-        # An approving member may add a second value to such a category, and release 0.2 may sort the two differently.
+        # If the proposal lists a single value of a category, another member may add a second one when it approves.
+        # Release 0.2 may sort the two differently, and so take the other one as the reference.
         has_single_value = any(len(columns[factor.column].values or ()) == 1 for factor in formula.inputs())
         is_plain = len(formula.outcome) == 2 and not any(options_since_0_3)
         return self.open_sums and is_plain and reads_as_in_0_2(self.formula) and not has_single_value
@@ -236,7 +237,10 @@ def _coefficients(fit: CoxFit, names: list[str], covariance: Array) -> Coefficie
 
 def _likelihood_figures(fit: CoxFit, labels: Array, weights: Weights | None) -> Sums[dict[str, Any]]:
     value = fit.maximum.value
-    if weights:  # The fit has divided the weights by their mean. Convert its log likelihood to the original ones.
+    if weights:
+        # The fit has divided the weights by their mean m. The log likelihood sums, over the events, an event's weight
+        # times (its linear predictor - ln of the weighted risks of the rows at risk). Undoing the division lowers
+        # each bracket by ln m, and multiplies each event's weight by m.
         weight_of_events = yield from total_of("weight of events", labels @ weights.values)
         value = weights.mean * (value - float(weight_of_events) * math.log(weights.mean))
     return {"rows": fit.columns.rows, "events": fit.events, "log likelihood": value}

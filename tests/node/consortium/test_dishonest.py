@@ -59,7 +59,7 @@ async def test_proposals_beyond_the_limit_cost_no_work_until_there_is_room(banks
     monkeypatch.setattr(limits, "MAX_OPEN_PROPOSALS", 3)
     jobs = lie(banks, "bank-a", *(proposal(NAMES, title=str(number)) for number in range(30)))
     review(scheduler := scheduler_of(banks["bank-b"]))
-    assert scheduler.begun == set(scheduler._open) == set(jobs[:3])
+    assert scheduler.begun == set(scheduler._active) == set(jobs[:3])
     assert "has 3 open proposals" in banks["bank-b"].job(jobs[-1]).problem
     banks["bank-b"].job(jobs[0]).refuse()
     for _ in range(3):

@@ -44,6 +44,9 @@ SPLIT_WORK = 1e9
 """The multiply-adds of a step whose operations torch may divide among its threads. A guess: its operations then take
 milliseconds. Measured for steps of 1e8: when other programs run, two threads take 30 times as long as one."""
 
+_RunChunk = Callable[[int, slice], None]
+"""Computes one chunk, given the index of the worker that does so, and the chunk's peers."""
+
 
 @dataclass(frozen=True)
 class Pulls:
@@ -140,11 +143,11 @@ class Kernel(ABC):
         result = space.zeros()
         losses = torch.empty(space.n, dtype=space.dtype, device=space.device)
 
-        def work(worker: int, part: slice) -> None:
+        def run_chunk(worker: int, part: slice) -> None:
             kernel = self._workers[worker]
             losses[part] = kernel._gradients(_cut(space, x, part), batches[part], _cut(space, result, part))
 
-        self._for_each_chunk(space, steps=1, batch=batches.shape[1], work=work)
+        self._for_each_chunk(space, steps=1, batch=batches.shape[1], run_chunk=run_chunk)
         return result, losses
 
     def steps(self, space: Space, x: Tensor, batches: Tensor, lr: float, pulls: Pulls, out: Tensor | None) -> Steps:
@@ -163,14 +166,14 @@ class Kernel(ABC):
         result = torch.empty_like(x) if out is None else out
         losses = torch.empty(space.n, dtype=space.dtype, device=space.device)
 
-        def work(worker: int, part: slice) -> None:
+        def run_chunk(worker: int, part: slice) -> None:
             params = _cut(space, result, part)
             if result is not x:
                 torch._foreach_copy_(params, _cut(space, x, part))
             losses[part] = self._workers[worker]._train_chunk(space, params, batches[part], lr, pulls, part)
 
         _, steps, batch = batches.shape
-        self._for_each_chunk(space, steps, batch, work)
+        self._for_each_chunk(space, steps, batch, run_chunk)
         return Steps(result, losses / max(1, steps), pulls.momentum)
 
     def _train_chunk(
@@ -194,23 +197,23 @@ class Kernel(ABC):
                 pulls.own.step(part, params, scratch)
         return losses
 
-    def _for_each_chunk(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
-        """Call `work(worker, part)` for each chunk. The number of steps and the batch size say how dear that is."""
+    def _for_each_chunk(self, space: Space, steps: int, batch: int, run_chunk: _RunChunk) -> None:
+        """Call `run_chunk` for each chunk. The number of steps and the batch size say how dear that is."""
         if self.draws and self.seeds:
-            self._variant_by_variant(space, batch, work)
+            self._variant_by_variant(space, batch, run_chunk)
         else:
-            self._in_parallel(space, steps, batch, work)
+            self._in_parallel(space, steps, batch, run_chunk)
 
-    def _variant_by_variant(self, space: Space, batch: int, work: Callable[[int, slice], None]) -> None:
+    def _variant_by_variant(self, space: Space, batch: int, run_chunk: _RunChunk) -> None:
         """Compute on one worker, and seed the global generator anew for each variant."""
         peers = space.n // len(self.seeds)
         step_work = peers * batch * work_of(self.blocks, self._pool.inputs)
         for first, seed in zip(range(0, space.n, peers), self.seeds, strict=True):
             with seeded(seed, space.device), _threads_for(step_work):
                 for start, end in space.of(peers).parts(self.chunk):
-                    work(0, slice(first + start, first + end))
+                    run_chunk(0, slice(first + start, first + end))
 
-    def _in_parallel(self, space: Space, steps: int, batch: int, work: Callable[[int, slice], None]) -> None:
+    def _in_parallel(self, space: Space, steps: int, batch: int, run_chunk: _RunChunk) -> None:
         """Share the chunks among as many workers as there are threads, and as the work is worth."""
         step_work = space.n * batch * work_of(self.blocks, self._pool.inputs)
         threads = torch.get_num_threads() if self._on_cpu else 1
@@ -221,7 +224,7 @@ class Kernel(ABC):
         peers_per_worker = math.ceil(space.n / workers)
         parts = [slice(start, end) for start, end in space.parts(min(self.chunk, peers_per_worker))]
         with _threads_for(step_work / len(parts)):
-            share(parts, work, workers)
+            share(parts, run_chunk, workers)
 
     def _scratch_for(self, space: Space, peers: int) -> list[Tensor]:
         """Return buffers for the gradients of a chunk, [m, *stored] for each block."""
@@ -254,7 +257,8 @@ def work_of(blocks: Sequence[Block], inputs: Tensor) -> float:
     if not inputs.is_floating_point():
         return 3.0 * values * sum(block.size for block in blocks)
     convolutions = [block for block in blocks if len(block.shape) > 2]
-    pixels = values / convolutions[0].shape[1] if convolutions else 1  # The first one gets the input's channels.
+    # An image has channels * pixels values. The first convolution's weight is [outputs, the image's channels, ...].
+    pixels = values / convolutions[0].shape[1] if convolutions else 1
     return 3.0 * sum(block.size * (pixels if block in convolutions else 1) for block in blocks)
 
 

@@ -50,7 +50,7 @@ def drift_of(job: Job, file: Path | None, days: int) -> Drift:
     Raises:
         InvalidConfig: this member has no part of a model, the model is of 0.2.0, or the table cannot be read.
     """
-    part = _part_of(job)
+    piece = _piece_of(job)
     monitor = Monitor(job.folder)
     reference = monitor.reference
     if reference is None:
@@ -58,13 +58,13 @@ def drift_of(job: Job, file: Path | None, days: int) -> Drift:
             f"job {job.id[:8]}: its model is of 0.2.0, which kept no bins of the training; if this member's table is "
             "right as it is now, add --accept, and later rows are compared with it"
         )
-    if isinstance(part, Part):  # This member is a partner.
+    if isinstance(piece, Part):  # This member is a partner.
         path = file or _table_of(job)
-        rows = read_partner_rows(job, part, path)
+        rows = read_partner_rows(job, piece, path)
         counts = {} if rows.people is None else reference.count(rows.people.x)
         return _compared(f"people in {path}", reference, counts, rows.misfit)
     if file is not None:
-        return _compared(f"rows of {file}", reference, reference.count(_readable_rows(job, part, file)))
+        return _compared(f"rows of {file}", reference, reference.count(_readable_rows(job, piece, file)))
     return _compared(f"rows scored in the last {days} days", reference, monitor.scored(days))
 
 
@@ -77,20 +77,20 @@ def accept_table(job: Job) -> None:
     Raises:
         InvalidConfig: there is nothing to accept, or most of its rows cannot be used.
     """
-    part = _part_of(job)
+    piece = _piece_of(job)
     monitor = Monitor(job.folder)
-    if isinstance(part, Part):
-        rows = read_partner_rows(job, part, _table_of(job))
+    if isinstance(piece, Part):  # This member is a partner.
+        rows = read_partner_rows(job, piece, _table_of(job))
         if rows.people is None:
             raise InvalidConfig(f"{_table_of(job)}: {rows.misfit}; correct them first")
         x = rows.people.x
     elif monitor.reference is None:
-        x = _readable_rows(job, part, _table_of(job))
+        x = _readable_rows(job, piece, _table_of(job))
     else:
         raise InvalidConfig("--accept is for a partner's table, and this member scores whatever it gets; leave it out")
     reference = monitor.reference
     if reference is None:
-        reference = reference_of(part.columns, x)
+        reference = reference_of(piece.columns, x)
         monitor.begin(reference)
     monitor.accept(reference.count(x))
 
@@ -100,11 +100,11 @@ def _compared(source: str, reference: Reference, counts: Counts, misfit: str = "
     return Drift(source, rows, reference.compare(counts) if rows else [], misfit)
 
 
-def _part_of(job: Job) -> Model | Part:
-    part = load_model(job.folder)
-    if part is None:
+def _piece_of(job: Job) -> Model | Part:
+    piece = load_model(job.folder)
+    if piece is None:
         raise InvalidConfig(f"job {job.id[:8]}: has left this member no model, so there is nothing to monitor")
-    return part
+    return piece
 
 
 def _table_of(job: Job) -> Path:

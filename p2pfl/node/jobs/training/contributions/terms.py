@@ -59,7 +59,8 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     """
     charter = job.charter
     names = charter.names()
-    fewest = max(1, charter.averaging.colluders) + 2
+    colluders = max(1, charter.averaging.colluders)
+    fewest = colluders + 2  # Colluders can subtract their own parts of a sum, so two other members must remain in it.
     if job.min_members < fewest or len(names) > MAX_MEMBERS:
         raise InvalidConfig(
             f"contributions need {fewest} to {MAX_MEMBERS} members; with fewer, each learns the others' sums"
@@ -81,7 +82,7 @@ def _verify_size(charter: Charter, terms: ContributionTerms) -> None:
     table = charter.task.table
     if table is None:
         return
-    target_columns = len(table.target.classes) if table.target.classes else 2
+    target_columns = len(table.target.classes) if table.target.classes else 2  # for a number: a 1, and the target
     width = InputLayout.of(table).width + target_columns
     pairs = width * (width + 1) // 2
     # Before a sum is shown, each member tests privately that it does not rest on 1 to min_rows - 1 rows of the others.
@@ -119,9 +120,9 @@ def verify_members(job: OwnJob[Charter]) -> None:
         )
 
 
-def _has_contributions(job: Path) -> bool:
+def _has_contributions(job_folder: Path) -> bool:
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):  # only the invited have a job's terms
-        return "contributions" in json.loads((job / "files" / TERMS_FILE).read_bytes())["terms"]
+        return "contributions" in json.loads((job_folder / "files" / TERMS_FILE).read_bytes())["terms"]
     return False
 
 
