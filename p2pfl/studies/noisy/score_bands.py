@@ -59,7 +59,7 @@ def number_of_bands(rows: float, noise: float) -> int:
     """
     bands = math.sqrt(max(rows, 0) / noise)
     if bands > _MANY_BANDS:
-        bands = math.sqrt(_MANY_BANDS * bands)
+        bands = math.sqrt(_MANY_BANDS * bands)  # (rows / noise)^(1/4), scaled so that both rules meet at `_MANY_BANDS`
     return int(np.clip(bands, _FEWEST_BANDS, _MOST_BANDS))
 
 
@@ -89,7 +89,7 @@ def auc_of(tables: Array) -> Array:
     `tables` is [..., 2 classes, bands], so that `estimate_of` can pass many tables of counts at once.
     """
     others, events = tables[..., 0, :], tables[..., 1, :]
-    others_below = others.cumsum(-1) - others / 2
+    others_below = others.cumsum(-1) - others / 2  # all in lower bands, and half of those in the same band
     pairs = others.sum(-1) * events.sum(-1)
     return np.asarray((events * others_below).sum(-1) / pairs)
 
