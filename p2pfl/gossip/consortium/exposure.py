@@ -10,7 +10,7 @@ from typing import NamedTuple
 from p2pfl.core.ledger import End, Sign
 from p2pfl.gossip.consortium.ledger import JobEntries, Ledger
 from p2pfl.gossip.consortium.participants import valid_starts
-from p2pfl.gossip.consortium.status import State, job_status
+from p2pfl.gossip.consortium.status import State, has_other_key, job_status
 
 
 class Exposure(NamedTuple):
@@ -37,7 +37,10 @@ def exposure(ledger: Ledger, me: str, dataset: str) -> Exposure:
         outcomes = {end.outcome for _, end in job.of(End, me)}
         if not signs or outcomes == {"lapsed"}:
             continue
-        if outcomes or not _lacks_signatures(ledger, job, signs):
+        # A job may have run after a backup, so `LedgerFile.confirm` ends those that lack a signature. It cannot end
+        # one that was signed with an earlier key, and the ledger does not record a restore. So these always count.
+        cannot_be_ended = has_other_key(ledger, job.version, me)
+        if outcomes or cannot_be_ended or not _lacks_signatures(ledger, job, signs):
             maybe_run += 1
             continue
         not_in_force += 1

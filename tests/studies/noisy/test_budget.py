@@ -22,6 +22,7 @@ from p2pfl.node.upkeep import cleaning
 from p2pfl.studies import Cox, Describe
 from p2pfl.web.advice import for_people
 from tests.living import BANKS
+from tests.node.consortium.test_membership import put_in_force
 from tests.studies.noisy.banks import CROSSTAB, NAMES, approved, noticed, offline_banks, signed, started
 
 STUDY = {"example": 1.0, "rho": rho_for(1), "honest": 3}
@@ -227,6 +228,20 @@ def test_a_signature_that_is_withheld_from_a_restored_folder_does_not_undo_a_job
     file.confirm()
     assert budget_of(banks["bank-a"])["without_noise"] == 1
     assert file.find(job.id).first(End, "bank-a").outcome == "failed"  # So it cannot lapse.
+
+
+def test_a_half_signed_job_counts_in_a_restored_folder_that_has_a_new_key(banks, tmp_path):
+    job = exact_job_that_only_the_proposer_has_signed(banks)
+    (tmp_path / "new").mkdir()
+    folder = offline_banks(tmp_path / "new", TWO).folders["bank-a"]
+    backup = banks["bank-a"].file
+    shutil.copytree(backup.folder, folder / "ledger", dirs_exist_ok=True)
+    (folder / "ledger" / MARKER_FILE).unlink()
+    put_in_force(banks.folders | {"bank-a": folder}, backup.charter, 2, TWO)
+    restored = Consortium(folder)
+    restored.file.confirm()
+    assert restored.file.find(job.id).first(End, "bank-a") is None  # The others would take it for a forgery.
+    assert budget_of(restored)["without_noise"] == 1
 
 
 def test_a_restored_folder_warns_that_its_spending_may_be_too_low(banks):
