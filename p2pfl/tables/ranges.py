@@ -47,7 +47,9 @@ def number_faults(
     if is_no_number.any():
         faults.append(_no_number_fault(columns, what, is_no_number))
     if terms.missing == "refuse" and column.empty.any():
-        faults.append(_fault(columns, what, column.empty, "missing", missing_advice(is_target=is_target)))
+        missing = f"{what}: missing"
+        advice = missing_advice(is_target=is_target)
+        faults.append(Fault(f"{missing} in {columns.where(column.empty)}", advice, column.empty, missing))
 
     outside = ((values < low) | (values > high)) & ~is_no_number
     if not outside.any():
@@ -58,14 +60,11 @@ def number_faults(
     return (*faults, outcome), ()
 
 
-def _fault(columns: Columns, what: str, rows: NDArray[np.bool_], problem: str, advice: str) -> Fault:
-    """Return the fault of some rows. `what` names the column in messages."""
-    return Fault(f"{what}: {problem} in {columns.where(rows)}", advice, rows, f"{what}: {problem}")
-
-
 def _no_number_fault(columns: Columns, what: str, rows: NDArray[np.bool_]) -> Fault:
     """Return the fault of cells that are no numbers. If that is only the first row of many, it may hold the units."""
-    fault = _fault(columns, what, rows, "not a number", "write numbers with a decimal point, or leave the cell empty")
+    reason = f"{what}: not a number"
+    advice = "write numbers with a decimal point, or leave the cell empty"
+    fault = Fault(f"{reason} in {columns.where(rows)}", advice, rows, reason)
     is_only_first_row = rows[0] and not rows[1:].any()
     is_for_scoring = columns.every_row
     if is_only_first_row and not is_for_scoring and len(rows) > MIN_COUNT:
@@ -86,10 +85,11 @@ def _judge_outside(
     if terms.outside == "clip" and (are_few or is_for_scoring):
         text = f"{problem} in {columns.where(outside)}, read as the nearer end"
         return Note("clipped", text) if are_few else Note("unit", f"{text}; is the unit the same?")
+    reason = f"{what}: {problem}"
+    in_rows = f"{reason} in {columns.where(outside)}"
     if are_most and (factor := other_unit(present, (low, high))):
-        return _fault(columns, what, outside, problem, f"they would fit if they were {factor}; is the unit the same?")
-    too_narrow = _fault(columns, what, outside, problem, f"correct them, or {WIDEN}")
-    return replace(too_narrow, needs_wider_range=True)
+        return Fault(in_rows, f"they would fit if they were {factor}; is the unit the same?", outside, reason)
+    return Fault(in_rows, f"correct them, or {WIDEN}", outside, reason, needs_wider_range=True)
 
 
 def _range_of(terms: ColumnTerms) -> tuple[float, float]:
