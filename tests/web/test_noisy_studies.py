@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.studies.noisy.catalog import NOISY
 from p2pfl.web import forms
+from p2pfl.web.advice import for_people
 from p2pfl.web.mere_proposer import verify_request
 from tests.studies.noisy.banks import EACH, NAMES, approved, offline_banks, signed
 from tests.studies.noisy.people import STUDIES, answer_of, people
@@ -63,6 +64,24 @@ def test_a_regressions_result_names_its_limits_in_chinese(banks, monkeypatch):
     shown = Browser(banks.folders["bank-a"]).enter().ask(f"zh/jobs/{job.id}").text
     assert re.search(r"<h3>系数.只针对以下范围内的行.age in \[", shown)
     assert "all these limits" not in shown
+
+
+@pytest.mark.parametrize("kind", STUDIES)
+def test_the_usual_notes_of_an_answer_are_chinese(kind):
+    random = np.random.default_rng(0)
+    for note in answer_of(STUDIES[kind], people(3000, random), random).notes:
+        assert not re.search("[a-z]+ [a-z]+ [a-z]+", for_people("zh", note)), "add this clause to zh.toml"
+
+
+def test_the_notes_on_a_noisy_aucs_bands_and_ties_are_chinese():
+    random = np.random.default_rng(0)
+    columns = people(3000, random)
+    columns["chance"] = np.where(columns["chance"] > np.median(columns["chance"]), 7.0, 3.0)
+    notes = answer_of(STUDIES["evaluate"], columns, random).notes
+    on_scores = [note for note in notes if re.search("band|calibrated", note)]
+    assert len(on_scores) == 3
+    for note in on_scores:
+        assert not re.search("[a-z]", for_people("zh", note)), "add this clause to zh.toml"
 
 
 def test_a_mere_proposer_may_list_values_only_with_noise():
