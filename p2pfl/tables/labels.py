@@ -16,7 +16,7 @@ from p2pfl.tables.numerals import NO, YES, is_number
 Labels = Mapping[str, str]
 """The label of each code that has one."""
 MAX_UNLABELLED = 10
-"""A column with more different codes without a label holds amounts, if these are most of its codes. A guess."""
+"""The most codes without a label that a category may have, unless over half of its codes have one. A guess."""
 MIN_LABELLED = 0.8
 """The share of rows with a label that makes a category of a column with few codes. A guess."""
 

@@ -82,10 +82,16 @@ PROBE = 100
 _COMPILED_PROOFS = {mark: re.compile(pattern) for mark, pattern in PROOFS.items()}
 _DASH = rf"^({_CURRENCY})\s*-$|^-\s*({_CURRENCY})$"
 """How accountants write an amount of 0: a dash and a currency, which is in one of the two groups."""
+_ZERO_WITH_CURRENCY = r"0\1\2"
+"""Replaces `_DASH`: $- becomes 0$."""
 _NO_CENTS = rf"(\d[.,])--?(\s*(?:{_CURRENCY}))?$"
 """A dash in place of the cents, as in 5,- €. The two groups are what stands around it."""
+_WITHOUT_DASH = r"\1\2"
+"""Replaces `_NO_CENTS`: 5,- € becomes 5, €."""
 _NEGATIVE = rf"^({_CURRENCY})?\s*\((.*\d.*)\)$|^(\d.*)-$"
 """A negative amount as $(5), with groups for the currency and the number; or as 5-, with the number in the third."""
+_MINUS_IN_FRONT = r"-\1\2\3"
+"""Replaces `_NEGATIVE`: $(5) becomes -$5, and 5- becomes -5. The groups of the other form are empty."""
 _PLAIN_CODE = re.compile(r"[-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?")
 """A code for missing values that is a number, such as -9999."""
 
@@ -206,9 +212,9 @@ def _without_accounting(texts: Any) -> tuple[Any, NDArray[np.bool_]]:
         return texts, np.zeros(len(texts), np.bool_)
     is_dash = matches(texts, _DASH)
     if is_dash.any():
-        texts = pc.replace_substring_regex(texts, _DASH, r"0\1\2")
-    texts = pc.replace_substring_regex(texts, _NO_CENTS, r"\1\2")
-    return pc.replace_substring_regex(texts, _NEGATIVE, r"-\1\2\3"), is_dash
+        texts = pc.replace_substring_regex(texts, _DASH, _ZERO_WITH_CURRENCY)
+    texts = pc.replace_substring_regex(texts, _NO_CENTS, _WITHOUT_DASH)
+    return pc.replace_substring_regex(texts, _NEGATIVE, _MINUS_IN_FRONT), is_dash
 
 
 def _without_currency(texts: Any) -> tuple[Any, NDArray[np.str_]]:

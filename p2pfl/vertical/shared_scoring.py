@@ -110,8 +110,9 @@ def holder_sums(
     Raises:
         Malformed: the table names a place that it does not have.
     """
-    partners_entries = turn.entries(is_partner=False)  # The flag only says that `turn` is the label holder's.
-    is_known, places, encrypted = _parse_records(values, partners_entries, reader.size)
+    # A record has the partner's answers for one person. We count its entries from our `turn`, the label holder's.
+    entries_per_record = turn.entries(is_partner=False)
+    is_known, places, encrypted = _parse_records(values, entries_per_record, reader.size)
     asks_partner = ~turn.is_own  # bool [trees, levels]
     sums = []
     for batch in _batches(turn, len(values)):
@@ -180,5 +181,6 @@ def _sum_of_leaves(roles: Roles, turn: Turn, answer_shares: Array) -> Circuit[Ar
 def _open_if_known(sum_shares: Array, is_known: Array) -> Circuit[Array]:
     """Open the sums to the label holder, times its flags `is_known`: a stranger's sum would tell about the leaves."""
     # The label holder multiplies its own share by the flags. `Scale` gives shares of the flags times the partner's.
-    product = yield from result_of(Scale(HOLDER, PARTNER, is_known.astype(np.uint8), sum_shares[:, None]))
+    gate = Scale(chooser=HOLDER, offerer=PARTNER, flags=is_known.astype(np.uint8), words=sum_shares[:, None])
+    product = yield from result_of(gate)
     return (yield from open_words("score", is_known * sum_shares + product[:, 0], readers=(HOLDER,)))

@@ -53,8 +53,13 @@ class Products:
         The product is the xor of x_i y_j over all holders i and j. Each has its own term x_i y_i, and each pair shares
         its two mixed terms (Goldreich, Micali and Wigderson, STOC 1987).
 
-        With d_i = x_i ^ a_i and e_j = y_j ^ b_j, a mixed term is x_i y_j = x_i e_j ^ d_i b_j ^ a_i b_j. Holder i
-        computes the first part, and holder j the second. Their two c xor to the third parts of both mixed terms.
+        Take this holder as i, and a peer as j. Each sends the other its d = x ^ a and e = y ^ b. Their mixed terms are
+
+                        computed here   by the peer   shared
+            x_i y_j  =  x_i e_j       ^ d_i b_j     ^ a_i b_j
+            x_j y_i  =  d_j b_i       ^ x_j e_i     ^ a_j b_i
+
+        The two holders' c are shares of the last column: c_i ^ c_j = a_i b_j ^ a_j b_i.
         """
         x, y = gate
         post = Post()

@@ -49,7 +49,7 @@ class Resend:
 
     def _summands(self, sender: int, want: Want, now: float) -> list[Effect]:
         """Send the uploads of a chunk, one after the other."""
-        if self.holdings.context.are_uploads_shown:
+        if self.holdings.context.are_uploads_shown:  # True only in a star, whose center shows them to the others.
             uploads = self._upload_in_star(position=want.chunk)
         else:
             uploads = self._uploads_of_chunk(want.chunk)

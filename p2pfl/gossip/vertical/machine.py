@@ -234,6 +234,8 @@ class ScriptMachine:
         for other in self._others.values():
             if not other.has_ended(self._attempt):
                 continue
+            # Another member's failure fails the job here, too. But our script first runs as far as it can, since that
+            # member may have sent it the reason. So raise only once it is done, or waits for bytes that cannot come.
             has_failed_while_we_are_done = other.state == State.FAILED and self._runner.state == State.DONE
             is_awaited_in_vain = self._runner.awaits_bytes_from(other.name) and not other.can_send_more()
             if has_failed_while_we_are_done or is_awaited_in_vain:

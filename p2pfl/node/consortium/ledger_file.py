@@ -293,7 +293,8 @@ class LedgerFile:
     def keep(self, lines: Sequence[bytes]) -> None:
         """Add entries that other members have sent, durably. Safe in a thread: it does not change `ledger`."""
         with self._entries.locked():
-            # An own entry that was not here can only be from before a restore, even if the backup had the marker.
+            # This member stores each of its entries before it sends it. If one comes back as new, it was lost here, so
+            # the folder is from a backup. That backup may have included the marker: remove it, so `is_restored` holds.
             if any(read_entry(line).author == self.me for line in lines):
                 (self.folder / MARKER_FILE).unlink(missing_ok=True)
             self._entries.append(lines)
@@ -327,7 +328,9 @@ class LedgerFile:
         """
         with self.locked():
             signer = None
-            for job in self.doubtful_jobs():  # First, so that neither a crash nor the peer can come between.
+            # End the jobs before the marker is written. With the marker, the running peer could go on with a doubtful
+            # job, and so could its next start after a crash here. Until then `write` refuses, so append directly.
+            for job in self.doubtful_jobs():
                 signer = signer or self.signer()
                 self._entries.append([self.entry(End(job=job.id, outcome="failed"), signer, job.version).line])
                 self.refresh()

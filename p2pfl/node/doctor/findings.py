@@ -29,9 +29,9 @@ class Finding:
     """One line of the doctor's report.
 
     Attributes:
-        check: the name of the check: settings, versions, extras, keys, crypto, charter, signatures, disk, port,
-            announce, data, training, peer, policy, notices, retention, reach, link, clock or firewall. These names
-            never change.
+        check: the name of the check: settings, versions, extras, keys, crypto, charter, masks, signatures, disk,
+            port, announce, data, training, peer, policy, notices, retention, reach, link, clock or firewall. These
+            names never change.
         level: how serious it is.
         what: what was found.
         todo: what to do about it; empty if there is nothing to do.

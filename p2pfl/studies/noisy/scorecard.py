@@ -204,9 +204,10 @@ def _fit(gate: Gate, binnings: Mapping[str, Binning], labels: Array, class_rows:
     column_variances = np.array([1, *(max(binning.information_value, WEAK) for binning in binnings.values())])
     scales = 1 / np.sqrt(column_variances * label_variance)
     scaled = x * scales[:, None]
-    # The bounds limit what one row adds to a sum. To the trace of the information, a row adds its squared length times
-    # `label_variance`. That product is typically `width`. A row at the bound has the length
-    # sqrt(information_bound / label_variance). Its score is at most that length times the largest residual.
+    # The bounds limit what one row z of `scaled` adds to each of the two sums.
+    # Information: the row adds about label_variance * z z^T, and the bound is on label_variance * |z|^2. After
+    # scaling, each of the `width` columns adds about 1 to that. So a typical row has the value `width`.
+    # Score: the row adds z * residual, and a row at the first bound has |z| = sqrt(information_bound / label_variance).
     information_bound = 1.5 * width
     largest_residual = max(sample.rate, 1 - sample.rate)
     bounds = Bounds(information_bound, score=math.sqrt(information_bound / label_variance) * largest_residual)

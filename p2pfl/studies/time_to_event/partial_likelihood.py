@@ -71,9 +71,10 @@ def _moment_ranges(rows: FollowUp, strata: Array) -> _MomentRanges:
     start_keys = sort_keys(rows.start)
     end_keys = sort_keys(rows.time)
     moment_keys = np.unique(end_keys[has_event])
-    # Each search finds the first moment after a key.
-    first = moment_keys.searchsorted(start_keys, "right")
-    end = moment_keys.searchsorted(end_keys, "right")
+    # A moment is a stratum with a time at which it has an event. A row is at risk at the moments with
+    # start_key < moment_key <= end_key. A search with "right" gives the index of the first moment above a key.
+    first = moment_keys.searchsorted(start_keys, "right")  # An event exactly at the row's start is left out.
+    end = moment_keys.searchsorted(end_keys, "right")  # An event exactly at the row's end is included.
     return _MomentRanges(first, end, len(moment_keys))
 
 

@@ -57,10 +57,10 @@ from p2pfl.gossip.round.statement_store import content_as
 def is_accusation(statements: Sequence[Statement]) -> bool:
     """Return whether a proof is about a lie. The same message also carries proofs that an average was released."""
     kinds = [type(statement.content) for statement in statements[:2]]
-    if not kinds or kinds[0] not in (Enrollment, Adopted):  # The proof of an average begins with one of these.
-        return True
-    # Some accusations begin with an enrollment, too. Only they go on with an advert.
-    return len(kinds) == 2 and kinds[1] is Advert
+    begins_like_proof_of_average = bool(kinds) and kinds[0] in (Enrollment, Adopted)
+    # The lies `complaint`, `header` and `shares` begin with an enrollment, too. Only they go on with an advert.
+    goes_on_with_advert = len(kinds) == 2 and kinds[1] is Advert
+    return not begins_like_proof_of_average or goes_on_with_advert
 
 
 def convict(

@@ -80,9 +80,9 @@ class Pull:
         """Return the bit mask of the statements of one kind that this peer has."""
         signed = self.context.statements.signed(kind, attempt if kind in _KINDS_BEFORE_SESSION else session)
         if kind is Result and holdings is not None and self.context.is_recounted:
-            # Where members check results against the uploads, a second member may sign a result for the same chunk.
-            # The payload of the first may never come. So the bit stays 0 until a payload is here, and the others keep
-            # sending the statement that they have.
+            # Here two members may each sign a result for one chunk: its aggregator and its deputy. Both statements have
+            # the same bit. This peer may hold the statement of one, whose payload never comes, and then needs that of
+            # the other. Members send a statement only while its bit is 0, so it is set only once a payload is here.
             return sum(1 << chunk for chunk in signed if holdings.results.has(chunk))
         return sum(1 << self._bit_number(kind, key) for key in signed)
 

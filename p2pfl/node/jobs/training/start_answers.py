@@ -68,7 +68,11 @@ class Answers:
 
         If others have trained models, the initial one would spoil the first sum. And for a table, this peer alone would
         add its column statistics to that sum, which would reveal them. So it waits while others offer a model, unless
-        these offers could all be lies.
+        both of these hold:
+
+        * The offers are so few that they could all be lies.
+        * More members say that they have no average than could lie. Then an honest one has none either, and this peer
+          is not the only one without a trained model.
         """
         offers = self.with_average()
         colluders = max(1, self._charter.averaging.colluders)
