@@ -47,12 +47,13 @@ NOISE = {
     # The ledger's 256 buckets fill, as do the caches of `isinstance`. A member may have up to three connections, of
     # 350 blocks each, and trio keeps a cancel scope until its deadline has passed.
     "blocks": 3000,
-    # Python rebuilds its table of interned strings, of 3.8 MB, beside the old one. Its bounded caches take up to 1 MB.
-    "memory": 3_800_000 + 1_000_000,
+    # Stores that fill up to a limit: Python's free tuples, its cache of attribute names, untouched pages of glibc's
+    # heap, and the worker threads' heap. docs/design/consortium.md has the measurements.
+    "memory": 740_000 + 260_000 + 800_000 + 250_000,
     # The terms of a training are longer, and new tables differ in size.
     "disk": 50_000,
 }
-"""By how much a whole run may grow beyond that, however long it is."""
+"""By how much a whole run may grow beyond that."""
 COUNTER = """
 import gc, os, signal, sys
 
