@@ -30,7 +30,7 @@ from p2pfl.studies.noisy.advice import advice_on_failed_fit, advice_on_far_rows
 from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import STANDS_OUT
 from p2pfl.studies.noisy.gate import Gate, Noisy
-from p2pfl.studies.noisy.needs import TooNoisy, at_least, too_noisy
+from p2pfl.studies.noisy.needs import Need, TooNoisy, at_least, too_noisy
 from p2pfl.studies.noisy.newton import FINE, Fit, fit_logistic
 from p2pfl.studies.noisy.regression_design import Design, Inputs, LevelCounts, design_of, inputs_of
 from p2pfl.studies.noisy.regression_limits import Limits, is_beyond_limits, limits_of_columns, with_limits_named
@@ -50,6 +50,10 @@ LEAST_CLASS = 16
 """The rows of the rarer class that each coefficient needs, in units of the least possible noise in a count."""
 LEAST_CLASS_ROWS = 10
 """The rows of the rarer class that each coefficient needs, however small the noise is."""
+RARE_CLASS = 0.1
+RARE_CLASS_MARGIN = 1.3
+"""A class with less than the fraction `RARE_CLASS` of the rows needs this many times its least rows for standard
+errors. With just enough for a fit, 95 % intervals covered only 0.91 to 0.93 with 3 % and 7 % made-up events."""
 COMMON = 0.03
 """A level with this fraction of the rows gets a coefficient, unless its count may be mere noise."""
 MAX_LOG_ODDS_DEVIATION = 1.7
@@ -114,7 +118,9 @@ class NoisyRegression(NoisyStudy[Regression]):
         class_counts, *counts_by_category = surveyed.counts
         least_level_rows = _least_rows_of_level(gate, surveyed)
         levels = [LevelCounts(counts, is_common=counts >= least_level_rows) for counts in counts_by_category]
-        self._verify_enough_rows(gate, surveyed, class_counts.min(), inputs, levels)
+        rarer_class = _need_of_rarer_class(gate, surveyed, class_counts.min(), levels)
+        # A refusal advises to bring `enough` rows. More rows make more levels common, so that number counts all levels.
+        surveyed.verify(self.epsilon, rarer_class._replace(enough=_rows_per_coefficient(gate) * inputs.listed_width))
         design = design_of(inputs, surveyed, levels)
 
         limits = limits_of_columns(gate, surveyed)
@@ -131,25 +137,12 @@ class NoisyRegression(NoisyStudy[Regression]):
         weights = np.where(is_left_out, 0, fit.weights)
         lost_by_row = np.where(is_far, 1 - weights, 0)  # A row's full weight is 1.
         lost = yield from gate.vectors("far", gate.left, lost_by_row[:, None], bound=1)
-        why_no_errors = _why_no_errors(fit, lost, surveyed, inputs)
+        why_no_errors = _why_no_errors(fit, lost, surveyed, inputs, rarer_class)
         answer = self._answer_of(rows, design, limits, fit, round(surveyed.rows), why_no_errors)
         return with_limits_named(answer, limits)
 
     def _inputs(self, rows: Rows) -> Inputs:
         return inputs_of(self.terms.parsed().inputs(), rows)
-
-    def _verify_enough_rows(
-        self, gate: Gate, surveyed: Survey, rarer_class_rows: float, inputs: Inputs, levels: list[LevelCounts]
-    ) -> None:
-        """Raise `TooNoisy` if the rarer class is too small for the number of coefficients, or the survey has failed."""
-        indicators = sum(max(int(each.is_common.sum()) - 1, 0) for each in levels)  # A reference level has none.
-        coefficients = 1 + len(surveyed.histograms) + indicators
-        least_noise = gate.multiplier(share=1)
-        rows_per_coefficient = max(LEAST_CLASS * least_noise, LEAST_CLASS_ROWS)
-        least = rows_per_coefficient * coefficients
-        need = at_least(least, "rows of the rarer class", rarer_class_rows, surveyed.deviation)
-        # A refusal advises to bring `enough` rows. More rows make more levels common, so that number counts all levels.
-        surveyed.verify(self.epsilon, need._replace(enough=rows_per_coefficient * inputs.listed_width))
 
     def _refusal_of_fit(self, surveyed: Survey, inputs: Inputs) -> TooNoisy:
         """Return the error for a fit that has failed. It advises six times the rows, or other columns."""
@@ -190,6 +183,20 @@ class NoisyRegression(NoisyStudy[Regression]):
         return replace(answer, tables=tables, notes=notes, models={MODEL_FILE: model.to_json()})
 
 
+def _rows_per_coefficient(gate: Gate) -> float:
+    """Return how many rows of the rarer class each coefficient needs."""
+    least_noise = gate.multiplier(share=1)
+    return max(LEAST_CLASS * least_noise, LEAST_CLASS_ROWS)
+
+
+def _need_of_rarer_class(gate: Gate, surveyed: Survey, rarer_class_rows: float, levels: list[LevelCounts]) -> Need:
+    """Return how many rows of the rarer class the model's coefficients need, and whether there are so many."""
+    indicators = sum(max(int(each.is_common.sum()) - 1, 0) for each in levels)  # A reference level has none.
+    coefficients = 1 + len(surveyed.histograms) + indicators
+    least = _rows_per_coefficient(gate) * coefficients
+    return at_least(least, "rows of the rarer class", rarer_class_rows, surveyed.deviation)
+
+
 def _least_rows_of_level(gate: Gate, surveyed: Survey) -> float:
     """Return how many rows a level needs to get a coefficient. In a large table, that is less than `COMMON` of all."""
     # The fit sees a level through its information matrix, which gets the share `FINE.information` in a precise step.
@@ -207,7 +214,7 @@ def _is_far(numeric: Mapping[str, Array], histograms: Mapping[str, Histogram], r
     return is_far
 
 
-def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs) -> str:
+def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs, rarer_class: Need) -> str:
     """Return why standard errors would mislead; empty if they would not. `lost` is the weight that far rows lose."""
     (lost_rows,) = lost.value
     if lost_rows >= STANDS_OUT * lost.deviation:
@@ -215,4 +222,9 @@ def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs) -> s
         return f"the fit loses about {lost_rows:,.0f} rows that lie far out, and these may change it. {advice}"
     if fit.log_odds_deviation > MAX_LOG_ODDS_DEVIATION:
         return "the columns predict so well that with noise the intervals would be too narrow"
+    rows_for_errors = RARE_CLASS_MARGIN * rarer_class.enough
+    if rarer_class.rows < min(RARE_CLASS * surveyed.rows, rows_for_errors):
+        return (
+            f"intervals take about {rows_for_errors:,.0f} rows of so rare a class; bring more rows, or use fewer terms"
+        )
     return ""

@@ -68,3 +68,13 @@ def test_log1p_is_advised_only_for_a_skewed_column_that_is_not_logged_yet(random
     assert "log1p" not in " ".join(answer.notes)
     limited = answer_of(logistic("y ~ age + log(income)", where="income < 10000000"), columns, random)
     assert None not in limited["coefficients"]["error"]
+
+
+@pytest.mark.parametrize(("rows", "events", "has_errors"), [(2000, 62, False), (2000, 80, True), (500, 62, True)])
+def test_a_rare_class_that_is_just_enough_for_a_fit_gets_no_errors(rows, events, has_errors, random):
+    columns = people(rows, random) | {"y": (np.arange(rows) < events).astype(float)}
+    answer = answer_of(logistic("y ~ age"), columns, random, noise=0)
+    assert (None not in answer["coefficients"]["error"]) is has_errors
+    if not has_errors:
+        assert "so rare a class" in doubt_of(answer)
+        assert "rows" not in for_people("zh", doubt_of(answer))
