@@ -100,7 +100,7 @@ class Ring:
         if self.noise:
             exact = int(exact * (self.clip / (self.clip + NOISE_ROOM[self.bits] * self.noise)))
         excess_bits = max(0, exact.bit_length() - 24)  # A float32 holds only the highest 24 bits of an integer.
-        return exact - exact % 2**excess_bits
+        return exact - exact % (1 << excess_bits)
 
     @property
     def largest_noisy(self) -> int:
