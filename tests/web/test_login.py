@@ -160,10 +160,12 @@ def test_a_mere_proposer_reads_no_cell_in_an_error(page):
     assert reply.text.count("south") < shown_to_approver.text.count("south")  # a hint of the form has that word too
 
 
-def test_a_mere_proposer_trains_only_within_a_budget():
+def test_a_mere_proposer_trains_only_within_a_budget(monkeypatch):
+    monkeypatch.setattr(mere_proposer, "judgment_of", lambda _: Judgment(Verdict.BOUNDED, ""))
+
     def training(budget):
         dataset = SimpleNamespace(limits=SimpleNamespace(epsilon=budget))
-        return SimpleNamespace(judgment=lambda: Judgment(Verdict.BOUNDED, ""), options=None, dataset=dataset)
+        return SimpleNamespace(options=None, dataset=dataset)
 
     mere_proposer.verify_job(training(8), Checked())
     with pytest.raises(NotAllowed, match="no privacy budget"):
