@@ -9,12 +9,16 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from p2pfl import Consortium
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.gossip.consortium.ledger import Version
+from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.upkeep.cleaning import bytes_under
 from tests.living import BANKS, Living, make_consortium, write_loans
 
@@ -66,6 +70,14 @@ signal.signal(signal.SIGUSR1, count_blocks)
 """
 """The witness's `sitecustomize.py`. Unlike resident memory, this count has no steps that would hide a small leak."""
 LASTING = {"files", "options.json", "rows.json", "rows.sketch", "data.json", "begun", "cleaned"}
+
+
+def begin_a_year_ago(folder):
+    """Date the charter back, since a member's entries for one day are used up after about 240 jobs."""
+    file = Consortium(folder).file
+    file.ledger.versions[file.ledger.present] = Version(file.charter, since=time.time() - 365 * DAY)
+    with file.locked():  # The first lock stores the version.
+        pass
 
 
 def propose(banks, number):
@@ -136,6 +148,8 @@ def live_blocks(banks):
 def test_three_peers_stay_up_and_flat(tmp_path):
     notices = {"command": ["tee", "-a", "notices.jsonl"], "events": ["job_failed"]}
     folders = make_consortium(tmp_path, MEMBERS, settings={name: {"notices": notices} for name in MEMBERS})
+    for folder in folders.values():
+        begin_a_year_ago(folder)
     jobs, samples = [], {}
     with Living(folders, {WITNESS: counting_environment(tmp_path / "counter")}) as banks:
         banks.start()
