@@ -54,6 +54,20 @@ def test_a_median_is_empty_only_if_it_is_not_reached():
     assert groups.is_hidden(0, groups.columns.index("median time"))
 
 
+def test_no_median_or_limit_comes_from_an_interval_that_is_too_rough_to_show():
+    # The upper limit is 1,977. The last interval, in which most rows are censored, would put it at 1,814.
+    answer = curve(cancer().query("pnodes > 1"))
+    assert answer["curves"]["time"][-1] == 1701
+    assert answer["groups"].rows[0][3::2] == [1601, HIDDEN]
+    assert any(note.startswith("A curve ends before its last events") for note in answer.notes)
+
+
+def test_a_curve_of_one_point_gives_no_median():
+    answer = curve(pd.DataFrame({"time": np.arange(1, 25), "cens": 1}).sample(frac=1, random_state=0))
+    assert len(answer["curves"]["time"]) == 1
+    assert answer["groups"]["median time"] == [HIDDEN]
+
+
 @pytest.mark.parametrize(("later_event", "median"), [(0, 12), (1, 18)])
 def test_a_curve_at_exactly_one_half_has_the_median_of_r(later_event, median):
     table = pd.DataFrame({"time": np.arange(1, 25), "cens": [1] * 12 + [0] * 11 + [later_event]})

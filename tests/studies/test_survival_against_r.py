@@ -97,6 +97,8 @@ def test_curves_and_medians_are_those_of_survfit(table, weights):
         wanted = medians.iloc[int(level) - 1]
         for cell, of_r in zip(cells, wanted, strict=True):
             assert cell is not None or np.isnan(of_r)
+            if cell not in (None, HIDDEN):
+                assert cell == pytest.approx(of_r, rel=0.15)
         if cells[0] not in (None, HIDDEN):
             assert not (cells[0] < wanted.iloc[1] or cells[0] > wanted.iloc[2])
 

@@ -233,6 +233,10 @@ class Survival(Study):
             notes.append(f"Too few events for a curve: {self.by} = {', '.join(without_curve)}.")
         if not self.every_event:
             notes.append("The curves have a point for each interval with enough events, and are close to Kaplan-Meier.")
+            if any(cell not in (None, HIDDEN) for each in estimates.values() for cell in each.medians):
+                notes.append("Medians are estimated within an interval, and are rough where a curve is flat.")
+            if not all(each.is_complete for each in estimates.values()):
+                notes.append("A curve ends before its last events if they are few, or lie among mostly censored rows.")
             if self.start:
                 notes.append("If most rows enter within one interval, a curve can be off by more than its error.")
             if any(len(each.survival.times) < FEW_POINTS for each in estimates.values()):
@@ -242,7 +246,7 @@ class Survival(Study):
         if any(each.median is None for each in estimates.values()):
             notes.append("A curve that ends above 0.5 has no median.")
         if any(HIDDEN in each.medians for each in estimates.values()):
-            notes.append("A hidden median or limit lies among few events, or is not reached; --every-event tells.")
+            notes.append("A hidden median or limit lies among few events or points, if anywhere; --every-event tells.")
         if any(not each.is_time_shown.all() for each in estimates.values()):
             notes.append(
                 "A time is hidden if few events lie after it, or since the one before; --every-event shows it."

@@ -38,6 +38,7 @@ class Estimate(NamedTuple):
         medians: the median time, and its two 95 % confidence limits.
         is_time_shown: for each given time, whether the answer may show the curves' values there.
         rows_at_risk: at each given time, unweighted; `HIDDEN_COUNT` if they are few.
+        is_complete: whether no event comes after the curves' last point.
     """
 
     survival: Curve
@@ -45,6 +46,7 @@ class Estimate(NamedTuple):
     medians: list[Cell]
     is_time_shown: Array
     rows_at_risk: Array
+    is_complete: bool = True
 
     @property
     def median(self) -> Cell:
@@ -112,7 +114,8 @@ def interval_estimates(
         table = yield from interval_table(member, group, ends[at])
         if len(table.times):
             survival, *incidences = yield from _curves(group, table, has_competing=has_competing)
-            fits[at] = _Fit(group, table, survival, incidences)
+            is_rough = yield from has_rough_end(group, table)
+            fits[at] = _Fit(group, table, survival, incidences, has_rough_end=is_rough)
     if not fits:
         return {}
 
@@ -121,15 +124,15 @@ def interval_estimates(
         [fit.group for fit in fits.values()],
         [fit.table for fit in fits.values()],
         [fit.survival for fit in fits.values()],
+        [fit.intervals_for_medians for fit in fits.values()],
     )
     estimates = {}
     for (at, fit), median in zip(fits.items(), medians, strict=True):
         # A curve is known at a given time if an interval ends there, or if no event is left to change it.
         is_past_all_events = fit.table.is_complete & (times >= fit.table.times[-1])
         is_shown = ends_an_interval[at] | (is_allowed[at] & is_past_all_events)
-        estimate = Estimate(fit.survival, fit.incidences, median, is_shown, at_risk[at])
-        # If most rows are censored within the last interval, the curves' last point is too inexact to show.
-        if (yield from has_rough_end(fit.group, fit.table)):
+        estimate = Estimate(fit.survival, fit.incidences, median, is_shown, at_risk[at], fit.table.is_complete)
+        if fit.has_rough_end:
             estimate = _without_last_interval(estimate, times, last_end=fit.table.times[-1])
         estimates[at] = estimate
     return estimates
@@ -142,6 +145,17 @@ class _Fit(NamedTuple):
     table: LifeTable
     survival: Curve
     incidences: list[Curve]
+    has_rough_end: bool
+    """Whether most rows are censored within the last interval. The curves' last point is then too inexact to show."""
+
+    @property
+    def intervals_for_medians(self) -> int:
+        """How many of the first intervals may give a median.
+
+        A rough last one may not. Nor may the only one, which spans all follow-up and is not tested for being rough.
+        """
+        intervals = len(self.table.times)
+        return intervals - 1 if self.has_rough_end or intervals == 1 else intervals
 
 
 def _without_last_interval(estimate: Estimate, times: Array, last_end: float) -> Estimate:
@@ -150,6 +164,7 @@ def _without_last_interval(estimate: Estimate, times: Array, last_end: float) ->
         survival=_without_last_point(estimate.survival),
         incidences=[_without_last_point(curve) for curve in estimate.incidences],
         is_time_shown=estimate.is_time_shown & (times < last_end),
+        is_complete=False,
     )
 
 

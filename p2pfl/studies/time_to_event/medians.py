@@ -51,18 +51,23 @@ def _time_at_half(times: Array, shares: Array) -> float | None:
 
 
 def interval_medians(
-    member: StudyMember, groups: Sequence[FollowUp], tables: Sequence[LifeTable], curves: Sequence[Curve]
+    member: StudyMember,
+    groups: Sequence[FollowUp],
+    tables: Sequence[LifeTable],
+    curves: Sequence[Curve],
+    usable: Sequence[int],
 ) -> Sums[list[list[Cell]]]:
     """Return the median and its confidence limits for each curve over time intervals.
 
-    The curve tells which event takes a line to 0.5, such as the 57th. The members then search together for the time of
-    the event with that rank. All members run this generator, and each `yield from` adds up figures of all of them.
+    The curve tells about which event takes a line to 0.5, such as the 57th. The members then search together for the
+    time of the event with that rank. All members run this generator, and each `yield from` adds up figures of all.
 
     Args:
         member: this member.
         groups: its own rows, for each curve.
         tables: the life table of all members' rows, for each curve.
         curves: the curves that were computed from these tables.
+        usable: for each curve, how many of its first intervals are fine enough to place a median in them.
     """
     event_times = [group.event_times() for group in groups]
     own_counts = [_events_so_far(times, curve) for times, curve in zip(event_times, curves, strict=True)]
@@ -75,7 +80,8 @@ def interval_medians(
     total_events = np.array([counts[-1] for counts in all_counts])[:, None]  # [curves, 1]
     events_up_to = ranks + 1  # [curves, 3]. Ranks begin at 0, and both counts include the event itself.
     events_from = total_events - ranks
-    may_show = (events_up_to >= member.min_rows) & (events_from >= member.min_rows)
+    usable_events = np.array([counts[end] for counts, end in zip(all_counts, usable, strict=True)])[:, None]
+    may_show = (events_up_to >= member.min_rows) & (events_from >= member.min_rows) & (events_up_to <= usable_events)
     ranks_to_search = np.where(may_show, ranks, total_events // 2)
     times_at_ranks = yield from values_at(member, event_times, list(ranks_to_search))
     by_curve = zip(tables, curves, ranks, may_show, times_at_ranks, strict=True)
@@ -86,7 +92,7 @@ def _cells_of(table: LifeTable, curve: Curve, ranks: Array, may_show: Array, tim
     """Return one curve's median and confidence limits. `ranks`, `may_show` and `times` have an entry for each line.
 
     A cell is None if its line clearly never falls to 0.5. It is `HIDDEN` if that is uncertain, if the event is one of
-    the first or last few, or if the search gave no exact time.
+    the first or last few, if its interval is too rough, or if the search gave no exact time.
     """
     last_shares = np.array([line[-1] for line in _lines_of(curve)])
     ends_clearly_above = last_shares - CLEAR_ERRORS * curve.error[-1] > 0.5
@@ -116,7 +122,8 @@ def _ranks_at_half(curve: Curve, events_so_far: Array) -> list[int]:
 def _rank_at_half(shares: Array, events_so_far: Array) -> int:
     """Return the rank, from 0, of the event that takes a line to 0.5.
 
-    Within an interval, each event is assumed to lower the line by the same amount.
+    Within an interval, each event is assumed to lower the line by the same amount. Where rows are censored in it, later
+    events lower it more, so the rank can be a little too low.
 
     Args:
         shares: the line's value at the end of each interval.
