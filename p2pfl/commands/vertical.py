@@ -32,7 +32,7 @@ from p2pfl.commands.vertical_options import (
     Waive,
     Weights,
 )
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.text import printable
 
 vertical_app = typer.Typer(
@@ -216,6 +216,9 @@ def scorecard(
     output: Annotated[
         Path | None, typer.Option("--output", "-o", help="Write to this file: .xlsx, .parquet, or else CSV.")
     ] = None,
+    alone: Annotated[
+        bool, typer.Option("--alone", help="The label holder's own card, for people whom a partner does not know.")
+    ] = False,
 ) -> None:
     """Show this member's part of a scorecard: the points of each bin of its columns."""
     from p2pfl.node.consortium.client import Consortium
@@ -225,13 +228,20 @@ def scorecard(
     result = Consortium(folder).job(job).result()
     if not isinstance(result, VerticalResult):
         raise InvalidConfig(f"job {job} is no vertical job; `p2pfl jobs` shows its result")
-    card = result.scorecard()
+    card = result.scorecard(alone=alone)
     if output is None:
         for line in card.text():
             say(printable(line))
     else:
         write_for_spreadsheets(output, card.table())
         say(f"wrote {output}")
+    if card.partners:
+        say("people whom a partner does not know are scored by another card; --alone shows it")
+
+
+def _for_rehearsal(message: str) -> str:
+    """Reword advice to a partner, which a rehearsal takes by another option than `p2pfl approve`."""
+    return message.replace("--option ", "--partner-option ")
 
 
 @vertical_app.command(epilog="Next: p2pfl vertical train, in a consortium; p2pfl demo --vertical shows one.")
@@ -277,21 +287,24 @@ def rehearse(
     terms = _terms(action or default_action, given)
     # By default partners consent to show the trees' leaves, because programs for release 0.2 read them in the output.
     partner_choices = {"id": partner_id or ids, "consent": ["trees"]}
-    report = rehearse_files(
-        files,
-        terms,
-        _choices(given),
-        partner_choices,
-        partner_options=partner_option or (),
-        suite=suite,
-        options=answers_of(config, read),
-        output=output,
-        progress=_progress_printer(),
-    )
+    try:
+        report = rehearse_files(
+            files,
+            terms,
+            _choices(given),
+            partner_choices,
+            partner_options=partner_option or (),
+            suite=suite,
+            options=answers_of(config, read),
+            output=output,
+            progress=_progress_printer(),
+        )
+    except RoundFailed as error:
+        raise RoundFailed(_for_rehearsal(str(error))) from None
     if as_json:
         emit(report.model_dump(exclude_none=True))
         return
     for line in report.lines():
-        say(line)
+        say(_for_rehearsal(line))
     if output is not None:
         say(f"each member's files are in {output}")

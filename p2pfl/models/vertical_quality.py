@@ -73,6 +73,7 @@ def measured_on(member: str, model: Model, selection: RowsToMeasure, scale: Scal
             low, high = interval
             main_metric = next(iter(metrics))
             lines.append(f"partners add {added:+.4f} {main_metric} (95 % interval {low:+.4f} to {high:+.4f})")
+    lines += _lines_on_other_people(selection)
 
     def quality(values: Metrics, predicted: Array) -> Quality:
         figures = {name: np.nan if value is None else value for name, value in values.items()}
@@ -92,6 +93,18 @@ def measured_on(member: str, model: Model, selection: RowsToMeasure, scale: Scal
         weights=rows.weights if is_weighted else None,
         to_points=None if scale is None else scale.points,
     )
+
+
+def _lines_on_other_people(selection: RowsToMeasure) -> list[str]:
+    """Return what the joint model's figures leave out: the people who are scored alone, and usually less well."""
+    only_known = "these figures are only for people whom all partners know"
+    if selection.all_scored is not None:
+        count, metrics = selection.all_scored
+        figures = ", ".join(f"{name} {_figure(value)}" for name, value in metrics.items())
+        scored_alone = count - len(selection.rows.y)
+        return [only_known, f"all {count:,} rows, of which {scored_alone:,} are scored alone: {figures}"]
+    is_held_out = selection.persons is None and bool(selection.rows.given)
+    return [f"{only_known}; name a file to measure on the others, too"] if is_held_out else []
 
 
 def _as_sample(rows: KnownRows, persons: Array, model: Model) -> Sample:

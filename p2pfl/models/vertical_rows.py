@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,6 +21,7 @@ from p2pfl.node.jobs.vertical.scorer import Scorer
 from p2pfl.tables.table import Table, read_table
 from p2pfl.vertical.applicants import ids_to_score
 from p2pfl.vertical.labels import LARGEST
+from p2pfl.vertical.metrics import Metrics, metrics_of
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.people import numbers_of, without_charter
 from p2pfl.vertical.persons import persons_of
@@ -28,6 +30,13 @@ from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.validation import KnownRows
 
 _ANY_NUMBER = ColumnTerms(kind="number", low=-LARGEST, high=LARGEST, missing="zero")
+
+
+class AllScored(NamedTuple):
+    """How many rows have a score, together or alone, and the metrics of these scores."""
+
+    rows: int
+    metrics: Metrics
 
 
 @dataclass(frozen=True)
@@ -40,6 +49,7 @@ class RowsToMeasure:
         persons: each row's person as a number, int [rows]; None for held-out rows, which are kept without ids.
         left_out: how many further rows could not be used, by the reason.
         notes: how the file was read, where that is not plain.
+        all_scored: the metrics if the rows that were scored alone count too; None if there are no such rows.
     """
 
     rows: KnownRows
@@ -47,6 +57,7 @@ class RowsToMeasure:
     persons: Array | None = None
     left_out: Mapping[str, int] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+    all_scored: AllScored | None = None
 
 
 def rows_of_file(scorer: Scorer, terms: VerticalTerms, file: Path) -> RowsToMeasure:
@@ -78,6 +89,12 @@ def rows_of_file(scorer: Scorer, terms: VerticalTerms, file: Path) -> RowsToMeas
         commonest_reason = max(left_out, key=left_out.__getitem__, default="it has none")
         raise InvalidConfig(f"{file}: no row can be measured: {without_charter(commonest_reason)}")
 
+    all_scored = None
+    scored = np.union1d(used, scores.rows_of(ALONE))
+    if len(scored) > len(used):
+        metrics = metrics_of(y[scored], scores.values[scored], bool(model.classes), weights[scored])
+        all_scored = AllScored(len(scored), metrics)
+
     from_partners = scores.given  # only for the rows that were scored together
     return RowsToMeasure(
         KnownRows(x[:, used], from_partners, y[used], weights[used]),
@@ -85,6 +102,7 @@ def rows_of_file(scorer: Scorer, terms: VerticalTerms, file: Path) -> RowsToMeas
         persons=_persons([ids[row] for row in used.tolist()], terms) if has_partners else None,
         left_out={without_charter(reason): count for reason, count in left_out.most_common()},
         notes=tuple(map(without_charter, raw_table.notes)),
+        all_scored=all_scored,
     )
 
 

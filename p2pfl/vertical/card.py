@@ -80,6 +80,16 @@ def card_of(part: Model | Part, terms: VerticalTerms) -> Card | None:
     return _card_of_label_holder(part, terms) if isinstance(part, Model) else _card_of_partner(part, terms)
 
 
+def card_alone(model: Model, terms: VerticalTerms) -> Card | None:
+    """Return the card of the label holder's own model, which scores people whom a partner does not know.
+
+    None if the joint model has no card.
+    """
+    if card_of(model, terms) is None:
+        return None
+    return card_of(model.model_copy(update={"together": model.alone, "widths": {}}), terms)
+
+
 def _card_of_label_holder(model: Model, terms: VerticalTerms) -> Card | None:
     linear = model.together  # the label holder's sum in the joint model
     if not isinstance(linear, Linear) or not model.classes:

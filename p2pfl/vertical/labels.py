@@ -147,8 +147,10 @@ def _checked_target(
         if _place_of_positive(path, terms, classes) == 0:  # The predicted class must be the second, so swap them.
             y = 1 - y
             classes = classes[::-1]
-    elif classes and folded(classes[1]) not in YES | {"1"}:  # The predicted class is not an obvious one, like "yes".
-        notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
+    elif classes and not _is_for_information_values(terms):  # These are the same for either class.
+        is_obvious = folded(classes[1]) in YES | {"1"}
+        if not is_obvious:
+            notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
     return y, classes, notes
 
 

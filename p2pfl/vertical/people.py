@@ -186,7 +186,7 @@ def by_person(
     except InvalidConfig as error:
         raise InvalidConfig(f"{path}: {error}") from None
     row_ids = all_ids.by_row  # Each row's cleaned id, which is empty if the row has none.
-    notes = [*notes, *map(without_charter, table.notes), *all_ids.notes]
+    notes = [*notes, *map(_reading_note, table.notes), *all_ids.notes]
     has_id = row_ids.sizes() > 0
     if not has_id.all():
         notes.append(f"{(~has_id).sum():,} rows have no id, and are left out")
@@ -237,6 +237,13 @@ def by_person(
 def without_charter(note: str) -> str:
     """Reword a note from `read_table`. In other jobs "the charter" describes the columns, but here the model does."""
     return note.replace("the charter", "the model")
+
+
+def _reading_note(note: str) -> str:
+    """Reword a note from `read_table`, and say where a range comes from: in a vertical job, nobody sets one."""
+    if isinstance(note, Note) and note.kind == "clipped":
+        return f"{note}; the range is drawn around the usual values of the training table"
+    return without_charter(note)
 
 
 def _duplicates_text(table: Table, id_of_row: Array, rows_in_file: Array) -> str:

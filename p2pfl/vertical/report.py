@@ -131,7 +131,18 @@ class Report(Settings):
             lines.append(f"to train with those from {WEAK_VALUE} on that are beyond chance, add: {options}")
         else:
             lines.append(f"no partner has a column from {WEAK_VALUE} on that is beyond chance")
-        return ["information values:", *lines]
+        return ["information values:", *lines, *self._own_pick_lines(values)]
+
+    def _own_pick_lines(self, values: tuple[ColumnValue, ...]) -> list[str]:
+        """Return the option that leaves out the label holder's weak columns, if it has any."""
+        own = [each for each in values if each.member == self.member]
+        telling = [each.column for each in own if each.tells]
+        if len(telling) == len(own):
+            return []
+        if not telling:
+            return [f"no column of {self.member} passes that test, but a model uses all unless --columns names some"]
+        option = f"--columns {shlex.quote(printable(','.join(telling)))}"
+        return [f"to keep only such columns of {self.member}, add: {option}"]
 
     def _table(self, models: dict[str, Metrics]) -> list[str]:
         """Return a table with a column for each model, and a line for each metric."""

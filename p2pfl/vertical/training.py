@@ -25,6 +25,7 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical import partner_regression, regression, transfer, trees
+from p2pfl.vertical.card_notes import notes_on_pooled_levels, notes_on_turned_points
 from p2pfl.vertical.common_sample import Common, agree_on_sample
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.joint import Joint
@@ -161,6 +162,11 @@ def _lead_regression(side: Side, people: People, everybody: Sample, common: Comm
     )
     if side.terms.monotone:
         alone = yield from computed(_monotone_alone, alone, everybody, exempt_columns)
+    if side.terms.model == "scorecard" and isinstance(joint.model, Linear):
+        names = list(people.columns)
+        turned = yield from computed(notes_on_turned_points, joint.model, common.sample, names)
+        pooled = yield from computed(notes_on_pooled_levels, alone, everybody, names)  # Both models have these bins.
+        joint = replace(joint, notes=(*joint.notes, *turned, *pooled))
     return _Trained(alone, joint, common.sample)
 
 
@@ -244,6 +250,8 @@ def _follow_regression(side: Side, people: People, sample: Sample) -> Script[Lea
         shown = tuple(printable(name)[:MAX_NAME] for name in people.columns) if shows_names else ()
         yield send_message(side.terms.holder, NamedColumns(names=shown))
     notes += _notes_on_unused_columns(side, people, {input.column for input in score.inputs})
+    if side.terms.model == "scorecard":
+        notes += yield from computed(notes_on_pooled_levels, score, sample, list(people.columns))
     entries = {"model": side.terms.model, "sums": {side.name: sums}}
     return Learned(Part(score=score, unit=rounding_unit, names_reasons=shows_names, **attributes), entries, notes)
 

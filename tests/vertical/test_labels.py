@@ -50,10 +50,17 @@ def test_a_few_numbers_are_predicted_as_a_number_with_a_note(read):
     assert (people.classes, people.notes) == ((), ("y: has few values, and the model predicts it as a number",))
 
 
+def test_a_note_on_a_range_says_where_that_comes_from(read):
+    (note,) = [each for each in read({"income": [10**6, *np.arange(ROWS - 1) % 50 + 0.5]}).notes if "outside" in each]
+    assert note.endswith("read as the nearer end; the range is drawn around the usual values of the training table")
+
+
 def test_positive_chooses_the_predicted_class(read):
     y = {"y": ["bad"] * 30 + ["good"] * (ROWS - 30)}
     assert read(y).classes == read(y, positive="good").classes == ("bad", "good")
     assert read(y).notes == ("y: 'good' counts as the event; for the other class, add --positive",)
+    balanced = {"y": ["bad", "good"] * (ROWS // 2)}
+    assert read(balanced, action="value").notes == ()  # That command has no --positive, and needs none.
     assert read(y, positive="good").notes == read({}).notes == ()
     people = read(y, positive="BAD")
     assert (people.classes, people.y.sum()) == (("good", "bad"), 30)

@@ -10,8 +10,11 @@ import pytest
 from rich.console import Console
 from scipy.special import expit
 from sklearn.metrics import roc_auc_score
+from typer.testing import CliRunner
 
-from p2pfl.core.errors import InvalidConfig
+from p2pfl.commands.vertical import vertical_app
+from p2pfl.core.errors import InvalidConfig, RoundFailed
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.probabilities import bands
 from p2pfl.models.quality_text import render_importances, render_quality
 from p2pfl.models.vertical_model import VerticalModel
@@ -70,6 +73,51 @@ def test_both_cards_add_up_to_the_points_of_an_applicant(pair):
     rounding = bank.scale.lost(pair.kind.result(pair.shop).part.unit / 2)
     assert table["points"] == pytest.approx(by_hand, abs=rounding + 1e-9)
     assert table["points"] == pytest.approx(500 + 40 * np.log2(table["p(no)"] / table["p(yes)"] / 20))
+
+
+def test_the_card_alone_adds_up_to_the_points_of_a_stranger(pair):
+    card = pair.result().scorecard(alone=True)
+    ages = [20, 35, 50, 69]
+    table = pair.result().predict([{"id": f"new{age}", "age": age} for age in ages])
+    assert (set(table["model"]), card.partners) == ({"alone"}, ())
+    assert table["points"] == pytest.approx([card.lines[0].points + points_in(card, "age", age) for age in ages])
+    with pytest.raises(InvalidConfig, match="only bank scores with it"):
+        pair.kind.result(pair.shop).scorecard(alone=True)
+
+
+def test_the_label_holder_is_told_of_points_against_a_columns_own_evidence():
+    rng = np.random.default_rng(0)
+    risk, echo, other = rng.normal(size=(3, 900))
+    echo = risk + 0.6 * echo  # By itself it raises the risk, and beside `risk` it lowers it.
+    y = rng.random(900) < expit(3 * risk - 1.5 * echo + other)
+    members = {"bank": people_of(range(900), np.c_[other, echo], y), "shop": people_of(range(900), np.c_[risk])}
+    played = run(terms_of(monotone=True), members)
+    assert "the points of x1 run against its own evidence" in " ".join(played["bank"].report.notes)
+    assert "evidence" not in " ".join(played["shop"].report.notes)
+
+
+def test_the_owner_of_a_category_is_told_if_many_levels_share_a_bin():
+    members = made_up(600, (1, 1))
+    levels = ColumnTerms(kind="category", values=tuple(f"g{each}" for each in range(30)), other=True)
+    rows = np.arange(600)
+    x = np.array([np.where(rows < 300, 0, rows % 30), rows % 4], float)  # Only g0 of the grades is frequent.
+    columns = {"grade": levels, "plan": levels}
+    members = {name: replace(people, x=x, columns=columns) for name, people in members.items()}
+    played = run(terms_of(), members)
+    for name in members:
+        (note,) = [each for each in played[name].report.notes if "share one bin" in each]
+        assert note.startswith("'grade': 29 levels with ")
+
+
+def test_a_rehearsal_advises_partners_by_its_own_option(tmp_path):
+    ids = [f"c{each}" for each in range(100)]
+    columns = {f"x{place}": np.random.default_rng(place).normal(size=100).round(2) for place in range(21)}
+    bank = write_csv(tmp_path / "bank.csv", {"id": ids, "y": np.arange(100) % 2})
+    shop = write_csv(tmp_path / "shop.csv", {"id": ids, **columns})
+    with pytest.raises(RoundFailed, match="at most 20, with --partner-option columns=A,B"):
+        CliRunner().invoke(
+            vertical_app, ["rehearse", str(bank), str(shop), "--id", "id", "--target", "y"], catch_exceptions=False
+        )
 
 
 def test_a_partner_that_agrees_names_its_column_in_a_reason(pair):
@@ -139,6 +187,9 @@ def test_a_file_is_measured_on_the_rows_that_all_know(pair, tmp_path):
     assert measured.left_out == {"shop does not know this person": 1, "the target is missing or unknown": 1}
     text = printed(render_quality(measured))
     assert all(words in text for words in ("95 % interval", "lift", "observed", f"{scored['points'].max():.1f}"))
+    stranger = pair.result().predict_one({"id": "stranger", "age": 30}).value
+    auc_of_all = roc_auc_score([*(labels == "yes"), True], [*scored["p(yes)"], stranger])
+    assert f"all 301 rows, of which 1 are scored alone: auc {auc_of_all:.4g}," in text
     with pytest.raises(InvalidConfig, match="no row can be measured: shop does not know"):
         VerticalModel(pair.bank).evaluate(
             write_csv(tmp_path / "new.csv", {"id": ["a"], "age": [30], "default": ["no"]})
@@ -148,6 +199,7 @@ def test_a_file_is_measured_on_the_rows_that_all_know(pair, tmp_path):
 def test_held_out_rows_are_measured_without_a_partner(pair):
     model = VerticalModel(pair.linkless)
     assert model.evaluate(None).evaluation == pytest.approx(pair.result().report.together)
+    assert "only for people whom all partners know" in model.evaluate(None).lines[-1]
     importances = model.importance(None, lambda *_: None)
     assert [each.column for each in importances.columns] == ["shop (all its columns)", "age"]
 

@@ -220,7 +220,11 @@ def rehearsed(files, **keys):
 def test_a_rehearsal_names_the_columns_to_pick_and_a_model_then_has_only_those(files, tmp_path):
     report = rehearsed(files, output=tmp_path / "values")
     assert report.telling_columns() == {"shop": ["late payments", "pays_by"]}
-    assert report.lines()[-1].endswith("add: --partner-columns 'shop:late payments,pays_by'")
+    assert report.lines()[-2].endswith("add: --partner-columns 'shop:late payments,pays_by'")
+    assert report.lines()[-1].startswith("no column of bank passes that test")
+    strong = report.values[0].model_copy(update={"member": "bank", "column": "debt"})
+    with_strong = report.model_copy(update={"values": (*report.values, strong)})
+    assert with_strong.lines()[-1].endswith("of bank, add: --columns debt")
     assert Report.model_validate_json((tmp_path / "values/bank/report.json").read_bytes()).values == report.values
     assert json.loads((tmp_path / "values/shop/report.json").read_bytes())["values"] is None
 

@@ -22,7 +22,7 @@ from p2pfl.node.jobs.vertical.deadline import Deadline
 from p2pfl.node.jobs.vertical.scorer import Scorer
 from p2pfl.studies.boosting.xgboost_file import exported, file_content
 from p2pfl.tables.given_rows import GIVEN_ROWS, decimal_points
-from p2pfl.vertical.card import Card, card_of
+from p2pfl.vertical.card import Card, card_alone, card_of
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.points import points_of
 from p2pfl.vertical.reasons import Reason
@@ -175,13 +175,17 @@ class VerticalResult:
         """
         return files.load_model(self._job.folder) or self.model  # Without a file, `self.model` raises the error.
 
-    def scorecard(self) -> Card:
+    def scorecard(self, *, alone: bool = False) -> Card:
         """Return this member's part of a scorecard: the points of each bin of its columns.
 
+        Args:
+            alone: return the label holder's own card instead, which scores people whom a partner does not know.
+
         Raises:
-            InvalidConfig: the job's model is no scorecard for two classes.
+            InvalidConfig: the job's model is no scorecard for two classes, or a partner asks for `alone`.
         """
-        card = card_of(self.part, self._job.charter.vertical)
+        terms = self._job.charter.vertical
+        card = card_alone(self.model, terms) if alone else card_of(self.part, terms)
         if card is None:
             raise InvalidConfig(
                 f"job {self._job.id[:8]}: its model is no scorecard for two classes; `p2pfl export` writes this "
