@@ -102,7 +102,7 @@ def _lines_on_other_people(selection: RowsToMeasure) -> list[str]:
         count, metrics = selection.all_scored
         figures = ", ".join(f"{name} {_figure(value)}" for name, value in metrics.items())
         scored_alone = count - len(selection.rows.y)
-        return [only_known, f"all {count:,} rows, of which {scored_alone:,} are scored alone: {figures}"]
+        return [only_known, f"all {count:,} rows, with {scored_alone:,} scored alone: {figures}"]
     is_held_out = selection.persons is None and bool(selection.rows.given)
     return [f"{only_known}; name a file to measure on the others, too"] if is_held_out else []
 

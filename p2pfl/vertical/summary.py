@@ -120,10 +120,11 @@ def _learned_by_matching(terms: VerticalTerms, members: int) -> list[str]:
 def _learned_by_valuing(terms: VerticalTerms) -> list[str]:
     return [
         f"{terms.holder} learns the NAME of each column that a partner brings, its number of bins, and its rounded "
-        "information value. It learns no cut, count or cell.",
+        "information value. It is told no cut, count or cell.",
         f"Each class must have {MIN_CLASS_PEOPLE} common people, which only the program of {terms.holder} can check.",
         f"Even so, {terms.holder} can choose labels or weights so that one job shows whether A CHOSEN PERSON has a "
-        "rare value. And two such jobs that differ by one id or label can show that person.",
+        "rare value. If it knows the other people's values, that job can show THAT PERSON'S BIN IN MANY COLUMNS, also "
+        "for common values. And two such jobs that differ by one id or label can show that person.",
         "A partner learns nothing more, and gets no result.",
     ]
 

@@ -189,7 +189,7 @@ def test_a_file_is_measured_on_the_rows_that_all_know(pair, tmp_path):
     assert all(words in text for words in ("95 % interval", "lift", "observed", f"{scored['points'].max():.1f}"))
     stranger = pair.result().predict_one({"id": "stranger", "age": 30}).value
     auc_of_all = roc_auc_score([*(labels == "yes"), True], [*scored["p(yes)"], stranger])
-    assert f"all 301 rows, of which 1 are scored alone: auc {auc_of_all:.4g}," in text
+    assert f"all 301 rows, with 1 scored alone: auc {auc_of_all:.4g}," in text
     with pytest.raises(InvalidConfig, match="no row can be measured: shop does not know"):
         VerticalModel(pair.bank).evaluate(
             write_csv(tmp_path / "new.csv", {"id": ["a"], "age": [30], "default": ["no"]})

@@ -1,6 +1,7 @@
 """Information values of a partner's columns, against the same in the clear; and the columns that are then picked."""
 
 import json
+import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -21,6 +22,7 @@ from p2pfl.vertical.shares.information import STEPS, information_values, rounded
 from p2pfl.vertical.terms import Choices, with_picked_columns
 from p2pfl.vertical.value import value_columns
 from p2pfl.vertical.value_inputs import bins_of, class_portions_of
+from p2pfl.web.language import reword
 from tests.vertical.members import made_up, people_of, play, run, terms_of, write_csv
 from tests.vertical.pair import run_pair, run_pair_in_clear, watch_openings
 
@@ -150,6 +152,12 @@ def test_one_job_can_show_a_rare_value_of_a_chosen_person_and_a_partner_reads_th
     others_learn = summary.lines(TERMS, 2)[2]
     assert "one job shows whether A CHOSEN PERSON has a rare value" in others_learn
     assert "only the program of bank can check" in others_learn
+
+
+def test_the_summary_says_in_both_languages_that_common_values_can_show_too():
+    others_learn = summary.lines(TERMS, 2).others_learn
+    assert "THAT PERSON'S BIN IN MANY COLUMNS, also for common values" in others_learn
+    assert not re.search(r"[a-z]+ [a-z]+", reword("zh", others_learn))
 
 
 def test_the_label_holder_cannot_waive_the_floor():
