@@ -49,10 +49,11 @@ def _parts_of_spending(dataset: Mapping[str, Any]) -> Iterator[str]:
         yield f"trainings: epsilon {rounded_up(dataset['trainings'])}, and each adds its own delta"
     if dataset["left"] is not None:
         yield f"{math.floor(100 * dataset['left'])}% of the budget is left for studies"
+        yield "the epsilons of studies do not simply add up: a budget of 8, for example, holds 40 studies at epsilon 1"
 
 
 def _spent_text(spent: float | None, budget: float | None) -> str:
     limit = "no budget is set" if budget is None else f"its budget is {budget:g}"
     if spent is None:
         return f"the noise of its jobs protects different units, so their epsilons cannot be added; {limit}"
-    return f"jobs with noise have spent epsilon {rounded_up(spent)}, added up; {limit}"
+    return f"jobs with noise have spent epsilon {rounded_up(spent)} in all; {limit}"

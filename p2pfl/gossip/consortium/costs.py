@@ -130,8 +130,8 @@ def share_left(costs: Iterable[Cost], budget: float) -> float:
     return rho_left / rho_for(budget)
 
 
-def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float) -> None:
-    """Check that a data set's privacy budget covers one more job.
+def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float, *, is_proposer: bool = False) -> None:
+    """Check that a data set's privacy budget covers one more job. A proposer is advised to change it, not to refuse it.
 
     Raises:
         InvalidConfig: it does not.
@@ -139,7 +139,8 @@ def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float
     earlier = list(spent)
     what = f"the data set {dataset} has a privacy budget of epsilon {budget:g}"
     if not cost:
-        raise InvalidConfig(f"{what}, and this job adds no noise; refuse it, or choose another data set")
+        step = "propose a job with --epsilon" if is_proposer else "refuse it"
+        raise InvalidConfig(f"{what}, and this job adds no noise; {step}, or choose another data set")
     total = total_epsilon([*earlier, cost])
     if total is None:
         raise InvalidConfig(
@@ -147,8 +148,9 @@ def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float
             "be added; propose it with the same kind of noise"
         )
     if total > budget * (1 + 1e-9):
+        request = "propose it with" if is_proposer else "refuse it, or ask for"
         remedy = "a lower --epsilon" if RHO in cost else "more noise or fewer rounds"
         raise InvalidConfig(
             f"{what}, of which {rounded_up(total_epsilon(earlier) or 0)} is spent; this job would make it "
-            f"{rounded_up(total)}; refuse it, or ask for {remedy}"
+            f"{rounded_up(total)}; {request} {remedy}"
         )

@@ -36,7 +36,7 @@ def check_for_approval(file: LedgerFile, job: OwnJob[Any], *, is_by_policy: bool
     """
     kind = kind_named(job.kind)
     cost = kind.cost(job.charter)
-    verify_budget_covers(file, job.dataset, cost)
+    verify_budget_covers(file, job.dataset, cost, is_proposer=job.member == job.proposer)
     checked = kind.check_terms(job) if is_by_policy else kind.check(job)
     if not kind.gives_settings_to_task(job.charter):
         job.dataset.verify_keys()  # Refuses settings of the data set that this job would silently ignore.

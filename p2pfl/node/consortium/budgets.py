@@ -61,7 +61,12 @@ def jobs_without_noise(file: LedgerFile, dataset: str) -> int:
 
 
 def verify_budget_covers(
-    file: LedgerFile, dataset: Dataset, cost: Mapping[str, float], except_version: str = ""
+    file: LedgerFile,
+    dataset: Dataset,
+    cost: Mapping[str, float],
+    except_version: str = "",
+    *,
+    is_proposer: bool = False,
 ) -> None:
     """Check that a data set's privacy budget, if it has one, covers `cost` on top of what has been spent.
 
@@ -69,7 +74,8 @@ def verify_budget_covers(
     for it.
     """
     if dataset.limits.epsilon is not None:
-        verify_budget(spent_on(file, dataset.name, except_version), cost, dataset.name, dataset.limits.epsilon)
+        spent = spent_on(file, dataset.name, except_version)
+        verify_budget(spent, cost, dataset.name, dataset.limits.epsilon, is_proposer=is_proposer)
 
 
 def charge_own_training(file: LedgerFile) -> None:

@@ -105,11 +105,12 @@ def person_column(dataset: Dataset) -> str | None:
     if dataset.limits.epsilon is None:
         raise InvalidConfig(
             f"the data set {dataset.name} has no privacy budget, so studies with noise could add up without a limit; "
-            "beside its path in peer.toml, set epsilon = 8.0, and person to the column that names a person"
+            f"in peer.toml, write epsilon = 8.0 under [datasets.{dataset.name}], and add that heading at the end if it "
+            "is missing; there, also set person to the column that names a person, or to false if nobody has two rows"
         )
     if dataset.limits.person is None:
         raise InvalidConfig(
-            f"the data set {dataset.name} does not say which rows are one person's; beside its path in peer.toml, "
+            f"the data set {dataset.name} does not say which rows are one person's; beside its epsilon in peer.toml, "
             "set person to the column that names a person, or to false if nobody has two rows"
         )
     return dataset.limits.person if isinstance(dataset.limits.person, str) else None

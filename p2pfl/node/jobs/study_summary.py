@@ -38,7 +38,8 @@ def _summary_with_noise(job: Job[StudyCharter]) -> Summary:
         sends="Masked sums with noise. Nothing else depends on your rows.",
         others_learn=f"Of all rows together: {noisy_of(job.charter.study).reveals}. "
         "A member that cheats can falsify the answer.",
-        noise=f"It gives {study_noise.noise_text(job.charter)}. A person gives one row.",
+        noise=f"It gives {study_noise.noise_text(job.charter)}. A person gives one row. "
+        "Where a data set has person = false, each row counts as a person.",
         code=OWN_CODE,
         members=job.who(),
     )

@@ -113,7 +113,7 @@ def test_the_ledger_refuses_the_41st_study_answered_or_not(banks):
             outcome = "failed" if number % 2 else "done"
             decisions.end(file, banks[name].signer, file.find(job.id), End(job=job.id, outcome=outcome))
         banks.carry()
-    assert "ask for a lower --epsilon" in refusal(Consortium(banks.folders["bank-a"]).propose, CROSSTAB)
+    assert "propose it with a lower --epsilon" in refusal(Consortium(banks.folders["bank-a"]).propose, CROSSTAB)
 
 
 @pytest.mark.long
@@ -342,6 +342,37 @@ def test_a_data_set_with_a_budget_refuses_jobs_without_noise(banks):
     assert "adds no noise" in refusal(banks["bank-a"].propose, Describe(columns=["age"], open_sums=True))
     vertical = {"kind": "vertical", "action": "train", "target": "default"}
     assert "adds no noise" in refusal(banks["bank-a"].propose, vertical, options={"id": "customer"})
+
+
+def test_only_an_approver_is_advised_to_refuse_a_job(banks):
+    assert "; propose a job with --epsilon" in refusal(banks["bank-a"].propose, Describe(columns=["age"]))
+    assert "; propose it with a lower --epsilon" in refusal(banks["bank-a"].propose, CROSSTAB.changed(epsilon=9))
+    banks.add_dataset("bank-b", "loans", "loans.csv", epsilon=0.5, person=False)
+    job = banks["bank-a"].propose(CROSSTAB)
+    banks.carry()
+    assert "; refuse it, or ask for" in refusal(banks["bank-b"].job(job.id).approve)
+    assert "person = false, each row counts as a person" in job.summary().noise
+
+
+def test_the_advice_on_a_missing_budget_works_for_the_default_data_set(banks):
+    def without_datasets(values):
+        del values["datasets"]
+        values["data"] = {"path": "loans.csv"}
+
+    banks.configure("bank-a", without_datasets)
+    message = refusal(banks["bank-a"].propose, CROSSTAB)
+    setting, heading = re.search(r"write (.*) under (\[.*]), and add that heading at the end", message).groups()
+    with (banks.folders["bank-a"] / "peer.toml").open("a") as file:
+        file.write(f"\n{heading}\n{setting}\nperson = false\n")
+    assert Consortium(banks.folders["bank-a"]).propose(CROSSTAB).id
+
+
+def test_the_share_that_is_left_comes_with_its_reason(banks):
+    signed(banks)
+    *_, left, reason = describe_datasets([budget_of(banks["bank-a"])])
+    assert "97% of the budget is left" in left
+    budget, studies, epsilon = map(int, re.findall(r"\d+", reason))
+    assert rho_for(budget) // rho_for(epsilon) == studies
 
 
 def test_the_proposer_is_told_who_may_have_to_upgrade(banks):
