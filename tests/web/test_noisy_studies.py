@@ -63,7 +63,7 @@ def test_a_regressions_result_names_its_limits_in_chinese(banks, monkeypatch):
     job = banks.run(approved(banks, EACH["regression"]))
     shown = Browser(banks.folders["bank-a"]).enter().ask(f"zh/jobs/{job.id}").text
     assert re.search(r"<h3>系数.只针对以下范围内的行.age in \[", shown)
-    assert "all these limits" not in shown
+    assert "within all listed limits" not in shown
 
 
 @pytest.mark.parametrize("kind", STUDIES)

@@ -28,9 +28,9 @@ term_names <- function(table, has_groups) {
 
 # A regression with noise is the fit of the rows within limits. R prints the attribute that names them.
 with_limits <- function(values, table) {
-  ranges <- setdiff(table[["of rows with"]], "all these limits")
+  ranges <- setdiff(table[["rows in the fit"]], "within all listed limits")
   if (length(ranges)) {
-    attr(values, "of rows with") <- toString(ranges)
+    attr(values, "rows in the fit") <- toString(ranges)
   }
   values
 }

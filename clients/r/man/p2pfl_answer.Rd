@@ -29,6 +29,6 @@
   (the verdict) and \code{about} (the title, the members, the job's id, and the folder with the files).
   \code{confint} returns Wald's intervals, with Student's t where the table of coefficients has it.
   With noise, a regression is the fit of the rows within limits; the results of \code{coef} and \code{confint} name these
-  in their attribute \code{"of rows with"}.
+  in their attribute \code{"rows in the fit"}.
 }
 \seealso{\code{\link{p2pfl_hidden}}}

@@ -37,11 +37,29 @@ def advice_on_far_rows(histograms: Mapping[str, Histogram], plain: Collection[st
     if flags:
         steps.append(f"Add {_levels_of(flags)} if the only values are 0 and 1")
     other_numbers = [name for name in histograms if name in plain and name not in flags]
-    if skewed := [name for name in other_numbers if _log_helps(histograms[name])]:
-        steps.append(f"Take log1p() of {', '.join(skewed)}")
+    skewed = [name for name in other_numbers if _log_helps(histograms[name])]
+    # log1p() hardly shortens a tail of values near 1. But log() loses the rows with 0, and the noise hides a few.
+    if positive := [name for name in skewed if _is_positive(histograms[name])]:
+        steps.append(f"Take log() of {', '.join(positive)}, or log1p() if a value can be 0")
+    if with_zeros := [name for name in skewed if name not in positive]:
+        steps.append(f"Take log1p() of {', '.join(with_zeros)}")
     if len(flags) < len(histograms):
         steps.append("Leave out far values, or a code such as 9999, with --where")
     return ". ".join(steps)
+
+
+def advice_on_lost_rows(histograms: Mapping[str, Histogram], plain: Collection[str]) -> str:
+    """Return sentences on where the far rows are that a fit has lost, and what to do, without the last period."""
+    names = ", ".join(histograms)
+    advice = advice_on_far_rows(histograms, plain)
+    if len(histograms) == 1:
+        return f"Their far values are in {names}. {advice}"
+    # One sum counts the lost rows of all columns, and a histogram does not show the end of a thin tail.
+    steps = [f"The noise hides their column, so look for far values of {names} in your own table"]
+    plain_histograms = [histogram for name, histogram in histograms.items() if name in plain]
+    if any(map(_is_positive, plain_histograms)) and not any(map(_log_helps, plain_histograms)):
+        steps.append("Take log() of a positive column with a long tail")
+    return ". ".join([*steps, advice])
 
 
 def notes_on_long_tails(histograms: Mapping[str, Histogram], plain: Collection[str]) -> list[str]:
@@ -69,6 +87,11 @@ def _rare_flags(histograms: Mapping[str, Histogram], plain: Collection[str]) -> 
 def _log_helps(histogram: Histogram) -> bool:
     low, _ = histogram.ends()
     return low > -1 and histogram.skewness > _SKEWED
+
+
+def _is_positive(histogram: Histogram) -> bool:
+    low, _ = histogram.ends()
+    return low >= 0  # A cell excludes its lower edge.
 
 
 def _levels_of(flags: list[str]) -> str:

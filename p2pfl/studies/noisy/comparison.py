@@ -68,9 +68,9 @@ def comparison_table(exact: Answer, noisy: Answer, rows: Rows) -> Table:
             lines.append([_label(table.name, name), counterpart.value, figure.value, counterpart.error, figure.error])
     if noisy.models:
         lines.append(["AUC of the model on these rows", _auc(exact, rows), _auc(noisy, rows), None, None])
-    head = ["figure", "exact", "noisy", "exact error", "noisy error"]
+    head = ["figure", "exact", "noisy", "exact standard error", "noisy standard error"]
     has_errors = any(error is not None for *_, error in lines)
-    width = len(head) if has_errors else head.index("exact error")
+    width = len(head) if has_errors else head.index("exact standard error")
     return Table("comparison", "Exact and noisy", head[:width], [line[:width] for line in lines])
 
 

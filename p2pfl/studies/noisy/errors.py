@@ -94,7 +94,7 @@ def intervals_table(keys: Sequence[str], lines: Iterable[Sequence[Cell]]) -> Tab
         lines: each has a cell for each key, and then the four of `Estimate.cells`.
     """
     head = [*keys, "estimate", "error", "2.5 %", "97.5 %"]
-    return Table("intervals", "Errors, with the noise", head, list(lines))
+    return Table("intervals", "Standard errors, with the noise", head, list(lines))
 
 
 def count_note(deviation: float, what: str = "each count") -> str:

@@ -37,6 +37,7 @@ def draft_noisy(study: Study, paths: Sequence[Path], options: ReadOptions) -> tu
         raise InvalidConfig(f"--levels: the study does not read a column {unused[0]!r}; correct the name")
     for path in paths:
         verify_header(path, names, options)
+    _verify_categories_listed(study, options)
     schema = {name: _column_terms(study, name, options) for name in names}
     noisy_of(study).verify_terms(schema)
     return study, schema
@@ -46,15 +47,27 @@ def _refuse_to_choose_columns() -> NoReturn:
     raise InvalidConfig("a study with noise cannot choose its columns by the rows; name them with --columns")
 
 
+def _verify_categories_listed(study: Study, options: ReadOptions) -> None:
+    """Raise `InvalidConfig` that names all columns which must be categories, and whose values nobody has listed."""
+    needs = study.all_needs()
+    unlisted = [name for name in needs.names() if not study.levels.get(name, options.of(name).values)]
+    categories = [name for name in unlisted if name in needs.categories or options.of(name).kind == "category"]
+    if not categories:
+        return
+    names = ", ".join(map(repr, categories))
+    lists = " --levels ".join(f"{name}=A,B" for name in categories)
+    message = f"a study with noise cannot take the values of {names} from the rows; list them with --levels {lists}"
+    # Only the rows could tell which of the other columns hold text.
+    if others := ", ".join(name for name in unlisted if name not in categories):
+        message += f"; do the same for each of these that is a category: {others}"
+    raise InvalidConfig(message)
+
+
 def _column_terms(study: Study, name: str, options: ReadOptions) -> ColumnTerms:
     """Return a column's type: a category with the values that people have listed, or else a number."""
     declared = options.of(name)
     if levels := study.levels.get(name, declared.values):
         return listing(name, levels)
-    if name in study.all_needs().categories or declared.kind == "category":
-        raise InvalidConfig(
-            f"a study with noise cannot take the values of {name!r} from the rows; list them with --levels {name}=A,B"
-        )
     return NUMBER.model_copy(update={"notation": declared.notation})
 
 

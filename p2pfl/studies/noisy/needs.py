@@ -106,6 +106,12 @@ def too_noisy(problem: str, factor: float, all_rows: float, epsilon: float, othe
     return refusal
 
 
+def rows_to_bring(need: Need, all_rows: float) -> int | None:
+    """Return with how many rows a further study meets a need, in spite of its new noise; None if the noise hides it."""
+    factor = _shortfall(need)
+    return None if math.isinf(factor) else round(_rounded_up(factor * all_rows))
+
+
 def _shortfall(need: Need) -> float:
     """Return by which factor the rows must grow to meet a need safely; infinite if there may be none."""
     sure_rows = need.rows - _CAUTION_DEVIATIONS * need.deviation

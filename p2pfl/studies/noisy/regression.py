@@ -26,11 +26,11 @@ from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.levels import Schema
-from p2pfl.studies.noisy.advice import advice_on_failed_fit, advice_on_far_rows
+from p2pfl.studies.noisy.advice import advice_on_failed_fit, advice_on_lost_rows
 from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import STANDS_OUT
 from p2pfl.studies.noisy.gate import Gate, Noisy
-from p2pfl.studies.noisy.needs import Need, TooNoisy, at_least, too_noisy
+from p2pfl.studies.noisy.needs import Need, TooNoisy, at_least, rows_to_bring, too_noisy
 from p2pfl.studies.noisy.newton import FINE, Fit, fit_logistic
 from p2pfl.studies.noisy.regression_design import Design, Inputs, LevelCounts, design_of, inputs_of
 from p2pfl.studies.noisy.regression_limits import Limits, is_beyond_limits, limits_of_columns, with_limits_named
@@ -119,8 +119,9 @@ class NoisyRegression(NoisyStudy[Regression]):
         least_level_rows = _least_rows_of_level(gate, surveyed)
         levels = [LevelCounts(counts, is_common=counts >= least_level_rows) for counts in counts_by_category]
         rarer_class = _need_of_rarer_class(gate, surveyed, class_counts.min(), levels)
-        # A refusal advises to bring `enough` rows. More rows make more levels common, so that number counts all levels.
-        surveyed.verify(self.epsilon, rarer_class._replace(enough=_rows_per_coefficient(gate) * inputs.listed_width))
+        # Advice says how many rows to bring. More rows make more levels common, so that number counts all levels.
+        rows_for_all_levels = _rows_per_coefficient(gate) * inputs.listed_width
+        surveyed.verify(self.epsilon, rarer_class._replace(enough=rows_for_all_levels))
         design = design_of(inputs, surveyed, levels)
 
         limits = limits_of_columns(gate, surveyed)
@@ -137,7 +138,8 @@ class NoisyRegression(NoisyStudy[Regression]):
         weights = np.where(is_left_out, 0, fit.weights)
         lost_by_row = np.where(is_far, 1 - weights, 0)  # A row's full weight is 1.
         lost = yield from gate.vectors("far", gate.left, lost_by_row[:, None], bound=1)
-        why_no_errors = _why_no_errors(fit, lost, surveyed, inputs, rarer_class)
+        why_too_rare = _why_too_rare(rarer_class, rows_for_all_levels, surveyed.rows)
+        why_no_errors = _why_no_errors(fit, lost, surveyed, inputs) or why_too_rare
         answer = self._answer_of(rows, design, limits, fit, round(surveyed.rows), why_no_errors)
         return with_limits_named(answer, limits)
 
@@ -158,10 +160,10 @@ class NoisyRegression(NoisyStudy[Regression]):
         to_given_units = design.to_given_units()
         estimates = to_given_units @ fit.estimates
         covariance = to_given_units @ fit.covariance @ to_given_units.T
-        note = "The errors are robust, and include the noise."
+        note = "The standard errors are robust, and include the noise."
         if why_no_errors:
             covariance = np.full_like(covariance, np.nan)
-            note = f"There are no errors, and the estimates can be far off: {why_no_errors}."
+            note = f"This fit has no standard errors or intervals, and can be far off: {why_no_errors}."
         coefficients = Coefficients(
             [INTERCEPT, *names], np.ones(len(estimates), bool), estimates, covariance, ratio="odds ratio"
         )
@@ -214,17 +216,24 @@ def _is_far(numeric: Mapping[str, Array], histograms: Mapping[str, Histogram], r
     return is_far
 
 
-def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs, rarer_class: Need) -> str:
+def _why_no_errors(fit: Fit, lost: Noisy, surveyed: Survey, inputs: Inputs) -> str:
     """Return why standard errors would mislead; empty if they would not. `lost` is the weight that far rows lose."""
     (lost_rows,) = lost.value
-    if lost_rows >= STANDS_OUT * lost.deviation:
-        advice = advice_on_far_rows(surveyed.histograms, inputs.untransformed)
+    # Without a numeric column no row is far, and the sum is nothing but noise.
+    if surveyed.histograms and lost_rows >= STANDS_OUT * lost.deviation:
+        advice = advice_on_lost_rows(surveyed.histograms, inputs.untransformed)
         return f"the fit loses about {lost_rows:,.0f} rows that lie far out, and these may change it. {advice}"
     if fit.log_odds_deviation > MAX_LOG_ODDS_DEVIATION:
-        return "the columns predict so well that with noise the intervals would be too narrow"
-    rows_for_errors = RARE_CLASS_MARGIN * rarer_class.enough
-    if rarer_class.rows < min(RARE_CLASS * surveyed.rows, rows_for_errors):
-        return (
-            f"intervals take about {rows_for_errors:,.0f} rows of so rare a class; bring more rows, or use fewer terms"
-        )
+        problem = "the columns predict so well that with noise the intervals would be too narrow"
+        return f"{problem}. Keep a narrower range of the strongest column with --where, or leave that column out"
     return ""
+
+
+def _why_too_rare(rarer_class: Need, rows_for_all_levels: float, all_rows: float) -> str:
+    """Return why the rarer class is too small for standard errors; empty if it is not."""
+    rows_for_errors = RARE_CLASS_MARGIN * rarer_class.enough
+    if rarer_class.rows >= min(RARE_CLASS * all_rows, rows_for_errors):
+        return ""
+    rows = rows_to_bring(rarer_class._replace(enough=RARE_CLASS_MARGIN * rows_for_all_levels), all_rows)
+    step = "bring more rows" if rows is None else f"bring about {rows:,} rows like these"
+    return f"so rare a class has enough rows for a fit, but too few for intervals; {step}, or use fewer terms"

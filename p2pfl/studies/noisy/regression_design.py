@@ -181,13 +181,19 @@ def design_of(inputs: Inputs, surveyed: Survey, levels: Sequence[LevelCounts]) -
         if not factor.cuts and counts.rows[-1] < STANDS_OUT * surveyed.deviation:
             unknown.append(indicators[rare.pop()])
         references.append(reference)
-        notes.append(reference_note(reference, rare))
+        notes.append(reference_note(reference, rare) if by_factor[factor] else _dropped_note(factor))
     notes += notes_on_long_tails(histograms, inputs.untransformed)
 
     columns = {name: column for factor in inputs.factors for name, column in by_factor[factor].items()}
     # The center of an indicator is the fraction of the rows that have its level.
     level_shares = [column.center for factor in inputs.categories for column in by_factor[factor].values()]
     return Design(columns, references, unknown, min([1.0, *level_shares]), notes)
+
+
+def _dropped_note(factor: Factor) -> str:
+    """Return the note on a category that has no common level beside its reference."""
+    problem = f"{factor} is dropped from the model, because fewer than two of its values have enough rows for the noise"
+    return f"{problem}. A coefficient takes more rows, or a higher epsilon."
 
 
 def _indicator_columns(

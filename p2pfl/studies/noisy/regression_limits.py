@@ -22,9 +22,9 @@ REACH = 6
 """The limits of a numeric column lie at least this many standard deviations from its mean."""
 MANY_ROWS = 3000
 """The limits become wider if the number of rows exceeds this multiple of the noise in a count."""
-OF_ROWS = "of rows with"
+OF_ROWS = "rows in the fit"
 """The heading of the column that names the limits. The R package reads it."""
-ALL_LIMITS = "all these limits"
+ALL_LIMITS = "within all listed limits"
 """That column's cell for a coefficient without limits of its own: the intercept, or a level of a category."""
 
 
@@ -71,7 +71,8 @@ def with_limits_named(answer: Answer, limits: Mapping[str, Limits]) -> Answer:
     ranges = {name: f"{name} in [{low:.15g}, {high:.15g}]" for name, (low, high) in limits.items()}
     notes = [
         f"The fit is that of the rows with {', '.join(ranges.values())}.",
-        "A few rows beyond, which the noise hides, can move the fit of all rows by more than the errors.",
+        "These limits are wide on purpose, so they can include impossible values. They change with each run's noise.",
+        "Rows beyond them are left out. Even a few such rows can move an exact fit by more than a standard error.",
     ]
     return replace(
         answer,

@@ -181,7 +181,8 @@ class NoisyScorecard(NoisyStudy[Scorecard]):
         notes = [
             terms.scale_note(),
             f"The event is {terms.target} = {classes[1]}; WoE is ln(share of the others / share of the events).",
-            f"{count_note(deviation, 'a cell')} Weights and slopes are cautious where it matters, and have no errors.",
+            f"{count_note(deviation, 'a cell')} "
+            "Weights and slopes are cautious where it matters, and have no standard errors.",
         ]
         if weak := ", ".join(name for name in ranked if name not in used):
             notes.append(f"Left out for a low information value: {weak}.")

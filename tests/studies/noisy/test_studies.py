@@ -45,7 +45,7 @@ def test_an_answer_has_the_tables_of_the_exact_study_and_nothing_hidden(kind, ra
     absent = {"fit", "covariance", "stability"} if kind == "scorecard" else set()
     assert {table.name for table in noisy.tables} - {"intervals"} == heads.keys() - absent
     for table in noisy.tables:
-        shared_columns = [name for name in table.columns if name != "of rows with"]
+        shared_columns = [name for name in table.columns if name != "rows in the fit"]
         assert table.name in ("intervals", "fit") or shared_columns == heads[table.name]
         assert not table.hidden_cells()
     assert noisy.models.keys() == exact.models.keys()
@@ -120,17 +120,18 @@ def test_each_table_plot_and_model_of_a_fit_names_its_limits_without_the_notes(r
     named = f"age in [{low:g}, {high:g}]"
     for name in ("coefficients", "contrasts", "tests"):
         assert named in files[f"{name}.csv"].decode()
-    assert answer.to_pandas()["of rows with"].tolist()[:3] == ["all these limits", named, "all these limits"]
+    within_all = "within all listed limits"
+    assert answer.to_pandas()["rows in the fit"].tolist()[:3] == [within_all, named, within_all]
     assert answer.plots[0].series[0].names[0] == named
     title = answer["coefficients"].title
     assert named in title
-    for text in (title, "of rows with", answer.plots[0].title):
+    for text in (title, "rows in the fit", answer.plots[0].title):
         assert "rows" not in for_people("zh", text)
 
 
 def test_a_fit_of_categories_has_no_limits(random):
     answer = answer_of(logistic("y ~ job"), people(3000, random), random)
-    assert "of rows with" not in answer["coefficients"].columns
+    assert "rows in the fit" not in answer["coefficients"].columns
     assert "limits" not in json.dumps(answer.models)
 
 
@@ -147,8 +148,8 @@ def test_the_chinese_page_says_which_rows_a_fit_is_of_and_why_it_has_no_errors(r
     columns = people(3000, random)
     columns["age"][:45] = np.geomspace(1e3, 1e9, 45)
     notes = answer_of(logistic("y ~ age"), columns, random, noise=0).notes
-    doubt = next(note for note in notes if note.startswith("There are no errors"))
-    for note in (*notes[:2], doubt):
+    doubt = next(note for note in notes if note.startswith("This fit has no standard errors"))
+    for note in (*notes[:3], doubt):
         assert not re.search(r"\b(fit|rows|errors|tail)\b", for_people("zh", note))
 
 

@@ -15,7 +15,7 @@ stopifnot(abs(coef(fit) - coef(pooled)) < 0.4, abs(nobs(fit) - 5990) < 100, is.f
 expect_printed(fit, "epsilon 8")
 expect_printed(coef(fit), "debt in")
 expect_printed(exp(confint(fit, 3)), "debt in")
-stopifnot(startsWith(as.data.frame(fit)[["of rows with"]][2], "debt in ["), is.finite(vcov(fit)))
+stopifnot(startsWith(as.data.frame(fit)[["rows in the fit"]][2], "debt in ["), is.finite(vcov(fit)))
 
 counts <- p2pfl_study("crosstab", members, columns = c("job", "default"), epsilon = 8, levels = outcome)
 expect_printed(counts, "Bäuerin")
