@@ -45,7 +45,14 @@ def alone(
 
     Other members are not needed, and nothing is sent.
     """
-    from p2pfl.models.own_model import train_own
+    from p2pfl.models.opening import is_study
+
+    if is_study(run, chosen_job(run, job)):
+        raise InvalidConfig(
+            "p2pfl alone is for a training, and this is a study; for your own model, run the same study with "
+            "--rehearse and only your table, and compare both with p2pfl evaluate"
+        )
+    from p2pfl.models.own_model import train_own  # Loads torch, which a member with only studies may lack.
 
     with progress_bar("rounds") as watch:
         own = train_own(run_folder(run, job), member, watch)
@@ -179,6 +186,8 @@ def predict(
     _show_notes(predictions.notes)
     if predictions.cutoff is not None:
         _tell(f"cut-off {predictions.cutoff.value:.4g} ({predictions.cutoff.origin})")
+    if predictions.advice:
+        _tell(predictions.advice)
     if predictions.problems:
         _tell(f"no prediction for {counted(predictions.problems, 'row')}; the column problem says why")
     if output is None:

@@ -42,6 +42,11 @@ def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *,
     return TableModelAdapter(StudyModel.load(run) if job is None else StudyModel.of_job(job.finished()))
 
 
+def is_study(run: Path, job: "JobHandle | None") -> bool:
+    """Return whether a job, or else the folder `run`, is that of a study."""
+    return (_kind_in(run) if job is None else _kind_of(job)) == "study"
+
+
 def training_folder(run: Path, job: "JobHandle | None") -> Path:
     """Return the folder of a training: that of `job`, or without a job `run` itself.
 

@@ -59,6 +59,7 @@ class Predictions:
         notes: how the file was read, where that is not plain, one line each.
         cutoff: the cut-off that decided the labels; None if the most probable class did.
         summary: lines for the user that break the number of rows down. `predict_file` needs none.
+        advice: a line for a user who may misread the table; else empty.
     """
 
     table: Mapping[str, Column]
@@ -67,6 +68,7 @@ class Predictions:
     notes: tuple[str, ...] = ()
     cutoff: Cutoff | None = None
     summary: tuple[str, ...] = ()
+    advice: str = ""
 
 
 def predict_file(
@@ -97,7 +99,13 @@ def predict_file(
             continue
         unique_name = f"{name} (in the file)" if name in answers else name
         kept[unique_name] = cells
-    return Predictions(kept | answers, len(table), len(problems), table.notes, cutoff)
+    advice = ""
+    if options.reasons and cutoff is None and "points" in answers:  # A scorecard's reasons are often read as adverse.
+        advice = (
+            f"reasons speak for a row's label, so with the label {model.classes[0]} they are its strengths; "
+            "for reasons to decline, add your --cutoff, or --cutoff 0 to get them for every row"
+        )
+    return Predictions(kept | answers, len(table), len(problems), table.notes, cutoff, advice=advice)
 
 
 def labels_of(probabilities: Array, cutoff: Cutoff | None) -> Array:

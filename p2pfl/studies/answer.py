@@ -76,7 +76,8 @@ class Table:
 
     def texts(self) -> list[list[str]]:
         """Return the rows with their numbers rounded for people."""
-        return [[printable(number_text(cell)) for cell in row] for row in self.rows]
+        formats = [_p_text if column == "p" else number_text for column in self.columns]
+        return [[printable(text_of(cell)) for text_of, cell in zip(formats, row, strict=True)] for row in self.rows]
 
     def lines(self) -> list[str]:
         """Return the table for a terminal."""
@@ -165,9 +166,7 @@ class Answer:
         """Return the answer as plain values with all digits. Its models are included only with `models`."""
         tables = [vars(table) | {"hidden": table.hidden_cells()} for table in self.tables]
         values = vars(self) | {"tables": tables, "plots": [*map(asdict, self.plots)]}
-        # At the end of a study, the members check that their JSON is equal. `datasets` is still empty then, and must
-        # be left out, because a member that runs release 0.2 does not write this key.
-        if not self.datasets:
+        if not self.datasets:  # as in a rehearsal
             del values["datasets"]
         return {"format": FORMAT, **values, "models": self.models if models else {}}
 
@@ -268,6 +267,11 @@ def number_text(cell: Cell) -> str:
     if isinstance(cell, int) or 999.95 <= abs(cell) < 1e15:
         return f"{cell:,.0f}"
     return f"{cell:#.4g}"
+
+
+def _p_text(cell: Cell) -> str:
+    """Return a p-value for people. One of 0 was too small for a float."""
+    return "<1e-300" if isinstance(cell, float) and cell == 0 else number_text(cell)
 
 
 def has_hidden(cells: Iterable[Any]) -> bool:

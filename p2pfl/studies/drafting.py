@@ -20,11 +20,12 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.study import Array
 from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
 from p2pfl.studies.column_names import MAX_LEVELS
 from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema, listing, united
-from p2pfl.studies.rows import NUMBER, OTHER, numeral
+from p2pfl.studies.rows import NUMBER, OTHER, first_few, numeral
 from p2pfl.studies.study import Study
 from p2pfl.tables.columns import Columns
 from p2pfl.tables.draft import draft_terms
@@ -66,6 +67,9 @@ def draft(
     for name in names_to_draft:
         summaries = [description.summary.columns[name] for description in descriptions]
         schema[name] = _column_terms(study, name, files, summaries)
+    if study.kind == "describe":  # A model gets the same estimates from such a number as from a category.
+        numbers = [name for name in study.needs().columns if name in names_to_draft and not schema[name].values]
+        notes += _notes_on_flags(numbers, files)
     return study, schema, notes
 
 
@@ -88,7 +92,8 @@ def _with_columns(
         if propensity:
             return propensity.about.columns
         terms, review = draft_terms(paths, None, options)
-        notes.extend(note for note in review if note.kind == "column_left_out")
+        left_out = (note for note in review if note.kind == "column_left_out")
+        notes.extend(dict.fromkeys(left_out))  # Several files can give the same note.
         return terms
 
     return study.completed(usable_columns), notes
@@ -101,10 +106,29 @@ def _opened(path: Path, names: Sequence[str], options: ReadOptions) -> Columns:
         if name not in file.names:
             close = get_close_matches(name, file.names, 1)
             hint = f"is it {close[0]!r}?" if close else f"the columns are {', '.join(file.names[:20])}"
+            if name.startswith(("factor(", "as.factor(", "C(")):  # Only a formula has functions.
+                hint = "name the column alone, and list its values with --levels"
             raise InvalidConfig(f"{path}: there is no column {name!r}; {hint}")
     if not len(file):
         raise InvalidConfig(f"{path}: has no rows below the header")
     return file
+
+
+def _notes_on_flags(numbers: Sequence[str], files: Sequence[Columns]) -> list[str]:
+    """Return a note on those of the numeric columns that have only 0 and 1, which a Table 1 usually counts."""
+    flags = [name for name in numbers if _distinct_numbers(files, name).tolist() == [0, 1]]
+    if not flags:
+        return []
+    return [
+        f"described as numbers, though they have only 0 and 1: {first_few(flags, 8)}; "
+        f"for counts and shares, list the values of each: --levels {flags[0]}=0,1"
+    ]
+
+
+def _distinct_numbers(files: Sequence[Columns], name: str) -> Array:
+    """Return each number that a column has in any of the files, in ascending order."""
+    values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
+    return np.asarray(values[~np.isnan(values)])
 
 
 def _is_advice(note: Note) -> bool:
@@ -142,8 +166,7 @@ def _is_target_with_classes(files: Sequence[Columns], name: str, study: Study) -
     """Return whether a numeric column is the one to predict, and has so few values that these are classes."""
     if name != study.needs().target:
         return False
-    values = np.unique(np.concatenate([file.numbers(name).values for file in files]))
-    return bool((~np.isnan(values)).sum() <= MAX_CLASSES)
+    return len(_distinct_numbers(files, name)) <= MAX_CLASSES
 
 
 def _levels(study: Study, name: str, files: Sequence[Columns], frequent_values: set[str]) -> list[str]:

@@ -38,6 +38,29 @@ def test_a_rehearsal_reads_any_table_and_prints_all_digits(p2pfl):  # noqa: F811
     assert "is not empty" in p2pfl.fault("study", "describe", *FILES, "-o", "out")
 
 
+def test_table_1_points_to_levels_and_names_an_unnamed_column_once(p2pfl):  # noqa: F811
+    for name, part in zip("abc", shares(people(), 3), strict=True):
+        part.to_csv(f"{name}.csv")  # with row names, as R writes
+    describe = "study", "describe", "--rehearse", "a.csv", "b.csv", "c.csv"
+    printed = p2pfl(*describe).out
+    assert printed.count("column 1: left out") == 1
+    assert "only 0 and 1: y; for counts and shares, list the values of each: --levels y=0,1" in printed
+    counted = p2pfl(*describe, "--levels", "y=0,1").out
+    assert "y, n (% of known)" in counted
+    assert "only 0 and 1" not in counted
+
+
+def test_a_p_value_too_small_for_a_float_is_not_printed_as_0():
+    answer = studies.rehearse(studies.Regression("twice ~ age"), [people().eval("twice = 2 * age + y / 10")])
+    assert answer["coefficients"]["p"][1] == 0
+    assert "<1e-300" in answer["coefficients"].lines()[-1]
+
+
+def test_a_category_that_a_formula_has_twice_gets_one_note():
+    answer = studies.rehearse(studies.Regression("age ~ factor(y) * income + y"), [people()])
+    assert answer.notes.count("y[0] is the reference.") == 1
+
+
 def test_values_that_members_write_differently_are_one_level(p2pfl):  # noqa: F811
     table = people()
     table.loc[300:, "job"] = table.job.str.upper()
@@ -73,6 +96,7 @@ def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):  
         (["describe", *FILES, "--dataset", "loans"], "--dataset is for a proposal"),
         (["describe", *FILES, "a.csv"], "named twice"),
         (["describe", *FILES, "--quantiles", "half"], "--quantiles: needs numbers"),
+        (["describe", *FILES, "--columns", "factor(y)"], "name the column alone, and list its values with --levels"),
         (["describe", *FILES, "--levels", "jb=a"], "does not read a column 'jb'"),
         (["iv", *FILES, "--target", "y", "--cuts", "30,40"], "--cuts: needs COLUMN="),
         (["evaluate", *FILES, "--model", "a.csv"], "is no model of a study"),

@@ -112,6 +112,14 @@ def test_the_study_evaluate_measures_a_model_as_the_command_does_on_pooled_rows(
     assert found == [pytest.approx(float(pooled[pooled.index(metric.replace("R squared", "r2")) + 1]), abs=0.001)]
 
 
+def test_a_scorecard_says_how_to_get_reasons_to_decline(run, p2pfl):  # noqa: F811
+    adverse = run("scorecard", "predict", "new.csv", "--reasons", "1", "--cutoff", "0")
+    assert set(adverse.label) == {"1"}
+    assert "rate_marriage" not in set(adverse["reason 1"][table().rate_marriage.head(200) == 5])
+    assert "they are its strengths" in p2pfl("predict", "model", "new.csv", "--reasons", "1").error
+    assert "strengths" not in p2pfl("predict", "model", "new.csv", "--reasons", "1", "--cutoff", "0.2").error
+
+
 def test_predict_takes_the_option_that_a_refused_number_names(run):
     table().head(1).assign(gaps="1.234").to_csv("one.csv", index=False, float_format="%d")
     assert "--read columns.gaps.decimal=" in run("trees", "predict", "one.csv").problem[0]
@@ -122,5 +130,6 @@ def test_what_a_study_cannot_do_is_said(run, p2pfl):  # noqa: F811
     run("trees", "export", "copy.json")
     assert "name a table with the target" in p2pfl.fault("evaluate", "model")
     assert "give a number, or use --job" in p2pfl.fault("predict", "model", "new.csv", "--cutoff", "balanced")
+    assert "run the same study with --rehearse and only your table" in p2pfl.fault("alone", "model")
     assert ".onnx" in p2pfl.fault("export", "model", "model.safetensors")
     assert "--member applies only to a training" in p2pfl.fault("predict", "model", "new.csv", "--member", "a")

@@ -83,3 +83,10 @@ def test_no_weighted_number_is_about_one_row():
         assert answer["numbers"]["mean"][1:] == [HIDDEN]
         assert answer["levels"]["count"][3:] == [HIDDEN] * 4
         assert set(answer["differences"]["SMD"]) == {HIDDEN}
+
+
+def test_hidden_cells_come_with_their_cause_and_a_step():
+    table = cancer().assign(flag=(cancer().index < 3).astype(int))
+    note, *_ = answer_of(studies.Describe(columns=["flag"], by="horTh"), table).notes
+    assert "fewer than 5 rows once a member subtracts its own" in note
+    assert "lower --min-rows" in note

@@ -41,6 +41,12 @@ text_of <- function(expression) {
 
 # Returns the name of a column, which the expression must be.
 column_of <- function(expression) {
+  if (is_call_of(expression, c("factor", "as.factor"))) {
+    refuse(
+      "the formula needs a column where it has ", text_of(expression),
+      "; name the column alone, and list its values, as in levels = list(sex = c(0, 1))"
+    )
+  }
   if (!is.name(expression)) {
     refuse("the formula needs a column where it has ", text_of(expression), "; make it a column of the data")
   }

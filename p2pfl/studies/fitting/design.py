@@ -92,7 +92,8 @@ def design_of(member: StudyMember, formula: Formula, rows: Rows, *, merge_rare: 
     for factor, category in categories.items():
         levels[factor], note = _kept_levels(category)
         unknown += itertools.compress(category.indicators.values(), ~category.is_filled)
-        notes.append(note)
+        if note not in notes:  # A formula can have one category twice, as x and as factor(x).
+            notes.append(note)
 
     splines = {}
     for factor in formula.inputs():

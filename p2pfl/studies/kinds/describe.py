@@ -23,6 +23,7 @@ from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden
 from p2pfl.studies.column_names import Name, Names, Needs
 from p2pfl.studies.column_summaries import Key, Rare, find_rare, summarize
 from p2pfl.studies.differences import differences_table
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS
 from p2pfl.studies.fitting.rules import verify_weights
 from p2pfl.studies.fitting.terms import verify_own_weights
 from p2pfl.studies.rows import Rows, count
@@ -110,7 +111,9 @@ class Describe(Study):
         notes = []
         if any(_has_hidden_cell(summary) for summary in summaries.values()):
             notes.append(
-                f"Hidden: what fewer than {member.min_rows} rows of others decide, and what would give that away."
+                f"Hidden: figures that rest on fewer than {member.min_rows} rows once a member subtracts its own, as "
+                "with a value that is rare in a group, and figures that would give these away. "
+                f"To see more, join rare values or small groups, or {LOWER_MIN_ROWS}."
             )
         if self.weights:
             notes.append("Means, deviations and the counts and shares of values are weighted; other counts are not.")

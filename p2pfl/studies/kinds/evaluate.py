@@ -48,7 +48,9 @@ class Evaluate(Study):
     kind = "evaluate"
     reveals = "the metrics, fine quantiles of the scores (rows' own values), and the events in each band of scores"
 
-    model: Annotated[str, Field(max_length=4096, description="The folder or model.json of an earlier study.")] = ""
+    model: Annotated[
+        str, Field(max_length=4096, description="An earlier study: its job's id, folder or model.json.")
+    ] = ""
     score: Annotated[MaybeName, Field(description="Instead: a column that is higher where the event is likelier.")] = ""
     target: Annotated[MaybeName, Field(description="The outcome. Default: the model's.")] = ""
     positive: Positive = ""
@@ -157,5 +159,5 @@ class Evaluate(Study):
         if about and about.held_out and not self.all_rows:
             notes.append(f"Of the {about.held_out:.0%} of rows that the model held out; --all-rows takes all.")
         elif about:
-            notes.append("Rows that the model was trained on make it look better than it is.")
+            notes.append("If the model was trained on any of these rows, it looks better than it is.")
         return replace(answer, notes=notes)

@@ -17,6 +17,7 @@ expect_refusal(p2pfl_glm(mpg ~ wt, data = members, by = c("am", "vs")), "takes o
 expect_refusal(p2pfl_glm(mpg ~ wt, data = members, robust = NA), "without NA")
 expect_refusal(p2pfl_coxph(Surv(mpg, am, type = "left") ~ wt, members), "needs Surv(time, event)")
 expect_refusal(p2pfl_survfit(Surv(mpg, am) ~ vs + cyl, members), "needs a column where it has vs + cyl")
+expect_refusal(p2pfl_table1(~ factor(am), members), "as in levels = list(")
 expect_refusal(p2pfl_table1(mpg ~ wt, members), "nothing before '~'")
 expect_refusal(p2pfl_table1(~wt, cars), "split = ")
 expect_refusal(p2pfl_table1(~wt, transform(cars, member = NA), split = "member"), "without a member")
