@@ -369,6 +369,11 @@ def test_every_config_comes_back(name: str, announce: list[str], seed: int, data
     assert validate(PeerConfig, parse_toml(render_config(config), "x"), "x") == config
 
 
+def test_a_policy_comes_back() -> None:
+    config = PeerConfig(name="a", approve=[{"kinds": ["describe"], "proposers": ["b"], "members": ["b", "c"]}])
+    assert validate(PeerConfig, parse_toml(render_config(config), "x"), "x") == config
+
+
 def test_a_host_and_a_port_in_peer_toml_are_read_as_a_multiaddress(tmp_path: Path) -> None:
     (tmp_path / "peer.toml").write_text('name = "ant"\nlisten = ["0.0.0.0:1"]\nannounce = ["ant.example:4001"]\n')
     config = open_home(tmp_path).config
