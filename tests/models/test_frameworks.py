@@ -7,6 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import Queue
 
 import numpy as np
 import pytest
@@ -123,20 +124,22 @@ def test_an_example_ends_with_the_same_bits_as_members_with_torch(tmp_path, exam
 @pytest.mark.timeout(900)
 def test_a_member_with_another_order_of_classes_is_refused_and_the_others_wait_for_it(tmp_path):
     folders = banks(tmp_path, torch.nn.Linear(1, 1))
-    refused_rounds = []
+    refused_rounds, their_rounds = Queue(), Queue()
 
     def member(folder, classes, rounds):
         model = torch.nn.Linear(1, 1)
         with p2pfl.join(folder, model, same={"classes": classes}) as federation:
             for number in federation:
-                rounds.append(number)
+                rounds.put(number)
                 model.bias.data += 0.1
         return model.bias.item()
 
     with pytest.warns(UserWarning, match=r"same\['classes'\] differs at bank-0"), ThreadPoolExecutor() as threads:
-        others = [threads.submit(member, folder, ["cat", "dog"], []) for folder in folders[1:]]
+        others = [threads.submit(member, folder, ["cat", "dog"], their_rounds) for folder in folders[1:]]
         with pytest.raises(InvalidConfig, match=r"same\['classes'\] differs from that of bank-1, bank-2"):
             member(folders[0], ["dog", "cat"], refused_rounds)
-        assert member(folders[0], ["cat", "dog"], []) == others[0].result() == others[1].result()
-    assert refused_rounds == []
+        for _ in others:  # They compare just before their first round, and would else see only the corrected value.
+            their_rounds.get(timeout=120)
+        assert member(folders[0], ["cat", "dog"], Queue()) == others[0].result() == others[1].result()
+    assert refused_rounds.empty()
     assert "same['classes'] differs at bank-0" in read_warnings(folders[1] / "run")[0]
