@@ -78,7 +78,7 @@ def test_a_benchmark_ends_with_its_figures_and_targets(name, tmp_path):
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     result = json.loads(ended.stdout.splitlines()[-1])
-    assert result["benchmark"] == name
+    assert result["benchmark"].replace("-", "_") == name  # `real_tables.py` was released as "real-tables".
     assert result["figures"] or result["targets"]
     for target in result["targets"].values():
         assert target.keys() >= {"value", "target", "met"}

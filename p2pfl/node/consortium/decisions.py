@@ -115,7 +115,7 @@ def sign(file: LedgerFile, signer: Signer, job: JobEntries) -> None:
         kind = kind_named(own.kind)
         cost = kind.cost(own.charter)
         # Checked here, and not only at the approval: else two jobs that are approved together could each use it all.
-        verify_budget_covers(file, own.dataset, cost)
+        verify_budget_covers(file, own.dataset, cost, is_proposer=own.member == own.proposer)
         try:
             kind.verify_members(own)
         except CannotStart as error:

@@ -184,7 +184,7 @@ class NoisyEvaluate(NoisyStudy[Evaluate]):
 
     def _hints(self, auc: Estimate) -> list[str]:
         if self.terms.model:
-            return ["Rows that the model was trained on make it look better than it is."]
+            return ["If the model was trained on any of these rows, it looks better than it is."]
         if auc.value >= 0.5:
             return []
         change = "remove" if self.terms.higher_is_safer else "add"
