@@ -59,10 +59,11 @@ def _training(settings: DemoSettings) -> dict[str, Any]:
         training["clip_norm"] = CLIP_NORM
     elif settings.liar:
         training["clip_norm"] = LIARS_CLIP_NORM
-    # Patience ends the training after so many rounds without a lower loss.
-    draft_chooses_patience = settings.patience is None and has_users_table and not settings.liar
-    if not draft_chooses_patience:
-        training["patience"] = settings.patience or None  # None: train in all rounds
+    # Patience ends the training after so many rounds without a lower loss. Without the key, the draft chooses one.
+    if settings.patience:
+        training["patience"] = settings.patience
+    elif settings.patience == 0 or settings.liar or not has_users_table:
+        training["patience"] = None  # train in all rounds
     return training
 
 

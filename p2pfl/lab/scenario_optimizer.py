@@ -23,7 +23,10 @@ from p2pfl.learning.trainers.make_trainer import learning_rate
 
 
 class LocalOptimizer(NamedTuple):
-    """What makes the local steps: plain SGD with this learning rate, or the optimizer that the task provides."""
+    """What makes the local steps: plain SGD with this learning rate, or the optimizer that the task provides.
+
+    The rate is NaN if the task hides its optimizer, or has several rates.
+    """
 
     rate: float
     is_from_task: bool

@@ -72,7 +72,11 @@ def _warning(peer: PeerRun) -> str:
 
 
 def _save_pretrained(folder: Path, trained: TrainedModel) -> None:
-    """Write the model with the configuration and the tokenizer that came with its checkpoint."""
+    """Write the model with the configuration and the tokenizer that came with its checkpoint.
+
+    A model of transformers writes itself. A model that only wraps one is refused. Any other model, such as a task's own
+    module that has loaded the checkpoint's weights, is written as plain tensors.
+    """
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:

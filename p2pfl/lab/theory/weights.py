@@ -120,12 +120,12 @@ def _from_file(graph: nx.Graph) -> tuple[MixingMatrix, Stochastic]:
         senders, receivers = _both_directions(senders, receivers)
         values = np.tile(values, 2)
     row_sums = np.bincount(receivers, values, minlength=n)  # without the diagonal, like `column_sums`
-    if values.min() < 0 or row_sums.max() > 1 + 1e-9:
-        peer = int(row_sums.argmax())
-        raise InvalidConfig(
-            "averaging.options.weights: those in the graph's file must be 0 or more, and at most 1 together for each "
-            f"peer; peer {peer} has {row_sums[peer]:.4g}"
-        )
+    rule = "those in the graph's file must be 0 or more, and at most 1 together for each peer"
+    if values.min() < 0:
+        peer = receivers[values.argmin()]
+        raise InvalidConfig(f"averaging.options.weights: {rule}; peer {peer} has {values.min():.4g}")
+    if row_sums.max() > 1 + 1e-9:
+        raise InvalidConfig(f"averaging.options.weights: {rule}; peer {row_sums.argmax()} has {row_sums.max():.4g}")
     column_sums = np.bincount(senders, values, minlength=n)
     mixing = _with_diagonal(n, receivers, senders, values)
     # The diagonal is 1 - row_sums. With it, the columns sum to column_sums + 1 - row_sums, which is 1 if both agree.

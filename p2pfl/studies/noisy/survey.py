@@ -42,7 +42,7 @@ _CLOSER_CELLS = 16
 _LEAST_KEPT = 0.75
 """A closer look is used only if its cells that stand out have more than this share of the rows that were divided."""
 _ENOUGH_DEVIATIONS = 30
-"""A refusal advises to bring this many deviations of rows. A cell with a fifth of them then stands out."""
+"""A refusal advises this many times the noise's deviation, in rows. A cell with a fifth of them then stands out."""
 
 
 class Cells(NamedTuple):
@@ -103,7 +103,8 @@ class Histogram(NamedTuple):
         fraction_of_cell = (quantiles - share_up_to_edge[cell]) / cell_shares
         exact_cuts = lower_edges + cell_widths * fraction_of_cell
         # A cell with more rows than one bin has several cuts. Rounding must be fine enough to keep these apart.
-        bin_widths = cell_widths * np.minimum(1, 1 / bins / cell_shares)
+        bins_in_cell = bins * cell_shares
+        bin_widths = cell_widths / np.maximum(1, bins_in_cell)
         cuts = [rounded(cut, width / 2) for cut, width in zip(exact_cuts, bin_widths, strict=True)]
         is_in_zero_cell = lower_edges == BELOW_ZERO
         return np.unique(np.where(is_in_zero_cell, 0.0, cuts))

@@ -359,3 +359,11 @@ def test_a_directed_link_s_weight_is_what_its_receiver_gives_the_sender() -> Non
     drawn = schedule("graph", 3, 0, graph=graph, weights="file")
     assert drawn.kind == "row"
     assert np.allclose(to_dense(drawn.at(0)), [[0.9, 0, 0.1], [0.5, 0.5, 0], [0, 0.25, 0.75]])
+
+
+@pytest.mark.parametrize(("weight", "named"), [(-0.1, "peer 3 has -0.1"), (1.2, "peer 3 has 1.2")])
+def test_a_false_weight_is_named_with_its_peer(weight, named):
+    graph = nx.DiGraph()
+    graph.add_weighted_edges_from([(0, 1, 0.9), (1, 2, 0.5), (2, 3, weight), (3, 0, 0.5)])
+    with pytest.raises(InvalidConfig, match=named):
+        matrix_of_graph(graph, "file")
