@@ -67,7 +67,11 @@ def failure_on_rows(file: LedgerFile, policy: Policy) -> str:
 
 
 def beyond_daily_limit(file: LedgerFile, job: JobEntries, policy: Policy, number: int) -> str:
-    """Object if the policy has answered `per_day` other jobs in the last 24 hours."""
+    """Object if the policy has answered `per_day` other jobs in the last 24 hours.
+
+    The ledger knows a policy only by `number`, its position in `peer.toml`. So a count stays with the position when the
+    operator reorders the policies.
+    """
     since = time.time() - DAY
     recent = (entry.body.content for entry in file.ledger.entries if entry.author == file.me and entry.body.at > since)
     approved = {content.job for content in recent if isinstance(content, Approve) and content.policy == number}
