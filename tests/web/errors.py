@@ -18,10 +18,10 @@ SOURCES = (
     "web/*.py", "studies/**/*.py", "vertical/**/*.py", "tables/*.py", "node/jobs/**/*.py", "core/charter.py",
     "core/base_charter.py", "core/example_privacy.py", "core/settings.py", "core/table_terms.py", "core/terms/*.py",
     "gossip/consortium/costs.py", "gossip/consortium/duties.py", "gossip/consortium/limits.py",
-    "gossip/consortium/participants.py", "gossip/shares/*.py", "gossip/vertical/*.py",
+    "gossip/consortium/participants.py", "gossip/shares/*.py", "gossip/study/*.py", "gossip/vertical/*.py",
     "learning/images.py", "learning/leaf.py", "learning/number_files.py", "learning/tasks/tabular.py",
     "learning/training_terms.py", "node/consortium/*.py", "node/disk/home.py", "node/disk/noise_journal.py",
-    "node/disk/store.py",
+    "node/disk/kept_answers.py", "node/disk/store.py",
 )  # fmt: skip
 """The code that drafts, checks, approves and runs jobs."""
 NOT_ON_THE_PAGE = (
@@ -35,7 +35,7 @@ FOR_PROGRAMMERS = re.compile(r"RemoteError|Malformed|TooLarge|BadSignature|OutOf
 """These stand for a bug, or close a link to a peer."""
 TAKES_MESSAGE = re.compile(
     r"InvalidConfig|NoAnswer|TooNoisy|too_noisy|Separation|CannotStart|JobFailed|Note|Fault|fault|Need|at_least"
-    r"|verify_rows|expect|note_\w+"
+    r"|verify_rows|expect|note_\w+|RoundFailed|_with_warning"
 )
 """Classes and functions whose arguments are messages, or parts of one."""
 
@@ -94,6 +94,8 @@ def _assigned(nodes):
         match node:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
                 values[name].append(value)
+            case ast.AugAssign(ast.Name(name), ast.Add(), ast.Constant(str()) | ast.JoinedStr() as more):
+                values[name] += [ast.BinOp(before, ast.Add(), more) for before in values[name]]
             case ast.For(ast.Tuple([_, ast.Name(name)]), ast.Call(ast.Attribute(table, "items"))):
                 values[name].append(table)
     return dict(values)
