@@ -280,6 +280,6 @@ class PeerConfig(Settings):
         for policy in self.approve:
             if policy.dataset not in (DEFAULT_DATASET, *self.datasets):
                 raise ValueError(
-                    f"approve: there is no data set {policy.dataset!r}; add a table [datasets.NAME] for it"
+                    f'approve: there is no data set {policy.dataset!r}; add a table [datasets."NAME"] for it'
                 )
         return self

@@ -107,7 +107,9 @@ class Home:
         datasets = self.config.datasets
         if name != DEFAULT_DATASET and name not in datasets:
             others = f", or choose one of {', '.join(datasets)}" if datasets else ""
-            raise InvalidConfig(f"{where}: has no data set {name!r}; add a table [datasets.NAME] with its path{others}")
+            raise InvalidConfig(
+                f'{where}: has no data set {name!r}; add a table [datasets."NAME"] with its path{others}'
+            )
         table = datasets.get(name, {})
         values = {**self.config.data, **table} if name == DEFAULT_DATASET else dict(table)
         limits = pop_limits(values)

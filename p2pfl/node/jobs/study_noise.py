@@ -37,6 +37,7 @@ from p2pfl.studies.answer import Answer
 from p2pfl.studies.catalog import StudyCharter
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.gate import Gate
+from p2pfl.tables.read_options import key_of
 
 
 class _Conditions(Settings):
@@ -103,9 +104,10 @@ def person_column(dataset: Dataset) -> str | None:
         InvalidConfig: the data set is not set up for noisy studies.
     """
     if dataset.limits.epsilon is None:
+        heading = f"[datasets.{key_of(dataset.name)}]"
         raise InvalidConfig(
             f"the data set {dataset.name} has no privacy budget, so studies with noise could add up without a limit; "
-            f"in peer.toml, write epsilon = 8.0 under [datasets.{dataset.name}], and add that heading at the end if it "
+            f"in peer.toml, write epsilon = 8.0 under {heading}, and add that heading at the end if it "
             "is missing; there, also set person to the column that names a person, or to false if nobody has two rows"
         )
     if dataset.limits.person is None:

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import tomllib
 
 import pytest
 
@@ -17,7 +18,9 @@ from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import MARKER_FILE
 from p2pfl.node.consortium.policies import apply_policies
+from p2pfl.node.disk.dataset import Dataset, DatasetLimits
 from p2pfl.node.jobs import study_noise
+from p2pfl.node.jobs.study_noise import person_column
 from p2pfl.node.upkeep import cleaning
 from p2pfl.studies import Cox, Describe
 from p2pfl.web.advice import for_people
@@ -379,3 +382,9 @@ def test_the_proposer_is_told_who_may_have_to_upgrade(banks):
     told = []
     banks["bank-a"].propose(CROSSTAB, tell=told.append)
     assert "bank-b may run p2pfl 0.2, and must upgrade before it can approve a study with noise" in told
+
+
+@pytest.mark.parametrize("name", ["loans", "loans.2024", "贷款"])
+def test_the_advised_heading_is_that_of_the_data_set(name):
+    advice = refusal(person_column, Dataset(name, {}, DatasetLimits()))
+    assert tomllib.loads(re.search(r"\[.*]", advice)[0]) == {"datasets": {name: {}}}
