@@ -19,6 +19,7 @@ from p2pfl.core.trace import Evaluated
 from p2pfl.node.consortium.audit_file import PASSPORT_SUFFIX, passport_text
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.disk.run_files import MODEL_FILE, RUN_FOLDER
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.jobs.kind_inputs import OwnJob
@@ -113,6 +114,8 @@ def outcome_of(job: JobHandle, *, with_ids: bool) -> Outcome:
         outcome = _of_vertical(job, own_job, with_ids=with_ids)
     else:
         outcome = _of_study(job.result())
+    outcome.warnings += warnings_on_starts(own_job.folder, own_job.dataset)
+    outcome.notes += notes_on_change(own_job.folder, own_job.dataset, quickly=True)
     file = job.consortium.file
     stem = exported[0].name if exported else job.id[:8]
     outcome.files[stem + PASSPORT_SUFFIX] = partial(

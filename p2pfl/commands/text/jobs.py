@@ -19,7 +19,7 @@ from p2pfl.node.charter.change_record import Change
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.views import SHORT, JobView, first_job_views, job_views
-from p2pfl.node.disk.data_digests import has_changed_since, read_used_data
+from p2pfl.node.disk.data_digests import notes_on_change, warnings_on_starts
 from p2pfl.node.jobs.kind_outputs import Summary
 
 HEADINGS = ("it reads", "it sends", "others learn", "noise", "code", "who takes part")
@@ -181,12 +181,8 @@ def result_lines(job: JobHandle) -> list[str]:
     lines = job.implementation.describe(finished)
     if (datasets := datasets_text(finished.datasets)) not in lines:  # a study's answer names them itself
         lines = [datasets, *lines]
-    used = read_used_data(finished.folder)  # Its `states` are the hashes of each version of the data that the job read.
-    if used is not None and len(used.states) > 1:
-        lines.append(f"WARNING: this member's data set {dataset.name} changed between two starts of this job")
-    if has_changed_since(finished.folder, dataset.data):
-        lines.append(f"this member's data set {dataset.name} has changed since this job read it")
-    return lines
+    warnings = [f"WARNING: {warning}" for warning in warnings_on_starts(finished.folder, dataset)]
+    return [*lines, *warnings, *notes_on_change(finished.folder, dataset)]
 
 
 def _result_or_why_not(job: JobHandle) -> list[str]:

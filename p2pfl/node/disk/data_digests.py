@@ -10,6 +10,7 @@ import hmac
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,9 +18,14 @@ from pydantic import ValidationError
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.terms import Sha256
+from p2pfl.node.disk.dataset import Dataset
 from p2pfl.node.disk.store import KEY_MODE, write_atomic
 
 DATA_FILE = "data.json"
+PATH_KEYS = ("path", "test_path")
+QUICK_BYTES = 256 << 20
+QUICK_FILES = 10_000
+"""A file of `QUICK_BYTES`, or a folder with `QUICK_FILES`, has its digest within about a second; a guess."""
 
 
 class UsedData(Settings):
@@ -46,7 +52,7 @@ def digests_of(settings: Mapping[str, Any]) -> dict[str, str]:
     Of a folder, only its files' names and sizes count. What cannot be read, such as a URL, is left out.
     """
     digests = {}
-    for key in ("path", "test_path"):
+    for key in PATH_KEYS:
         if not isinstance(settings.get(key), str):
             continue
         path = Path(settings[key])
@@ -91,3 +97,33 @@ def has_changed_since(folder: Path, settings: Mapping[str, Any]) -> bool:
     """Return whether a data set differs from what the job in a folder has last read; False if that is not known."""
     used = read_used_data(folder)
     return used is not None and used.states[-1:] != [digests_of(settings)]
+
+
+def warnings_on_starts(folder: Path, dataset: Dataset) -> list[str]:
+    """Return a warning if the job in a folder has read several states of its data set. Reads no table."""
+    used = read_used_data(folder)
+    if used is not None and len(used.states) > 1:
+        return [f"this member's data set {dataset.name} changed between two starts of this job"]
+    return []
+
+
+def notes_on_change(folder: Path, dataset: Dataset, *, quickly: bool = False) -> list[str]:
+    """Return a note if a data set has changed since the job in a folder read it.
+
+    That reads all of its tables. With `quickly`, large ones are not read, and the note says so.
+    """
+    paths = [Path(dataset.data[key]) for key in PATH_KEYS if isinstance(dataset.data.get(key), str)]
+    if quickly and any(map(_is_large, paths)):
+        return [f"this member's data set {dataset.name} is too large to check for changes here; `p2pfl jobs` does that"]
+    if has_changed_since(folder, dataset.data):
+        return [f"this member's data set {dataset.name} has changed since this job read it"]
+    return []
+
+
+def _is_large(path: Path) -> bool:
+    try:
+        if path.is_dir():
+            return len(list(islice(path.rglob("*"), QUICK_FILES + 1))) > QUICK_FILES
+        return path.stat().st_size > QUICK_BYTES
+    except OSError:  # `digests_of` leaves it out
+        return False
