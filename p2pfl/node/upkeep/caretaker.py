@@ -7,7 +7,8 @@ time* is about to end for them, they are marked and announced, and a day later t
 
 import logging
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -41,7 +42,8 @@ class Caretaker:
         """The member's folder, with the last settings that were valid."""
         self._lookout = Lookout(file)
         self._outbox = Outbox(file.folder, tell)
-        self._last_fault = ""
+        self._last_faults: dict[str, str] = {}
+        """By activity, its last error, unless it has succeeded since."""
 
     async def keep(self) -> None:
         """Work until cancelled."""
@@ -50,11 +52,9 @@ class Caretaker:
             while True:
                 with suppress(InvalidConfig):  # The scheduler reports invalid settings.
                     self._home = open_home(self._home.path / self._home.file)
-                try:
+                news: list[Notice] = []
+                with self._reporting("look for notices"):
                     news = self._lookout.news(self._home, read_peer_state(self._file), time.time())
-                except Exception as error:  # noqa: BLE001 - other members' entries must not end this peer
-                    self._report(f"cannot look for notices: {error}")
-                    news = []
                 self._post(self._home, news, senders)
                 await trio.sleep(LOOK_SECONDS)
 
@@ -64,10 +64,8 @@ class Caretaker:
 
     async def _keep_retention(self, senders: trio.Nursery) -> None:
         while True:
-            try:
+            with self._reporting("clean old jobs"):
                 await self._apply_retention(senders)
-            except Exception as error:  # noqa: BLE001 - as in `keep`
-                self._report(f"cannot clean old jobs: {error}")
             await trio.sleep(RETENTION_SECONDS)
 
     async def _apply_retention(self, senders: trio.Nursery) -> None:
@@ -81,10 +79,17 @@ class Caretaker:
         if expired:
             self._tell(f"cleaned {_listed(expired)}", logging.INFO)
 
-    def _report(self, fault: str) -> None:
-        if fault != self._last_fault:
-            self._last_fault = fault
-            self._tell(fault, logging.WARNING)
+    @contextmanager
+    def _reporting(self, activity: str) -> Iterator[None]:
+        """Catch any error of an activity, and log it once for as long as it lasts."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - other members' entries must not end this peer
+            if str(error) != self._last_faults.get(activity):
+                self._last_faults[activity] = str(error)
+                self._tell(f"cannot {activity}: {error}", logging.WARNING)
+        else:
+            self._last_faults.pop(activity, None)
 
 
 def _listed(jobs: list[Leftovers]) -> str:

@@ -6,7 +6,9 @@ shared list of signed entries, such as proposals and approvals.
 There are two sorts of news. The *end* of a job happens once. A *condition* lasts: a job waits, a member is away, the
 disk is nearly full. A condition is announced when it begins, and again only after it has not held for a day.
 
-What has been announced is kept in a file, so a restart neither repeats nor misses anything.
+What has been announced is kept in a file, so a restart goes on from its last look. The file is written before the
+notices reach the outbox: a kill between the two loses them. If the file is lost, conditions are announced again, and
+jobs that ended meanwhile are not. A member's absence is timed anew after each start.
 """
 
 from collections.abc import Iterator

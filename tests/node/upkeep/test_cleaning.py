@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -178,6 +179,19 @@ def test_a_longer_retention_time_takes_an_announcement_back(banks):
     assert expiring(30, day=22) == [0, 0]
     assert expiring(30, day=40) == [1, 0]
     assert expiring(30, day=41) == [0, 1]
+
+
+def test_a_fault_is_told_once_while_it_lasts_and_again_when_it_returns(banks, monkeypatch):
+    fault, told = OSError("no disk"), []
+    monkeypatch.setattr(caretaker, "all_leftovers", Mock(side_effect=[fault, fault, [], fault]))
+    monkeypatch.setattr(caretaker, "LOOK_SECONDS", 1000)
+
+    async def run():
+        with trio.move_on_after(3.5 * caretaker.RETENTION_SECONDS):
+            await Caretaker(banks["bank-a"].file, lambda line, _: told.append(line)).keep()
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert told == ["cannot clean old jobs: no disk"] * 2
 
 
 def test_the_peer_cleans_a_day_after_it_has_said_so(banks, p2pfl, monkeypatch):
