@@ -193,7 +193,7 @@ def status(folder: MemberFolder = Path(), as_json: AsJson = False) -> None:
         overview = _overview(folder, state)
     except P2pflError as error:  # the rest of the status is still of use
         overview = None
-        state = replace(state, charter_fault=state.charter_fault or str(error))
+        state = state.with_fault(error)
     if overview is not None:
         state = _with_jobs(state, overview, folder)
     if as_json:

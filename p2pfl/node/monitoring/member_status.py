@@ -112,6 +112,12 @@ class Status:
         """Whether `next` asks nothing of the operator."""
         return self.next in {RUNNING, STARTING}
 
+    def with_fault(self, error: Exception) -> "Status":
+        """Return the status with one more reason why a file cannot be read. `charter_fault` has those of all files."""
+        if str(error) in self.charter_fault:
+            return self
+        return replace(self, charter_fault=f"{self.charter_fault}. {error}" if self.charter_fault else str(error))
+
     def to_json(self) -> dict[str, Any]:
         """Return the status as values that JSON can hold."""
         # `asdict` cannot convert these two fields, so they are filled in below.

@@ -52,7 +52,8 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
         # No training runs. So if a newer charter is fully signed, show that one: the next start will use it.
         home = upcoming(home)
     status = _without_advice(home, DiskStatus(free(home.run_path), bytes_in(home.run_path)))
-    if not status.running and has_peer(home):  # The process exists, but does not train or serve yet.
+    is_starting = not status.running and has_peer(home)  # The process exists, but does not train or serve yet.
+    if is_starting:
         return replace(status, next=STARTING)
     if not home.identity_path.exists():
         return replace(status, next=f"the private key is missing: {lost_key(home)}")
@@ -62,17 +63,18 @@ def status_of(home: Home, free: Callable[[Path], int] = free_bytes) -> Status:
 def _without_advice(home: Home, disk: DiskStatus) -> Status:
     """Return a status that lacks only `next`, the advice on what to do next."""
     name, run = home.config.name, home.run_path
-    status = Status(name, str(home.path), running=is_held(run), model=_model_status(run / MODEL_FILE), disk=disk)
+    is_training = is_held(run)
+    status = Status(name, str(home.path), running=is_training, model=_model_status(run / MODEL_FILE), disk=disk)
     try:
         charter = load_any_charter(home.charter_path)
     except InvalidConfig as error:
-        return replace(status, charter_fault=str(error))
+        return status.with_fault(error)
     takes_jobs = has_served(home) or not isinstance(charter, Charter)
+    is_serving = takes_jobs and has_peer(home)
     changes = tuple(Drafts(home, charter).all())
     status = replace(
         status,
-        # A peer that stands by for jobs does not lock the run folder, so `is_held` has missed it.
-        running=status.running or (takes_jobs and has_peer(home)),
+        running=is_training or is_serving,
         takes_jobs=takes_jobs,
         finished=is_finished(home, charter),
         charter=charter_status(shortest(home.charter_path), charter),
@@ -89,11 +91,11 @@ def _with_training(status: Status, home: Home, charter: Charter) -> Status:
     try:
         status = replace(status, privacy=spendings(home, charter))
     except InvalidConfig as error:
-        status = replace(status, charter_fault=str(error))
+        status = status.with_fault(error)
     try:
         progress = read_progress(home.run_path / STATUS_FILE)
     except InvalidConfig as error:
-        return replace(status, charter_fault=str(error))
+        return status.with_fault(error)
     if progress is None or progress.charter != charter.hash().hex():  # it has not run under this charter
         return status
     if is_held(home.run_path):

@@ -3,6 +3,7 @@
 import json
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -172,6 +173,16 @@ def test_a_file_that_is_something_else_is_told(own: Folders, content: str, words
     assert found.peer is None
     assert words in found.charter_fault
     assert any(words in line for line in describe_status(found, 0.0))
+
+
+def test_a_damaged_status_file_hides_no_other_fault(own: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = own.homes["ant"]
+    home.run_path.mkdir()
+    (home.run_path / STATUS_FILE).write_text("{")
+    monkeypatch.setattr("p2pfl.node.monitoring.status.spendings", Mock(side_effect=InvalidConfig("no upload log")))
+    faults = status_of(home).charter_fault
+    assert "no upload log" in faults
+    assert "not JSON" in faults
 
 
 def test_a_folder_says_whose_turn_it_is(own: Folders) -> None:
