@@ -120,7 +120,7 @@ class LedgerFile:
         """Read the member's keys.
 
         Raises:
-            InvalidConfig: they cannot be read, or are not those in the charter.
+            InvalidConfig: the keys cannot be read, or are not those in the charter.
         """
         signer = self.home.signer(self.charter.security.suite)
         own_membership(self.home, self.charter, signer.identity)
@@ -173,11 +173,14 @@ class LedgerFile:
         """Return the job whose id begins with `prefix`.
 
         Raises:
-            InvalidConfig: no job has such an id, or more than one.
+            InvalidConfig: the prefix is too short, or begins the id of no job or of several.
         """
         wanted = prefix.strip().lower()
+        if len(wanted) < MIN_PREFIX:
+            advice = f"write at least its first {MIN_PREFIX} characters"
+            raise InvalidConfig(f"{prefix!r}: is too short for a job's id", advice=advice)
         ids = [key.id for key in self.ledger.index.proposals() if key.id.startswith(wanted)]
-        jobs = self._jobs_of(ids) if len(wanted) >= MIN_PREFIX else []
+        jobs = self._jobs_of(ids)
         if len(jobs) > 1:
             raise InvalidConfig(f"{prefix}: several jobs begin so; write one of {', '.join(job.id for job in jobs)}")
         if not jobs:

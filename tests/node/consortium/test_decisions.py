@@ -44,6 +44,7 @@ def test_patience_outlasts_the_start_of_the_own_peer(banks, monkeypatch):
 def test_a_command_does_not_wait_for_a_job_while_no_peer_runs(banks, p2pfl, monkeypatch):
     monkeypatch.setattr("p2pfl.node.consortium.client.time.sleep", lambda _: pytest.fail("the command waits"))
     assert "no such job" in p2pfl("jobs", banks.folders["bank-b"], "0123abcd", code=2)
+    assert "first 4 characters" in p2pfl("jobs", banks.folders["bank-b"], "012", code=2)
 
 
 def test_the_commands_say_whom_a_job_waits_for(banks, p2pfl, tmp_path):
