@@ -59,6 +59,11 @@ def hundredths(amount: float) -> int:
     return round(Fraction(str(amount)) * 100)
 
 
+def cost_of_rounds(price: float, rounds: int) -> int:
+    """Return what a member gets for its rounds, in hundredths, rounded down."""
+    return math.floor(Fraction(str(price)) * 100 * rounds)
+
+
 def settle(
     values: Mapping[str, float], rounds: Mapping[str, int], fees: Mapping[str, float], price: float
 ) -> dict[str, Account]:
@@ -76,7 +81,7 @@ def settle(
         price: what a member gets for one round.
     """
     paid = {name: hundredths(fee) for name, fee in fees.items()}
-    costs = {name: math.floor(Fraction(str(price)) * 100 * rounds[name]) for name in fees}
+    costs = {name: cost_of_rounds(price, rounds[name]) for name in fees}
     contributions = {name: Fraction(max(values[name], 0.0)) * rounds[name] for name in fees}
     if any(contributions.values()):
         weights = contributions

@@ -100,6 +100,17 @@ def test_a_proposal_is_refused(bank, keys, why):
         bank.propose(tell=lambda _: None, **{"target": "default", "contributions": True} | keys)
 
 
+def test_too_many_members_are_told_to_be_fewer(bank, monkeypatch):
+    monkeypatch.setattr("p2pfl.node.jobs.training.contributions.terms.MAX_MEMBERS", 3)
+    with pytest.raises(InvalidConfig, match="at most 3 members; invite fewer"):
+        bank.propose(target="default", contributions=True, tell=lambda _: None)
+
+
+def test_a_fee_need_only_cover_the_cost_as_it_is_paid(bank):
+    terms = {"fee": 0.01, "price": 0.0003}  # 60 rounds cost 0.018, which is paid as 0.01
+    assert bank.propose(target="default", contributions=terms, tell=lambda _: None).terms().charter.rounds == 60
+
+
 def test_only_a_person_approves_and_only_a_job_has_contributions(job):
     assert KIND.scope(job).needs_person
     with pytest.raises(InvalidConfig, match="p2pfl propose"):

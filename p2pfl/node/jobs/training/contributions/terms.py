@@ -16,7 +16,7 @@ from itertools import accumulate
 from pathlib import Path
 
 from p2pfl.core.charter import Charter
-from p2pfl.core.contribution_terms import ContributionTerms, hundredths
+from p2pfl.core.contribution_terms import ContributionTerms, cost_of_rounds, hundredths
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import TERMS_FILE
 from p2pfl.core.trace import RoundEnded
@@ -61,7 +61,11 @@ def verify(job: OwnJob[Charter], terms: ContributionTerms) -> None:
     names = charter.names()
     colluders = max(1, charter.averaging.colluders)
     fewest = colluders + 2  # Colluders can subtract their own parts of a sum, so two other members must remain in it.
-    if job.min_members < fewest or len(names) > MAX_MEMBERS:
+    if len(names) > MAX_MEMBERS:
+        raise InvalidConfig(
+            f"contributions allow at most {MAX_MEMBERS} members; invite fewer, or propose it without contributions"
+        )
+    if job.min_members < fewest:
         raise InvalidConfig(
             f"contributions need {fewest} to {MAX_MEMBERS} members; with fewer, each learns the others' sums"
         )
@@ -97,13 +101,13 @@ def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> 
     """Check that the fees pay the price of all rounds, whichever of the invited members take part."""
     charter = job.charter
     names = charter.names()
-    largest_cost = terms.price * charter.rounds
+    largest_cost = cost_of_rounds(terms.price, charter.rounds)
     # The worst case for each possible number of members is that those with the lowest fees take part.
-    surpluses = sorted(hundredths(fee) - hundredths(largest_cost) for fee in terms.fees_of(names).values())
+    surpluses = sorted(hundredths(fee) - largest_cost for fee in terms.fees_of(names).values())
     worst_totals = list(accumulate(surpluses))  # for 1, 2, ... members
     if min(worst_totals[job.min_members - 1 :]) < 0:
         raise InvalidConfig(
-            f"the fees may not cover the costs of {largest_cost:,.2f} for each member; "
+            f"the fees may not cover the costs of {largest_cost / 100:,.2f} for each member; "
             "raise the fees, or lower the price"
         )
 
