@@ -4,6 +4,7 @@
 |---|---|
 | `guard.py`, `access.py`, `roles.py`, `mere_proposer.py` | who gets in, and may do what |
 | `screens.py`, `job_screen.py`, `proposing.py` | what is shown |
+| `templates/`, `rendering.py` | the HTML of each screen; fill it in |
 | `content.py`, `outcomes.py`, `verdict.py` | read it from the member's folder; say a verdict plainly |
 | `buttons.py` | what is decided; `forms.py` and `approval.py` have the fields |
 | `language.py`, `advice.py` | Chinese; messages without the command line's words |

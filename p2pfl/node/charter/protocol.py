@@ -70,7 +70,7 @@ async def offer_draft(stream: DuplexStream, text: str) -> None:
     """Give a member a copy of the draft, to add to its own.
 
     Raises:
-        InvalidConfig: it refuses the copy, with its reason.
+        InvalidConfig: the member refuses the copy, with its reason.
         RemoteError: the member sent an invalid answer.
         TransportError: it did not answer in time.
     """

@@ -75,7 +75,7 @@ def _member_warnings(job: OwnJob[Any]) -> list[str]:
     """Return a warning if the job could not run with all invited members. It may yet start with fewer.
 
     Raises:
-        InvalidConfig: it could not, and it needs all of them.
+        InvalidConfig: the job needs all invited members, and could not run with them.
     """
     try:
         kind_named(job.kind).verify_members(job)

@@ -396,8 +396,8 @@ class JobHandle:
         """Return the job with this member's part, once it is done.
 
         Raises:
-            JobEnded: it has ended in another way.
-            InvalidConfig: it has not ended, this member took no part, or it was cleaned.
+            JobEnded: the job has ended in another way.
+            InvalidConfig: the job has not ended, this member took no part, or it was cleaned.
         """
         self._require_done()
         return finished_job(*self._entries())

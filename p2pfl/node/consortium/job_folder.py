@@ -118,7 +118,7 @@ class JobFolder:
         """Read the proposal's terms.
 
         Raises:
-            InvalidConfig: they have not arrived, or are no terms.
+            InvalidConfig: the terms have not arrived, or are no terms.
         """
         path = self.files / TERMS_FILE
         if not path.exists():

@@ -146,7 +146,7 @@ def done_job(file: LedgerFile, job: JobEntries) -> OwnJob[Any]:
     """Return a job that has ended well for this member, also if its result has been removed since.
 
     Raises:
-        InvalidConfig: it has not.
+        InvalidConfig: the job has not ended well for this member.
     """
     end = job.first(End, file.me)
     if end is None or end.outcome != "done":

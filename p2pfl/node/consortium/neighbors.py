@@ -165,7 +165,7 @@ class Neighbors:
         """Try to fetch a proposal's files, from its proposer or from another invited member.
 
         Raises:
-            P2pflError: they cannot be written.
+            P2pflError: the files cannot be written.
         """
         folder = JobFolder.of(self._file.home, job.id)
         proposal = proposal_of(job)

@@ -39,7 +39,7 @@ def verify_policies(home: Home) -> None:
     """Check a member's data sets and policies, so that a misspelled one does not pass unnoticed.
 
     Raises:
-        InvalidConfig: one is wrong.
+        InvalidConfig: a data set or a policy is wrong.
     """
     # `home.dataset` raises if a data set is wrong. The table `[data]` alone is checked only if a policy names it: else
     # it may just be the settings of a user's task, whose keys can mean anything.

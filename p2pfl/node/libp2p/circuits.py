@@ -67,7 +67,7 @@ class Needs:
         """Check the limit that a relay sets for a connection; 0 stands for none.
 
         Raises:
-            Unreachable: it is too low.
+            Unreachable: the limit is too low.
         """
         seconds = limit.duration / 1000 if limit.duration > LONGEST_LIMIT else limit.duration
         if 0 < limit.data < self.data:

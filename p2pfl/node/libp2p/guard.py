@@ -41,7 +41,7 @@ def verify_version() -> None:
     """Check that the installed version of libp2p was tested.
 
     Raises:
-        InvalidConfig: it was not.
+        InvalidConfig: the installed version was not tested.
     """
     installed = version("libp2p")
     if installed not in KNOWN_VERSIONS:

@@ -337,7 +337,7 @@ class Channel(BaseSession):
         """Check a record's length and the use of its key, before memory is allocated for it.
 
         Raises:
-            Malformed: it is empty, or its key was used for too many bytes.
+            Malformed: the record is empty, or its key was used for too many bytes.
             TooLarge: it is longer than allowed.
         """
         if size <= TAG_BYTES:

@@ -270,7 +270,7 @@ async def bind(address: Address) -> trio.SocketListener:
     """Listen at an address. SO_REUSEADDR ignores old connections only; a second listener at the address still fails.
 
     Raises:
-        OSError: it cannot be bound.
+        OSError: the address cannot be bound.
     """
     sock = trio.socket.socket(socket.AF_INET6 if address.kind == "ip6" else socket.AF_INET, socket.SOCK_STREAM)
     try:

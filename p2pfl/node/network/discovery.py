@@ -54,7 +54,7 @@ def verify_whereabouts(record: Whereabouts) -> None:
     """Check that a record was signed by the member it is about.
 
     Raises:
-        BadSignature: it was not.
+        BadSignature: the signature is not that member's.
     """
     signed = _signed(record.charter, record.sequence, record.addresses)
     verify_signature(PeerId(record.member), DOMAIN, signed, record.signature)

@@ -102,7 +102,7 @@ class Proxy:
         """Have the proxy connect to an address; return what was received beyond its answer.
 
         Raises:
-            ProxyRefused: it does not.
+            ProxyRefused: the proxy does not connect.
         """
         host = f"[{address.host}]" if address.kind == "ip6" else address.host
         target = f"{host}:{address.port}"

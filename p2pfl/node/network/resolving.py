@@ -81,7 +81,7 @@ class Lookup:
         """Resolve an address.
 
         Raises:
-            Unreachable: it has no result; the message says why.
+            Unreachable: the address cannot be resolved; the message says why.
         """
         try:
             await self._resolve(parse(text), MAX_DEPTH)

@@ -23,7 +23,7 @@ class Certificate:
         """Return the settings for TLS. The files are read again after they were renewed.
 
         Raises:
-            InvalidConfig: they cannot be read, or do not fit together.
+            InvalidConfig: the files cannot be read, or do not fit together.
         """
         try:
             return _server_context(self, self.chain.stat().st_mtime_ns, self.key.stat().st_mtime_ns)

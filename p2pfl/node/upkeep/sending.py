@@ -52,7 +52,7 @@ def verify_command(home: Home, target: Target) -> None:
     """Check that a target's program is there. Runs nothing.
 
     Raises:
-        NotSent: it is missing, or is not executable.
+        NotSent: the program is missing, or is not executable.
     """
     program = target.command[0]
     if shutil.which(home.path.absolute() / program if os.sep in program else program) is None:

@@ -168,7 +168,7 @@ def holder_of(model: Any) -> ModelHolder:
     """Return the holder for a model.
 
     Raises:
-        InvalidConfig: it is no model, or has no arrays.
+        InvalidConfig: the object is no model, or has no arrays.
     """
     if is_instance(model, "keras", "Model"):
         return KerasModel(model)
