@@ -93,10 +93,11 @@ class Bounds:
         bounds_allowed = 1 + self._catch_up
         radius = bound.radius(bounds_allowed)
         mean, radii_away = clipped(mean, own, radius, bound.values)
-        self._use_catch_up(bounds_allowed, radii_away)
+        self._use_catch_up(bounds_away=radii_away * bounds_allowed, heard_weight=sum(weights[peer] for peer in others))
         self.steps.note_average(radii_away)
         if radii_away > FAR:
             # A false vector dominates the average. Clip each vector by itself, so that the honest ones still count.
+            # Unlike `clipped`, `step_toward` lets a far vector use only a small share of the radius.
             near = {}
             for peer, vector in others.items():
                 near[peer], _ = step_toward(vector, own, radius, bound.values)
@@ -107,17 +108,22 @@ class Bounds:
             return bound.without_tracker(mean)
         return mean
 
-    def _use_catch_up(self, bounds_allowed: float, radii_away: float) -> None:
-        """Reduce the allowance for skipped rounds, after a round whose ball had a radius of `bounds_allowed` bounds.
+    def _use_catch_up(self, bounds_away: float, heard_weight: float) -> None:
+        """Reduce the allowance for skipped rounds by what an average has used. It ends once this peer has caught up.
 
-        For example, with a radius of 4 bounds and an average 3 bounds away, `radii_away` is 0.75, and 1 bound is left.
+        Args:
+            bounds_away: the average's distance from this peer's vector, in norm bounds. One is allowed in any round.
+            heard_weight: the sum of the mixing weights of the neighbors in that average.
         """
-        if radii_away == 0:  # No neighbor was heard, which says nothing about how far behind this peer is.
+        if not heard_weight or not bounds_away:  # Such a round says nothing about how far behind this peer is.
             return
-        bounds_away = radii_away * bounds_allowed  # the average's distance, in norm bounds
-        has_caught_up = bounds_away <= 1  # A peer that has skipped no round may move that far, too.
-        unused_share = max(0.0, 1 - radii_away)
-        self._catch_up = 0.0 if has_caught_up else bounds_allowed * unused_share
+        # With half of the neighbors' usual weight, an average is only half as far away.
+        heard_share = min(1.0, heard_weight / sum(self._plan.weights.values()))
+        has_caught_up = bounds_away <= heard_share
+        if has_caught_up:
+            self._catch_up = 0.0
+        elif bounds_away > 1:
+            self._catch_up = max(0.0, self._catch_up - (bounds_away - 1))
 
     def _in_settling(
         self, bound: NormBound, mean: Vector, own: Vector, others: dict[PeerId, Vector], weights: Mapping[PeerId, float]
