@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 
 from p2pfl import studies
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.shares.bits import unpack
 from p2pfl.crypto.shares.circuits import open_bits
 from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import Ask, Open, roles_among
+from p2pfl.crypto.shares.gates import Open, roles_among
 from p2pfl.studies.boosting import comparisons, growth
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.candidates import Candidates
@@ -102,7 +103,7 @@ def test_nothing_is_opened_but_what_the_list_says():
     def see(gate, _):
         if isinstance(gate, Open):
             seen.append(f"open {gate.name}: {list(gate.shares.shape)} bytes, to {gate.readers or 'all'}")
-        elif isinstance(gate, Ask):
+        elif isinstance(gate, SumRequest):
             seen.append(f"sum {gate.label}: {list(gate.values.shape)} {gate.values.dtype}, to all")
 
     for target in ("any", "affairs"):

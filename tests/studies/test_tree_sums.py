@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl import studies
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import Ask
 from p2pfl.studies import NoAnswer
 from p2pfl.studies.rehearsal import rehearsal_members
 from tests.studies.tables import answer_of, members_of, shares, survey
@@ -20,7 +20,7 @@ def sums_before_refusal(study, table, members, reason):
     gates = []
     with pytest.raises(NoAnswer, match=reason):
         run_in_clear(circuits, lambda gate, _: gates.append(gate))
-    return {gate.label for gate in gates if isinstance(gate, Ask)}
+    return {gate.label for gate in gates if isinstance(gate, SumRequest)}
 
 
 @pytest.mark.parametrize("members", [2, 3])

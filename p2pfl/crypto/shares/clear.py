@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import OutOfTurn
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
 from p2pfl.crypto.shares.gates import (
     And,
-    Ask,
     Circuit,
     Gate,
     Open,
@@ -39,8 +39,8 @@ def run_in_clear(
 ) -> list[Result]:
     """Return the result of each member's circuit. `see` gets each gate of the first member, and its result there.
 
-    An `Ask` is the gate that sums an array over all members. `entropy` gives the random last bits with which its real
-    numbers are encoded. By default they are zeros, and nothing is random.
+    A `SumRequest` is the gate that sums an array over all members. `entropy` gives the random last bits with which
+    its real numbers are encoded. By default they are zeros, and nothing is random.
 
     Raises:
         OutOfTurn: the members ask for different gates.
@@ -92,7 +92,7 @@ def _results(gates: Sequence[Any], entropy: Callable[[int], bytes]) -> list[Any]
         case Open(are_bits=are_bits, readers=readers):
             values = reduce(np.bitwise_xor if are_bits else np.add, [gate.shares for gate in gates])
             return [np.array(values) if readers is None or place in readers else None for place in range(members)]
-        case _:  # An `Ask`: every member gets the sum itself.
+        case _:  # A `SumRequest`: every member gets the sum itself.
             total = _total(gates, entropy)
             return [total.copy() for _ in gates]
 
@@ -101,10 +101,10 @@ def _as_shares(values: Array, members: int) -> list[Array]:
     return [np.array(values), *(np.zeros_like(values) for _ in range(members - 1))]
 
 
-def _total(asks: Sequence[Ask], entropy: Callable[[int], bytes]) -> Array:
+def _total(requests: Sequence[SumRequest], entropy: Callable[[int], bytes]) -> Array:
     """Return the sum of the members' arrays, computed on the same integer words as in a real run."""
-    template = asks[0].values
+    template = requests[0].values
     if not template.size:
         return template
-    first, *others = (to_words(ask.values, entropy) for ask in asks)
-    return from_words(add_words(first, others), template, len(asks))
+    first, *others = (to_words(request.values, entropy) for request in requests)
+    return from_words(add_words(first, others), template, len(requests))

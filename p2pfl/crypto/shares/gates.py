@@ -153,14 +153,12 @@ class Open(NamedTuple):
     readers: tuple[int, ...] | None = None
 
 
-Ask = SumRequest
-"""Asks for the sum of all members' values, integers or floats, as a study does. All members get the total in the clear.
-It has the effect of a `Pool` followed by an `Open`, but takes only one round."""
-
-Gate = Pool | And | Scale | Transfer | Send | Open | Ask
+Gate = Pool | And | Scale | Transfer | Send | Open | SumRequest
+"""A `SumRequest` sums all members' integers or floats, as in a study, and all members get the total in the clear. It
+has the effect of a `Pool` followed by an `Open`, but takes only one round."""
 Result = TypeVar("Result")
-Circuit = Generator[list[Gate] | Ask, Any, Result]
-"""A circuit may also yield an `Ask` without a list, as the generators of studies do. It then gets the bare total."""
+Circuit = Generator[list[Gate] | SumRequest, Any, Result]
+"""A circuit may also yield a `SumRequest` without a list, as studies do. It then gets the bare total."""
 
 
 def result_of(gate: Gate) -> Circuit[Any]:
@@ -170,7 +168,7 @@ def result_of(gate: Gate) -> Circuit[Any]:
 
 
 def in_rounds(circuit: Circuit[Result]) -> Generator[list[Gate], Any, Result]:
-    """Run a circuit, with a list around each `Ask` that it yields without one."""
+    """Run a circuit, with a list around each `SumRequest` that it yields without one."""
     answer = None
     while True:
         try:

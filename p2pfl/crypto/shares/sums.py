@@ -3,9 +3,9 @@
 The members are numbered by their *place*, from 0. The first few are the *holders*: each has a share of every secret
 value, and the shares add up to the value. An operation that needs messages is a *gate* (`gates.py`). These are:
 
-    Pool   each member gives private integers, and the holders get shares of their sum
-    Ask    each member gives private numbers, and all members learn their sum
-    Open   the holders send their shares of a value to its *readers*, who add them up
+    Pool         each member gives private integers, and the holders get shares of their sum
+    SumRequest   each member gives private numbers, and all members learn their sum
+    Open         the holders send their shares of a value to its *readers*, who add them up
 
 Each method is a generator that fills one `Post` with the messages to send and to expect, and yields it. When the
 method resumes, the arrays that `post.expect` returned have been filled with what has arrived.
@@ -23,9 +23,10 @@ from collections.abc import Mapping
 import numpy as np
 
 from p2pfl.core.canonical import canonical
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.exact_sums import add_words, from_words, to_words
-from p2pfl.crypto.shares.gates import Ask, Open, Pool, Roles
+from p2pfl.crypto.shares.gates import Open, Pool, Roles
 from p2pfl.crypto.shares.post import Exchanges, Post
 from p2pfl.crypto.shares.streams import Pair, Stream
 from p2pfl.crypto.suite import Suite
@@ -47,7 +48,7 @@ class MaskedSums:
         self._pairs = pairs
         self._secret = secret
         self._sums = 0
-        """How many `Pool` and `Ask` have drawn their masks."""
+        """How many `Pool` and `SumRequest` have drawn their masks."""
         other_holders = [peer for peer in pairs if roles.holds and peer < roles.holders]
         # Both members of a pair name the lower place as the `sender`, so that they get the same stream.
         self._opening_streams = {
@@ -78,7 +79,7 @@ class MaskedSums:
             masked += part
         return masked
 
-    def ask(self, gate: Ask, chain: bytes) -> Exchanges[Array]:
+    def ask(self, gate: SumRequest, chain: bytes) -> Exchanges[Array]:
         """Return the total of all members' values. They are summed as long integers; see `exact_sums.py`."""
         if not gate.values.size:
             return gate.values

@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import OutOfTurn
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.shares import binary, circuits
 from p2pfl.crypto.shares.bits import numbers, unpack
 from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import And, Ask, Pool, Roles, Scale, Transfer, result_of, together
+from p2pfl.crypto.shares.gates import And, Pool, Roles, Scale, Transfer, result_of, together
 from tests.crypto.shares.network import run_with_roles
 
 
@@ -249,9 +250,9 @@ def test_only_readers_get_what_is_opened(setting):
 @pytest.mark.parametrize("setting", [*SETTINGS, *(Setting(3, 2, True, suite_name=name) for name in ("sm4", "gm"))])
 def test_the_sums_of_a_study_run_beside_gates(setting):
     def sums(roles):
-        counts = yield Ask("counts", np.array([[1, -roles.place]]))
-        reals = yield Ask("reals", np.array([0.25, -1e30]))
-        return counts, reals, (yield Ask("nothing", np.zeros(0)))
+        counts = yield SumRequest("counts", np.array([[1, -roles.place]]))
+        reals = yield SumRequest("reals", np.array([0.25, -1e30]))
+        return counts, reals, (yield SumRequest("nothing", np.zeros(0)))
 
     def circuit(roles):
         of_sums, bits = yield from together(sums(roles), shared_bits(roles, [5], 4))

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import Malformed
+from p2pfl.core.study import SumRequest
 from p2pfl.crypto.shares import circuits
-from p2pfl.crypto.shares.gates import And, Ask, Open, Pool, Roles, Scale, Transfer, result_of
+from p2pfl.crypto.shares.gates import And, Open, Pool, Roles, Scale, Transfer, result_of
 from p2pfl.crypto.shares.streams import Pair, Stream
 from p2pfl.crypto.suite import suite
 from tests.crypto.shares.network import engines_for, run_exchanges, run_with_roles
@@ -19,7 +20,7 @@ BYTES = np.zeros(SIZE, np.uint8)
 FLAGS = np.zeros(8 * SIZE, np.uint8)
 GATES = {
     "pool": Pool(BYTES),
-    "ask": Ask("zeros", BYTES.view(np.int64)),
+    "ask": SumRequest("zeros", BYTES.view(np.int64)),
     "and": And(BYTES, BYTES[None]),
     "scale": Scale(0, 1, FLAGS, FLAGS[:, None]),
     "scale back": Scale(1, 0, FLAGS, FLAGS[:, None]),
@@ -155,13 +156,13 @@ def test_an_opening_goes_only_to_its_readers():
     assert set(messages_of([Open("for the last", BYTES, are_bits=True, readers=(3,))])) == {(0, 3), (1, 3)}
 
 
-@pytest.mark.parametrize("gate", [Ask("next", np.zeros(1, np.int64)), Pool(np.zeros(1, np.uint64))])
+@pytest.mark.parametrize("gate", [SumRequest("next", np.zeros(1, np.int64)), Pool(np.zeros(1, np.uint64))])
 def test_members_that_were_told_different_values_have_masks_that_do_not_cancel(gate):
     def circuit(roles):
         opened = yield from circuits.open_words("first", np.zeros(1, np.uint8))
         assert not opened.any() or roles.place == 3
         result = yield from result_of(gate)
-        return result if isinstance(gate, Ask) else (yield from circuits.open_words("sum", result))
+        return result if isinstance(gate, SumRequest) else (yield from circuits.open_words("sum", result))
 
     def lying(exchanges):
         for post in exchanges:

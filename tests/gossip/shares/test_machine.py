@@ -8,9 +8,10 @@ import pytest
 from p2pfl.core import machine as m
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import PeerId
+from p2pfl.core.study import SumRequest
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.shares import circuits, streams
-from p2pfl.crypto.shares.gates import Ask, roles_among
+from p2pfl.crypto.shares.gates import roles_among
 from p2pfl.gossip.shares.machine import AGREED
 from p2pfl.gossip.vertical.messages import STATUS, State, Status
 from p2pfl.simulation.faults import Crash, Cut
@@ -24,7 +25,7 @@ def drawn(secret):
 def study(member):
     """Open how many members there are, and where the sums of what they draw are negative."""
     roles = roles_among(member.place, member.members, 1)
-    members = yield Ask("members", np.ones(1, np.int64))
+    members = yield SumRequest("members", np.ones(1, np.int64))
     for _ in range(2):
         sums = yield from circuits.pool(drawn(member.secret), 8)
         signs = yield from circuits.open_bits("signs", (yield from circuits.negative(roles, sums, 8)))
@@ -126,7 +127,7 @@ def test_each_attempt_opens_the_same_reals_to_the_last_bit():
         part = np.full(4, 1000.0 if member.place else -1000.0)
         totals = []
         for values in (part, part):
-            totals += (yield Ask("reals", values)).tolist()
+            totals += (yield SumRequest("reals", values)).tolist()
         return json.dumps(totals).encode()
 
     # Another seed gives all members other entropy, and leaves their stored secrets.
@@ -221,7 +222,7 @@ def test_a_member_that_was_told_another_value_agrees_with_nobody():
 
 def test_a_members_error_stays_with_it():
     def failing(member):
-        yield Ask("first", np.ones(1, np.int64))
+        yield SumRequest("first", np.ones(1, np.int64))
         if member.place == 1:
             raise InvalidConfig("row 7 has the value 'secret'")
         return (yield from study(member))
@@ -234,7 +235,7 @@ def test_a_members_error_stays_with_it():
 def test_other_reals_get_other_last_bits():
     def total_of(part):
         def reals(member):
-            total = yield Ask("reals", np.array([part if member.place else -part]))
+            total = yield SumRequest("reals", np.array([part if member.place else -part]))
             return total.tobytes()
 
         return run(reals, members=2)[1][0].agreed.answer
