@@ -27,6 +27,7 @@ from p2pfl.core.trace import (
 from p2pfl.demo.local_federation import LocalFederation
 from p2pfl.demo.run import prepare_demo, run_demo
 from p2pfl.demo.settings import DemoSettings
+from p2pfl.gossip.group.events import UNKNOWN_MEMBER
 from p2pfl.node.charter.membership import reveal_salt
 from p2pfl.node.disk.charter_file import CHARTER_FILE, load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
@@ -158,6 +159,6 @@ def _said_of_liar(event: Event, liar: str) -> str:
     match event:
         case Refused(who, reason) if who == liar:
             return f"{liar} {reason}"
-        case Note(text) if liar in text or "a member" in text:
+        case Note(text) if liar in text or UNKNOWN_MEMBER in text:
             return re.sub(r"^round \d+: |of chunk \d+ ", "", text)
     return ""

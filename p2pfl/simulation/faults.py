@@ -12,6 +12,9 @@ from typing import Any
 
 from p2pfl.core.errors import InvalidConfig
 
+TRAINING_FAILED = "local training failed"
+"""How the error of a peer begins whose training a fault has broken."""
+
 
 @dataclass(frozen=True, slots=True)
 class Crash:

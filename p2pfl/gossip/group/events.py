@@ -26,6 +26,9 @@ from p2pfl.gossip.round.check_verdicts import Verdict
 from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.session import Session
 
+UNKNOWN_MEMBER = "a member"
+"""What a note calls a possible liar whom this peer cannot name."""
+
 
 class MovedBack(Note):
     """The note of `moved_back`. It has a class so that callers can recognize it; the trace shows a plain note."""
@@ -107,7 +110,7 @@ def refutations(plan: GroupPlan, session: Session) -> list[Note]:
         if verdict in confirmations:
             text += confirmations[verdict]
             if not refuted.is_unchecked:
-                text += ", so a member signed wrong checksums"
+                text += f", so {UNKNOWN_MEMBER} signed wrong checksums"
         notes.append(Note(f"round {session.terms.round}: {text}"))
     return notes
 
@@ -183,7 +186,7 @@ def unready(round: Round, name: str, rounds: int, *, is_star: bool) -> Note:
 def moved_back(round: Round) -> MovedBack:
     """Return a note that an average was too far from the last one, so this peer took only a part of that step."""
     return MovedBack(
-        f"round {round}: the average was farther away than the norm bound allows, and was moved back; a member "
+        f"round {round}: the average was farther away than the norm bound allows, and was moved back; {UNKNOWN_MEMBER} "
         "contributed a false update, or the members' models are far apart"
     )
 
@@ -192,7 +195,7 @@ def unmeasured(round: Round) -> Note:
     """Return a note that a round ran without the check that no member's update is too long."""
     return Note(
         f"round {round}: too few members had the same last average, so the lengths of the updates were not checked; "
-        "if this goes on, a member may name a false one: tell the other operators"
+        f"if this goes on, {UNKNOWN_MEMBER} may name a false one: tell the other operators"
     )
 
 

@@ -15,9 +15,11 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.statements import Advert, Statement
 from p2pfl.core.wire import StatementMessage
+from p2pfl.gossip.group.start import NOBODY_ANSWERED
+from p2pfl.simulation.faults import TRAINING_FAILED
 from p2pfl.simulation.invariants.check import Check, InvariantViolated, PeerView, Step
 
-OWN_FAILURES = "local training failed", "no member answered"
+OWN_FAILURES = TRAINING_FAILED, NOBODY_ANSWERED
 """An honest peer may end with an error only if its message begins with one of these."""
 
 

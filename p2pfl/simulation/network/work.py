@@ -20,6 +20,7 @@ from p2pfl.core.machine import (
 )
 from p2pfl.core.upload_log import Checkpoint, Record
 from p2pfl.simulation.events import EventQueue
+from p2pfl.simulation.faults import TRAINING_FAILED
 from p2pfl.simulation.network.host import Host
 from p2pfl.simulation.network.machines import Machines
 from p2pfl.simulation.network.spec import Conditions
@@ -40,7 +41,7 @@ class Work:
         steps = 1
         try:
             if peer.fails:
-                raise RoundFailed("local training failed, as a fault of the simulation says")
+                raise RoundFailed(f"{TRAINING_FAILED}, as a fault of the simulation says")
             vector, loss, steps = peer.spec.train(
                 peer.peer, effect.round, effect.vector, effect.seconds / peer.slowness, effect.mixed
             )
