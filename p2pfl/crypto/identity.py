@@ -85,7 +85,7 @@ def public_key(peer: PeerId) -> Ed25519PublicKey:
     """Return the public key that a peer id contains.
 
     Raises:
-        InvalidConfig: it is not the peer id of an Ed25519 key.
+        InvalidConfig: the peer id is not that of an Ed25519 key.
     """
     try:
         raw = base58.b58decode(peer)

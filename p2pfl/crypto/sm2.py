@@ -51,7 +51,7 @@ def library(name: str) -> ModuleType:
     """Import a module of the extra `gm`.
 
     Raises:
-        InvalidConfig: it is not installed.
+        InvalidConfig: the extra is not installed.
     """
     try:
         return import_module(name)

@@ -82,7 +82,7 @@ def decode_case(text: str) -> Case:
     """Read the text of a case's file.
 
     Raises:
-        InvalidConfig: it is not a case.
+        InvalidConfig: the text is not a case.
     """
     try:
         values: dict[str, Any] = json.loads(text)

@@ -29,7 +29,7 @@ class SimulatedKeyring:
         """Check that the member at this place of the roster signed the body.
 
         Raises:
-            BadSignature: it did not.
+            BadSignature: the member did not sign this body.
         """
         if not 0 <= place < len(self._keys) or hmac.digest(self._keys[place], body, "sha256") != signature:
             raise BadSignature(f"a signature that is not that of member {place}")

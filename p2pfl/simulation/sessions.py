@@ -161,10 +161,14 @@ class Sessions:
             facts = self.facts_of(content.round, content.session)
             facts.chunks = len(content.digests)
             is_star = facts.chunks == 1
-            if is_star and statement.signer == peer.place:  # The center sends no upload, only this commitment to it.
-                _note_base(peer, facts)
-                uploads = facts.uploads.setdefault(UploadKey(chunk=0, uploader=peer.place), {})
-                uploads[_NEVER_SENT] = self._under_masks(peer, facts, chunk=0, chunks=1)
+            if is_star and statement.signer == peer.place:
+                self._note_unsent_upload(peer, facts)
+
+    def _note_unsent_upload(self, peer: PeerView, facts: SessionFacts) -> None:
+        """Note what a member of a star has committed to. Only this shows the center's upload, which is never sent."""
+        _note_base(peer, facts)
+        uploads = facts.uploads.setdefault(UploadKey(chunk=0, uploader=peer.place), {})
+        uploads[_NEVER_SENT] = self._under_masks(peer, facts, chunk=0, chunks=1)
 
     def see_upload(self, peer: PeerView, chunk: int, payload: Payload, facts: SessionFacts) -> None:
         """Note the content of a chunk that a peer uploads."""
@@ -181,7 +185,8 @@ class Sessions:
         """Return whether a masked upload is the only chunk of its vector: it has a word for each parameter."""
         uploads_change = peer.changed_from() is not None
         bits_per_word = self._of_changes.bits if uploads_change else 32
-        return payload.nbytes >= self._parameters * bits_per_word // 8
+        whole_vector_bytes = self._parameters * bits_per_word // 8
+        return payload.nbytes >= whole_vector_bytes  # An upload also has a header.
 
     def _under_masks(self, peer: PeerView, facts: SessionFacts, *, chunk: int, chunks: int) -> MaskedUpload | None:
         """Return what a peer adds to the masked sum of a chunk; None if it hides that, as a liar does."""
@@ -194,7 +199,11 @@ class Sessions:
 
 
 def _note_base(peer: PeerView, facts: SessionFacts) -> None:
-    """Learn a session's base from the first honest member that uploads a change, and check that of the others."""
+    """Learn a session's base from the first honest member that uploads a change, and check that of the others.
+
+    A whole model among changes needs no check here. Its upload has another length, so the receiver accuses an honest
+    member, which `HonestUnharmed` reports.
+    """
     if peer.lying or peer.contribution() is None:
         return
     base = peer.changed_from()

@@ -209,7 +209,7 @@ class Network:
             patience: virtual seconds after the end of the last fault within which that must happen.
 
         Raises:
-            InvariantViolated: it did not happen, or a check failed.
+            InvariantViolated: the peers did not finish in time, or a check failed.
         """
         limit = self.faults.healed_at + patience
         while self._processes.unfinished and not self._halted:

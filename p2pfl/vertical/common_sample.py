@@ -64,7 +64,7 @@ def agree_on_sample(side: Side, people: People, places: Array) -> Script[Common]
     """Return the sample of the common ids, which are at these `places` in `people.ids`.
 
     Raises:
-        RoundFailed: they are too few for a model.
+        RoundFailed: the common ids are too few for a model.
         Malformed: the label holder sends roles that do not exist.
     """
     terms = side.terms

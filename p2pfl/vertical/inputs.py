@@ -92,7 +92,7 @@ def verify_input_count(inputs: Sequence[Input], rows: int) -> None:
     """Check that a member may have so many inputs.
 
     Raises:
-        RoundFailed: they are more than `most_inputs`.
+        RoundFailed: the member has more inputs than `most_inputs`.
     """
     if len(inputs) > most_inputs(rows):
         raise RoundFailed(

@@ -246,7 +246,7 @@ def request_sums(side: Side, wanted: SumRange) -> Script[int]:
     """Ask for sums as a partner, and return how many it may take. For a joint model, that may be below `wanted.least`.
 
     Raises:
-        RoundFailed: it has no input, or the label holder refuses.
+        RoundFailed: the partner has no input, or the label holder refuses.
     """
     yield send_message(side.terms.holder, wanted)
     if not wanted.least:  # Only after the message, from which the label holder learns why the job ends.
@@ -271,7 +271,7 @@ def whitened(inputs: Array, person_of_id: Array, side: Side) -> Whitened:
     """Whiten `inputs` [inputs, ids], and leave out the people whose leverage exceeds `MAX_LEVERAGE`.
 
     Raises:
-        RoundFailed: that leaves less than half of the people.
+        RoundFailed: less than half of the people are left.
     """
     covariance = (gram(inputs) + WHITENING_RIDGE * np.eye(len(inputs))) / inputs.shape[1]
     variances, axes = np.linalg.eigh(covariance)

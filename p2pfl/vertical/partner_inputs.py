@@ -53,7 +53,7 @@ def agree_on_inputs(side: Side, sample: Sample, names: list[str]) -> Script[Agre
         names: the names of its columns, for the notes.
 
     Raises:
-        RoundFailed: it has no input or too many, or the label holder allows no sum.
+        RoundFailed: the partner has no input or too many, or the label holder allows no sum.
     """
     x = sample.x[:, sample.training]
     person_of_row = sample.persons_in(sample.training)

@@ -111,7 +111,7 @@ def _judge_overlap(side: Side, people: People, sizes: dict[str, matching.Size], 
     """Return notes on the number of `common` people. It is None at a partner, if the action is `count`.
 
     Raises:
-        RoundFailed: they are too few for a model.
+        RoundFailed: the common people are too few for a model.
     """
     notes = unmatched_notes(side, people, sizes)
     if common is None:

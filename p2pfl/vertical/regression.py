@@ -69,7 +69,7 @@ def own_inputs(x: Array, levels: list[int], is_scorecard: bool) -> tuple[Input, 
     """Return the label holder's inputs for its training rows `x` [columns, rows]. `levels` is as in `inputs_of`.
 
     Raises:
-        RoundFailed: they are too many.
+        RoundFailed: there are too many inputs.
     """
     rows = x.shape[1]
     if is_scorecard:

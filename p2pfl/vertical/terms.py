@@ -285,7 +285,7 @@ def with_picked_columns(choices: Choices, terms: VerticalTerms, member: str) -> 
     """Return a member's choices with the columns that the label holder has picked of it. It may bring fewer.
 
     Raises:
-        InvalidConfig: it chooses a column that was not picked.
+        InvalidConfig: the member chooses a column that was not picked.
     """
     picked = (terms.partner_columns or {}).get(member)
     if picked is None:

@@ -127,7 +127,7 @@ def follow(side: Side, everybody: Sample, common: Sample) -> Script[tuple[Linear
     """Learn as a partner. Return its model, what that predicts, and its number of sums.
 
     Raises:
-        RoundFailed: it has no usable column, or the label holder allows too few sums.
+        RoundFailed: the partner has no usable column, or the label holder allows too few sums.
         Malformed: the sums cannot be those of targets.
     """
     inputs, sum_count = yield from _agree_on_inputs(side, everybody, common)

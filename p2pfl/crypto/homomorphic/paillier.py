@@ -30,7 +30,7 @@ def library(name: str = "paillier") -> ModuleType:
     """Import a part of the library.
 
     Raises:
-        InvalidConfig: it is not installed.
+        InvalidConfig: the library is not installed.
     """
     try:
         return import_module(f"tno.mpc.encryption_schemes.{name}")

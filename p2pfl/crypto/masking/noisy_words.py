@@ -38,7 +38,7 @@ def verify_room(ring: Ring, noise: Noise, values: int) -> None:
     """Check that the ring's resolution is high enough for updates of so many values and for their noise.
 
     Raises:
-        InvalidConfig: it is too low.
+        InvalidConfig: the resolution is too low.
     """
     largest_norm = noise.clip / ring.step  # All three are in units of a word.
     deviation = noise.deviation / ring.step

@@ -180,7 +180,7 @@ def verify_commitment(
     """Check that a revealed or recovered secret matches its commitment.
 
     Raises:
-        RemoteError: it does not match; names the peer that committed.
+        RemoteError: the secret does not match; names the peer that committed.
     """
     if not hmac.compare_digest(commit(suite, purpose, context, secret), commitment):
         raise RemoteError(f"has a {purpose} secret that does not match its commitment", committed)

@@ -134,7 +134,7 @@ def verify_budget(spent: Iterable[Cost], cost: Cost, dataset: str, budget: float
     """Check that a data set's privacy budget covers one more job. A proposer is advised to change it, not to refuse it.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: the budget does not cover the job.
     """
     earlier = list(spent)
     what = f"the data set {dataset} has a privacy budget of epsilon {budget:g}"

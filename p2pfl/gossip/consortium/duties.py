@@ -78,7 +78,7 @@ def start_of(ledger: Ledger, job: JobEntries) -> Start:
     """Return the start of a job with all who have approved so far.
 
     Raises:
-        InvalidConfig: they are too few.
+        InvalidConfig: too few members have approved.
     """
     status = job_status(ledger, job, job.proposer)
     needed = proposal_of(job).min_members

@@ -29,7 +29,7 @@ def sign_entry(body: Body, signer: Signer) -> Entry:
     """Return a signed entry.
 
     Raises:
-        InvalidConfig: it is too large, so that others would refuse it.
+        InvalidConfig: the entry is too large, so that others would refuse it.
     """
     encoded = encode_body(body)
     try:

@@ -50,7 +50,7 @@ def verify_room(earlier: Iterable[JobEntries], proposal: Propose, proposer: str)
     """Check that a proposal is within the limits, beside the open ones that came before it.
 
     Raises:
-        InvalidConfig: it is not.
+        InvalidConfig: the proposal exceeds a limit.
     """
     proposals = [*map(proposal_of, earlier), proposal]
     if len(proposals) > MAX_OPEN_PROPOSALS:

@@ -15,7 +15,7 @@ the plan `combines` groups: each still sums alone, and every member takes the me
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING
 
@@ -249,13 +249,16 @@ class GroupPlan:
         if self.has_committee(round):
             return (committee(self.beacon, round, places, self.group_size),)
         if self._wants_one_group(round):
-            # `groups` spreads the members that are left over, so a group can have up to 2 * min_size - 1. If several
-            # groups are needed, half the limit is thus the largest minimum that keeps each of them within the limit.
-            min_size = MAX_GROUP if len(self.roster) <= MAX_GROUP else MAX_GROUP // 2
-            return groups(self.beacon, round, places, min_size)
+            return groups(self.beacon, round, places, self._size_for_fewest_groups())
         if self.cohorts:
             return groups_of_cohorts(self.beacon, round, self.cohorts, self.group_size)
         return groups(self.beacon, round, places, self.group_size)
+
+    def _size_for_fewest_groups(self) -> int:
+        """Return the group size that puts all members into one group, or into few if they exceed `MAX_GROUP`."""
+        if len(self.roster) <= MAX_GROUP:
+            return MAX_GROUP
+        return MAX_GROUP // 2  # `groups` spreads the members that are left over, which can nearly double a group.
 
     def _wants_one_group(self, round: Round) -> bool:
         """Return whether all members should be in one group in a round, whatever `group_size` says."""
@@ -278,13 +281,13 @@ class GroupPlan:
         if masks is None:
             return None
         if self._needs_whole_models(round, masks):
-            return replace(masks, change_clip=None)  # Without a clip for changes, members sum whole models.
+            return masks.for_whole_models()
         if round < self.rounds:
             return masks
         # After training, members average their bases, which are no secret and need no masks. But without
         # `checks_all` only a masked sum can be checked, so the masks stay if this sum is to be checked.
         is_checked_only_under_masks = self.guards.checks_final_sums and not self.checks_all
-        return replace(masks, change_clip=None, noise=None) if is_checked_only_under_masks else None
+        return masks.for_whole_models().without_noise() if is_checked_only_under_masks else None
 
     def _needs_whole_models(self, round: Round, masks: MaskTerms) -> bool:
         """Return whether a round sums whole models, even if the charter sums changes from the base."""

@@ -123,7 +123,7 @@ def verdict_of(
     signer: int,
     witness: int | None,
     survivors: Sequence[int],
-    products: Mapping[int, Products],
+    checksums: Mapping[int, Products],
     result_checksum: bytes | None,
 ) -> Finding | None:
     """Compare the sum of the survivors' checksums with the checksum of the result.
@@ -134,7 +134,7 @@ def verdict_of(
         signer: who signed the result.
         witness: the chunk's other holder; None if there is none.
         survivors: the members whose vectors are in the sum.
-        products: by member, what it has published in this run. That has its own checksums (`products`) and those that
+        checksums: by member, what it has published in this run. That has its own checksums (`products`) and those that
             it computed as a witness (`witnessed`), each as a list by chunk.
         result_checksum: the checksum of the result; None until it is computed.
 
@@ -146,9 +146,9 @@ def verdict_of(
     for who in survivors:
         is_witnessed = bound and who == signer
         author = witness if is_witnessed else who
-        if author is None or author not in products:
+        if author is None or author not in checksums:
             continue
-        by_chunk = products[author].witnessed if is_witnessed else products[author].products
+        by_chunk = checksums[author].witnessed if is_witnessed else checksums[author].products
         summand = by_chunk[chunk] if chunk < len(by_chunk) else b""
         if len(summand) != CHECKSUM_BYTES:
             return Finding(Verdict.INCOMPLETE, is_consistent=True)
@@ -163,7 +163,7 @@ def verdict_of(
 
 
 def is_own_part_missing(
-    chunk: int, signer: int, witness: int | None, survivors: Sequence[int], products: Mapping[int, Products]
+    chunk: int, signer: int, witness: int | None, survivors: Sequence[int], checksums: Mapping[int, Products]
 ) -> bool:
     """Return whether a check cannot be completed because of the result's signer, and of nobody else.
 
@@ -175,9 +175,9 @@ def is_own_part_missing(
         return len(by_chunk) > chunk and len(by_chunk[chunk]) == CHECKSUM_BYTES
 
     def has_published(who: int) -> bool:
-        return who in products and has_checksum(products[who].products)
+        return who in checksums and has_checksum(checksums[who].products)
 
     if witness is not None and is_bound(survivors, signer, witness):
-        return has_published(witness) and not has_checksum(products[witness].witnessed)
+        return has_published(witness) and not has_checksum(checksums[witness].witnessed)
     without_checksum = [who for who in survivors if not has_published(who)]
     return without_checksum == [signer]

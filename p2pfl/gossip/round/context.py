@@ -208,7 +208,7 @@ class Context:
         """Convict a member by statements that prove its lie. The peer's machine shows them to the others.
 
         Raises:
-            RemoteError: they prove nothing.
+            RemoteError: the statements prove nothing.
         """
         self.convict(convict((self.terms,), self._keyring, self.masks, proof))
 
@@ -263,7 +263,7 @@ class Context:
         """Check a statement's signature.
 
         Raises:
-            BadSignature: it is not the signer's.
+            BadSignature: the signature is not the signer's.
         """
         self._keyring.verify(statement.signer, statement.body, statement.signature)
 

@@ -84,19 +84,15 @@ class Findings:
     def has_wrong_checksums(self) -> bool:
         """Whether an unidentified survivor has signed false checksums, so that a correct result was refuted."""
         terms = self._context.terms
-        is_a_survivor_convicted = not self._context.convictions.keys().isdisjoint(self._survivors or ())
-        if not terms.checks_all or is_a_survivor_convicted:
+        if not terms.checks_all:
             return False
-        if terms.center == terms.me and not self._is_released:
-            # This peer made the sum itself, and knows that it is right. So a refutation comes from wrong checksums.
+        is_liar_known = any(who in self._context.convictions for who in self._survivors or ())
+        if is_liar_known:
+            return False
+        has_own_sum_failed = terms.center == terms.me and not self._is_released
+        if has_own_sum_failed:  # This peer knows that its sum is right, so a refutation comes from wrong checksums.
             return bool(self.refutations) and not self.causes_of_loss()
-        for _, refuted, verdict in self.refutations:
-            # A result can also be refuted because it could not be checked, or because a rival result was signed.
-            was_refuted_by_checksums = not refuted.is_unchecked and refuted.rival is None
-            was_confirmed_later = verdict in (Verdict.AGREED, Verdict.SETTLED)
-            if was_refuted_by_checksums and was_confirmed_later:
-                return True
-        return False
+        return any(_was_wrongly_refuted(refuted, verdict) for _, refuted, verdict in self.refutations)
 
     # The norm check, in which members prove that their updates are not too long
 
@@ -115,3 +111,11 @@ class Findings:
     def mismatches(self) -> Mapping[int, Statement]:
         """By signer, the statements that the norm check has failed. They do not say whose update was too long."""
         return self._context.statements.signed(Mismatch, self._session)
+
+
+def _was_wrongly_refuted(refuted: Refuted, verdict: Verdict | None) -> bool:
+    """Return whether checksums have refuted a result that other members then confirmed."""
+    # A result can also be refuted because it could not be checked, or because a rival result was signed.
+    was_refuted_by_checksums = not refuted.is_unchecked and refuted.rival is None
+    was_confirmed_by_others = verdict in (Verdict.AGREED, Verdict.SETTLED)
+    return was_refuted_by_checksums and was_confirmed_by_others

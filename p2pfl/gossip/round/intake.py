@@ -82,7 +82,7 @@ def _verify_belongs(context: Context, statement: Statement) -> None:
     """Check that a statement can belong to this round of this group.
 
     Raises:
-        Malformed: it cannot.
+        Malformed: the statement does not fit the charter, the round or the group.
     """
     terms = context.terms
     content = statement.content

@@ -18,5 +18,5 @@ class Keyring(Protocol):
             signature: the signature of the body.
 
         Raises:
-            BadSignature: it is not the signer's signature of this body.
+            BadSignature: the signature does not fit this signer and this body.
         """

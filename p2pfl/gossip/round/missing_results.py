@@ -28,9 +28,10 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     """
     deadlines = context.deadlines
     enrolled = certificate.enrolled
-    is_data_arriving = deadlines.now < context.traffic.quiet_at + deadlines.stage
-    if is_data_arriving:
-        return deadlines.lasts(Wait.HOPELESS, holds=False, seconds=0.0)  # This resets the timer, and returns False.
+    last_payload_at = context.traffic.quiet_at
+    if deadlines.now < last_payload_at + deadlines.stage:  # A result may be coming in.
+        deadlines.cancel(Wait.HOPELESS)
+        return False
 
     missing = [
         chunk for chunk in holdings.chunks if not holdings.results.has(chunk) and not holdings.results.is_lost(chunk)
@@ -41,12 +42,16 @@ def is_hopeless(context: Context, holdings: Holdings, certificate: Certificate) 
     def can_sum(chunk: int, members: frozenset[int]) -> bool:
         return is_summable(chunk, certificate.survivors, uploads_at_aggregators, enrolled.aggregators, members)
 
-    # Members in a later round still send the results that they have signed, but sum nothing any more.
     reachable = context.reached
     in_this_round = frozenset(who for who in reachable if who == context.terms.me or not context.is_ahead(who))
-    could_send = {chunk: reachable if chunk in signed_chunks else in_this_round for chunk in missing}
-    may_come = any(can_sum(chunk, members) for chunk, members in could_send.items())
-    is_impossible = not may_come or _do_masks_stay_on(context, certificate, in_this_round)
+
+    def may_come(chunk: int) -> bool:
+        # Members in a later round still send the results that they have signed, but sum nothing any more.
+        senders = reachable if chunk in signed_chunks else in_this_round
+        return can_sum(chunk, senders)
+
+    may_any_come = any(may_come(chunk) for chunk in missing)
+    is_impossible = not may_any_come or _do_masks_stay_on(context, certificate, in_this_round)
 
     stages = _STAGES_FOR_LOST_LINKS
     not_excluded = frozenset(enrolled.members).difference(context.convictions)

@@ -177,8 +177,8 @@ class Session:
         """Return why an offered chunk or result is refused; None to accept it.
 
         Raises:
-            TooLarge: it is longer than such a chunk can be.
-            Malformed: it has another wrong length, or the sender may not send it.
+            TooLarge: the payload is longer than such a chunk can be.
+            Malformed: the payload has another wrong length, or the sender may not send it.
         """
         return "it belongs to another session" if self._stages is None else self._stages.refusal(sender, chunk)
 

@@ -30,7 +30,7 @@ from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.stages.forward import Forward
 from p2pfl.gossip.round.stages.upload import Upload
-from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.steps import Step, run_of_recount
 from p2pfl.gossip.round.summation import Summation
 
 
@@ -96,8 +96,8 @@ class SessionStages:
         """Return why a payload that a member offers is refused; None to accept it.
 
         Raises:
-            TooLarge: it is longer than such a chunk can be.
-            Malformed: it has another wrong length, or the sender may not send it.
+            TooLarge: the payload is longer than such a chunk can be.
+            Malformed: the payload has another wrong length, or the sender may not send it.
         """
         refusal = incoming_chunks.refusal(self.holdings, sender, chunk)
         if refusal and self.forward is not None and self.forward.awaits(sender, chunk):
@@ -114,45 +114,61 @@ class SessionStages:
 
     def computed(self, key: WorkKey, result: object) -> list[Effect]:
         """Hand the result of a background computation to the stage that asked for it; drop it if that is gone."""
-        chunk = key.chunk or 0  # Steps that concern no chunk have None, and ignore this.
-        summation = self.summation
-        match key.step:
-            case Step.DECODE if summation.reduce is not None:
-                summation.reduce.decoded(chunk, result)
-            case Step.RECOUNT if summation.recount is not None:
-                run = key.peer or 0  # This step stores the run of the check in the key's field for a member.
-                summation.recount.compared(chunk, run, is_right=result is True)
-            case _ if isinstance(result, tuple):
-                return self._computed_from_payload(key, result)
-        return []
+        if key.step in (Step.CUT, Step.AGAIN, Step.UPLOAD, Step.FORWARD):
+            return self._computed_for_upload(key, result)
+        if key.step in (Step.REDUCE, Step.RESULT, Step.DECODE):
+            return self._computed_for_sum(key, result)
+        return self._computed_for_check(key, result)
 
-    def _computed_from_payload(self, key: WorkKey, result: tuple[Any, ...]) -> list[Effect]:
-        """Do `computed` for the steps that work on chunks. Most of their results are a payload and its hash."""
+    def _computed_for_upload(self, key: WorkKey, answer: Any) -> list[Effect]:
         chunk = key.chunk or 0
-        member = key.peer or 0
-        holdings = self.holdings
-        summation = self.summation
+        sender = key.peer or 0  # Only another member's chunk has one.
         match key.step:
             case Step.CUT if self._enroll.began is not None:  # A chunk of this peer's vector is ready to be sent.
-                return self._upload.send(holdings, chunk, *result)
+                payload, digest = answer
+                return self._upload.send(self.holdings, chunk, payload, digest)
             case Step.AGAIN:  # Such a chunk was made again, for a member that asked for it.
-                return self._upload.masked_again(holdings, chunk, *result)
+                payload, digest = answer
+                return self._upload.masked_again(self.holdings, chunk, payload, digest)
             case Step.UPLOAD:  # Another member's chunk is hashed.
-                holdings.uploads.take(chunk, member, *result)
+                payload, digest = answer
+                self.holdings.uploads.take(chunk, sender, payload, digest)
             case Step.FORWARD if self.forward is not None:  # A chunk that goes through a third member is hashed.
-                return self.forward.hashed(member, chunk, *result)
-            case Step.SUMMANDS:  # The chunks that a member shows to justify its sum of them are hashed.
-                incoming_chunks.take_summands(holdings, chunk, result)
-            case Step.SHOWN:  # The same for a single upload, in a group where one member sums everything.
-                holdings.recounts.shown[member] = Hashed(*result)
+                uploader, payload, digest = answer
+                return self.forward.hashed(sender, chunk, uploader, payload, digest)
+        return []
+
+    def _computed_for_sum(self, key: WorkKey, answer: Any) -> list[Effect]:
+        chunk = key.chunk or 0
+        reduce = self.summation.reduce
+        match key.step:
+            case Step.REDUCE if reduce is not None and answer is not None:  # This peer has a valid sum to publish.
+                payload, digest = answer
+                return reduce.sums.release(chunk, payload, digest)
             case Step.RESULT:  # A chunk's sum that another member has sent is hashed.
-                incoming_chunks.take_result(holdings, chunk, *result)
-            case Step.REDUCE if summation.reduce is not None:  # This peer has summed a chunk, and now publishes that.
-                return summation.reduce.sums.release(chunk, *result)
+                payload, digest = answer
+                incoming_chunks.take_result(self.holdings, chunk, payload, digest)
+            case Step.DECODE if reduce is not None:
+                reduce.decoded(chunk, answer)
+        return []
+
+    def _computed_for_check(self, key: WorkKey, answer: Any) -> list[Effect]:
+        chunk = key.chunk or 0
+        summation = self.summation
+        match key.step:
             case Step.MULTIPLY | Step.MULTIPLY_AGAIN:  # The checksums of the check's first or second run are ready.
-                summation.check.multiplied(key.step, chunk, Checksums(*result))
+                of_own_upload, of_signers_upload, of_result = answer
+                summation.check.multiplied(key.step, chunk, Checksums(of_own_upload, of_signers_upload, of_result))
+            case Step.RECOUNT if summation.recount is not None:
+                summation.recount.compared(chunk, run_of_recount(key), is_right=answer is True)
+            case Step.SUMMANDS:  # The chunks that a member shows to justify its sum of them are hashed.
+                incoming_chunks.take_summands(self.holdings, chunk, summands=answer)
+            case Step.SHOWN:  # The same for a single upload, in a group where one member sums everything.
+                uploader = key.peer or 0
+                payload, digest = answer
+                self.holdings.recounts.shown[uploader] = Hashed(payload, digest)
             case Step.PROJECT if summation.lengths is not None:  # A projection that shows a vector's norm is ready.
-                projection, digest = result
+                projection, digest = answer
                 if key.chunk is None:  # It is of this peer's own update.
                     return summation.lengths.sign_projections(projection)
                 summation.lengths.take_result_projection(key.chunk, projection, digest)

@@ -9,6 +9,9 @@ Members cut their vectors into *chunks*, and *upload* each to the member that su
 
 from enum import StrEnum
 
+from p2pfl.core.ids import Round
+from p2pfl.core.machine import WorkKey
+
 
 class Step(StrEnum):
     """The kinds of background work, in the order in which a round usually meets them."""
@@ -30,3 +33,13 @@ class Step(StrEnum):
     SUMMANDS = "summands"  # hash the unmasked uploads that a member shows to justify its result
     SHOWN = "shown"  # hash an upload that the center of a star shows
     PROJECT = "project"  # compute the random projections that prove the length of an update
+
+
+def recount_key(round: Round, chunk: int, run: int) -> WorkKey:
+    """Return the key of a recount in this run of the check. A recount is about no member, so `peer` holds the run."""
+    return WorkKey(Step.RECOUNT, round, chunk, peer=run)
+
+
+def run_of_recount(key: WorkKey) -> int:
+    """Return the run that `recount_key` was given."""
+    return key.peer or 0

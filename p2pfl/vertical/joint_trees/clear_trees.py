@@ -37,7 +37,9 @@ class ClearTrees:
         self._terms = terms
         self._sample = sample
         self._candidates, _ = best_candidates(sample, OWN_BIN_ROWS, alone.gains())
-        self._matrix = self._candidates.matrix().astype(np.float32)
+        self._side_differences = self._candidates.matrix().astype(np.float32)
+        """Sparse [questions, training rows]: the rows on a question's smaller side, minus those of the next question in
+        its *run*. A run is a list of related questions, such as the rising cuts of one column."""
         self._score_factors = factors_of(self._candidates.yes_shares)
         """[questions]: lets a question that splits off few rows compete with an even split."""
         self._start_margins = start.of(sample.x)
@@ -80,14 +82,17 @@ class ClearTrees:
 
     def _best_question(self, nodes: Array, residuals: Array) -> Question:
         """Return the question that best separates the residuals within the nodes. Both are [training rows]."""
-        by_node = np.zeros((len(nodes), nodes.max() + 1), np.float32)
-        by_node[np.arange(len(nodes)), nodes] = residuals
-        # To stay sparse, the matrix has only the differences between successive questions on a column. Adding them up
-        # gives the sum of the residuals on one side of each question, [questions, nodes].
-        differences = (self._matrix @ by_node).astype(float)
-        side_sums = sums_to_end_of_run(differences, np.array(self._candidates.run_lengths))
-        scores = self._score_factors * np.abs(side_sums).sum(axis=1)
+        # A node's residuals add up to about 0. So the other side has the opposite sum, and one side suffices.
+        separation = np.abs(self._side_sums(nodes, residuals)).sum(axis=1)  # [questions]
+        scores = self._score_factors * separation
         return self._candidates.questions[int(scores.argmax())]
+
+    def _side_sums(self, nodes: Array, residuals: Array) -> Array:
+        """Return the sum of each node's residuals on the smaller side of each question, [questions, nodes]."""
+        by_node = np.zeros((len(nodes), nodes.max() + 1), np.float32)  # [training rows, nodes]
+        by_node[np.arange(len(nodes)), nodes] = residuals
+        differences_from_next = (self._side_differences @ by_node).astype(float)  # [questions, nodes]
+        return sums_to_end_of_run(differences_from_next, np.array(self._candidates.run_lengths))
 
 
 def _steps(nodes: Array, gradients: Array, hessians: Array, count: int) -> Array:

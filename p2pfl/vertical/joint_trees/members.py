@@ -71,7 +71,7 @@ def lead(
         is_thinned: whether rows were dropped from `sample` to keep within that limit.
 
     Raises:
-        RoundFailed: it has too many held-out rows.
+        RoundFailed: the label holder has too many held-out rows.
         Malformed: a partner breaks the protocol.
     """
     candidates, columns_left_out = yield from computed(

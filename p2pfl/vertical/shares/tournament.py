@@ -42,14 +42,19 @@ def _winners_of_heats(party: Party, scores: Array, width: int, tags: Array, seat
     """Play one round of the tournament; return the winners' shared scores [heat] and tags [heat, t]."""
     fillers = -len(scores) % seats  # They fill the last heat. They have the score 0 and come last, so they never win.
     scores = np.pad(scores, (0, fillers)).reshape(-1, seats)  # [heat, seat]
-    tags = np.pad(tags, ((0, fillers), (0, 0)))  # [heat * seat, t]
-    wins = yield from _wins(party, scores, width)
+    tags = np.pad(tags, ((0, fillers), (0, 0))).reshape(*scores.shape, -1)  # [heat, seat, t]
+    wins = yield from _wins(party, scores, width)  # [heat, seat]
     # Set the scores and tags of all losers to zero. Then the sum over a heat, for flags the xor, is its winner's.
-    zeroing_scores = select(party, wins, scores)
-    zeroing_tags = binary.each_and(pack(wins.ravel()), pack(tags.T))  # each of the t bits, and whether its seat wins
-    kept_scores, packed_tags = yield from together(zeroing_scores, zeroing_tags)  # Both run in the same exchanges.
-    kept_tags = unpack(packed_tags, wins.size).T.reshape(*wins.shape, -1)  # [heat, seat, t]
+    kept_scores, kept_tags = yield from together(select(party, wins, scores), _select_tags(wins, tags))
     return kept_scores.sum(axis=1, dtype=scores.dtype), np.bitwise_xor.reduce(kept_tags, axis=1)
+
+
+def _select_tags(wins: Array, tags: Array) -> Circuit[Array]:
+    """Return the shared tags [heat, seat, t], with zeros where the shared flag in `wins` [heat, seat] is not set."""
+    by_bit = tags.reshape(wins.size, -1).T  # [t, heat * seat]
+    packed = yield from binary.each_and(pack(wins.ravel()), pack(by_bit))
+    kept_by_bit = unpack(packed, wins.size)  # [t, heat * seat]
+    return kept_by_bit.T.reshape(tags.shape)
 
 
 def _wins(party: Party, scores: Array, width: int) -> Circuit[Array]:

@@ -48,16 +48,16 @@ def test_only_members_that_checked_this_very_result_are_asked_to_compare_it():
 
 
 @pytest.mark.parametrize(
-    ("linked", "heard_at", "are_dead"),
+    ("linked", "heard_at", "are_gone"),
     [((), 0.0, True), ((3,), 0.0, False), ((), -math.inf, False)],
     ids=["gone", "silent but here", "in a later round"],
 )
-def test_a_silent_member_does_not_make_others_give_a_result_up_early(linked, heard_at, are_dead):
+def test_a_silent_member_does_not_make_others_give_a_result_up_early(linked, heard_at, are_gone):
     dealt, recount = recounting()
     dealt.hold(challenge(dealt, 0), products(dealt, 0))
     dealt.context.linked = set(linked)
     dealt.context.heard_at = {2: 0.0, 3: heard_at}.__getitem__
-    assert recount._are_two_dead(CHUNK, 0) == are_dead
+    assert recount._are_two_gone(CHUNK, 0) == are_gone
 
 
 def test_a_second_result_casts_doubt_only_on_one_that_is_held_differs_and_is_still_in_its_first_check():

@@ -85,7 +85,7 @@ class Stock:
             Which of the rows 0 to `count` - 1 a piece is, as a slice; and its outputs, [at most `PIECE`, 2].
 
         Raises:
-            OutOfTurn: there are fewer.
+            OutOfTurn: fewer than `count` outputs are left.
         """
         if count > self.count:
             raise OutOfTurn(f"{count} transfers are needed, but {self.count} are in stock; refill it first")

@@ -75,7 +75,7 @@ def convict(
         proof: the statements, in the order of the table above.
 
     Raises:
-        RemoteError: they convict nobody, or are too long to be passed on.
+        RemoteError: the statements convict nobody, or are too long to be passed on.
     """
     # A proof that is padded beyond a message's size would convict at this peer alone, which could not pass it on.
     if not fits_proof(proof):

@@ -152,7 +152,7 @@ class Check:
         exchange = self._exchange
         survivors = self.holdings.survivors
         signer = exchange.signer(chunk)
-        checksums = exchange.products(chunk)  # by member, as it has signed them
+        checksums = exchange.signed_checksums(chunk)
         finding = exchange.finding(chunk, signer, exchange.run, checksums)
         if finding is not None and finding.verdict is not Verdict.INCOMPLETE:
             self._judge_complete(chunk, signer, finding)

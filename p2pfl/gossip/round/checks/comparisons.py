@@ -29,7 +29,7 @@ from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.plain_sum import is_result
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
 from p2pfl.gossip.round.statement_store import content_as
-from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.steps import recount_key
 
 
 class State(Enum):
@@ -212,4 +212,4 @@ class Comparisons:
     def _start(self, chunk: int, run: int, task: Callable[[], bool], input_bytes: int) -> list[Effect]:
         """Have the comparison computed in the background. The session hands its outcome to `Recount.compared`."""
         self._states[chunk, run] = State.COMPUTING
-        return [Compute(self.context.key(Step.RECOUNT, chunk, run), task, input_bytes)]
+        return [Compute(recount_key(self.context.terms.round, chunk, run), task, input_bytes)]

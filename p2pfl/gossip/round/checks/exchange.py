@@ -189,19 +189,19 @@ class Exchange:
         signed = self.context.statements.signed(Result, self.enrolled.id)[chunk]
         return self.signers.get(chunk, signed.signer)
 
-    def products(self, chunk: int) -> Mapping[int, Products]:
+    def signed_checksums(self, chunk: int) -> Mapping[int, Products]:
         """Return, by member, the signed checksums with which this run compares a chunk's result."""
         run = SECOND_RUN if chunk in self._of_second_run else self.run
         return self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
 
-    def finding(self, chunk: int, signer: int, run: int, products: Mapping[int, Products]) -> Finding | None:
+    def finding(self, chunk: int, signer: int, run: int, checksums: Mapping[int, Products]) -> Finding | None:
         """Compare signed checksums with the one that this peer computed of the result; None if one is missing."""
         ring = self.enrolled.format.ring
         bits = None if ring is None else ring.bits  # A sum in the clear has no ring.
         computed = self._computed[run].get(chunk)
         of_result = None if computed is None else computed.result
         other = self.holdings.other_holder(chunk, signer)
-        return verdict_of(bits, chunk, signer, other, self.holdings.survivors, products, of_result)
+        return verdict_of(bits, chunk, signer, other, self.holdings.survivors, checksums, of_result)
 
     def is_time_over(self, *, is_in_sum: bool) -> bool:
         """Return whether this peer stops waiting for the checksums that are still missing."""

@@ -186,7 +186,10 @@ class Recount:
         return answers
 
     def _adopt(self, chunk: int, run: int, confirming: set[int]) -> list[Effect]:
-        """Let a result count that these members have found right. If checksums contradicted it, the verdict says so."""
+        """Let a result count that these members have found right.
+
+        The verdict is `AGREED` if they agree with the signer against the checksums, and `COMPARED` otherwise.
+        """
         context = self.context
         # `contradicted` lists chunks, not results. After a replacement, the entry may be that of the earlier result.
         replaces_refuted_result = chunk in self.holdings.results.refuted
@@ -203,7 +206,7 @@ class Recount:
         run release 0.2.0 would begin the next round before it. If the signer may have cheated, this peer still waits.
         """
         have_enough_tried = len(answers.confirming | answers.unable) >= confirmations_needed(self.context)
-        return have_enough_tried and not self._may_signer_have_cheated(chunk, run) and self._are_two_dead(chunk, run)
+        return have_enough_tried and not self._may_signer_have_cheated(chunk, run) and self._are_two_gone(chunk, run)
 
     def _may_signer_have_cheated(self, chunk: int, run: int) -> bool:
         is_replacement = run > FIRST_RUN  # An earlier result of this chunk was refuted.
@@ -211,7 +214,7 @@ class Recount:
         is_contradicted = chunk in self._rulings.contradicted or bool(self._witnesses(chunk))
         return is_replacement or may_have_blocked_check or is_contradicted
 
-    def _are_two_dead(self, chunk: int, run: int) -> bool:
+    def _are_two_gone(self, chunk: int, run: int) -> bool:
         """Return whether at least two survivors are gone: dead before they signed checksums, or convicted of a lie.
 
         The result's signer never counts as dead. If it is convicted, the answer is no, whoever else is gone.

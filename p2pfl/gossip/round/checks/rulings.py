@@ -10,8 +10,13 @@ replace refuted ones. A chunk is `pending` until the check calls one of three me
 
 Whatever this peer has found, it accepts a result once enough others have checked it. Then `adopt.py` calls `settle`.
 
-The decisions change two stores. `holdings.results` has the verdicts and the payloads, which wait in `unchecked`, and
-are decoded once they are moved to `arrived`. `holdings.choice` says which signed results of a chunk are acceptable.
+A pending or doubted result has two parts: its signed statement, in `context.statements`, and its payload, in
+`holdings.results.unchecked`. They leave the check in one of three ways:
+
+               statement              payload
+    accepted   stays                  moves to `holdings.results.arrived`, where `stages/admission.py` has it decoded
+    lost       stays                  moves there too, and `stages/admission.py` drops it
+    refuted    moves to `evidence`    is dropped; `holdings.choice.rejected` bars its signer from this chunk
 """
 
 from typing import NamedTuple
@@ -73,8 +78,8 @@ class Rulings:
     def passes_late(self, chunk: int) -> bool:
         """Return whether checksums that came after the deadline show that a result in doubt is the sum."""
         signer, run = self.doubts[chunk]
-        products = self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
-        finding = self._exchange.finding(chunk, signer, run, products)
+        checksums = self.context.statements.of(CHECKSUMS[run], self.enrolled.id)
+        finding = self._exchange.finding(chunk, signer, run, checksums)
         return finding == Finding(Verdict.PASSED, is_consistent=True) and chunk in self.holdings.results.unchecked
 
     def results_of(self, chunk: int) -> list[Statement]:
@@ -91,7 +96,7 @@ class Rulings:
     # Decisions
 
     def close(self, chunk: int, verdict: Verdict) -> None:
-        """Record the verdict on a chunk, and hand its result on to be decoded."""
+        """Record the verdict on a chunk, and end its check."""
         results = self.holdings.results
         doubt = self.doubts.pop(chunk, None)
         # A lost chunk stays lost, unless `settle` adopts it. Passing the checksums is not enough: `lengths.py` marks
@@ -99,10 +104,15 @@ class Rulings:
         if results.is_lost(chunk) and verdict is not Verdict.SETTLED:
             return
         if doubt is not None and chunk in self.contradicted:  # Somebody lied, so the round's record notes a refutation.
-            signed = self.context.statements.of(Result, self.enrolled.id).get(chunk)
-            results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if signed is None else signed.digest))
+            result = self.context.statements.of(Result, self.enrolled.id).get(chunk)
+            results.refuted.setdefault(chunk, Refuted(doubt.signer, b"" if result is None else result.digest))
         results.verdicts[chunk] = verdict
         self.holdings.forget(chunk)  # Its uploads are no longer needed.
+        self._hand_to_admission(chunk)
+
+    def _hand_to_admission(self, chunk: int) -> None:
+        """Move a payload to `arrived`. `admit` takes it from there, and drops it if the chunk is lost."""
+        results = self.holdings.results
         # If members prove the norms of their updates, `lengths.py` hands the results on after that check.
         awaits_norm_check = results.are_held_back and chunk not in self.holdings.choice.settled
         if chunk in results.unchecked and not awaits_norm_check:
@@ -139,12 +149,12 @@ class Rulings:
         self._await_replacement(chunk, signer)
         self.evidence[chunk].append(rival)
 
-    def note_refuted(self, chunk: int, refuted: Refuted, result: Statement) -> None:
+    def note_refuted(self, chunk: int, refuted: Refuted, statement: Statement) -> None:
         """Record that a result is refuted, and end its check."""
         self.holdings.results.refuted.setdefault(chunk, refuted)
         self.doubts.pop(chunk, None)
         self.holdings.choice.rejected.add((chunk, refuted.signer))
-        self.evidence.setdefault(chunk, []).append(result)
+        self.evidence.setdefault(chunk, []).append(statement)
         if self._exchange.chunks is not None:
             self._exchange.chunks.discard(chunk)
 
@@ -152,8 +162,9 @@ class Rulings:
         """Record a chunk's result as refuted, and remove it from all stores. `Refuted` describes the arguments."""
         context = self.context
         holdings = self.holdings
-        signed = context.statements.signed(Result, self.enrolled.id)[chunk]
-        self.note_refuted(chunk, Refuted(signer, content_as(Result, signed).digest, rival, is_unchecked), signed)
+        statement = context.statements.signed(Result, self.enrolled.id)[chunk]
+        digest = content_as(Result, statement).digest
+        self.note_refuted(chunk, Refuted(signer, digest, rival, is_unchecked), statement)
         context.statements.forget(Result, self.enrolled.id, chunk)
         context.traffic.signed_at.pop(chunk, None)
         holdings.results.arrived.pop(chunk, None)
@@ -199,6 +210,6 @@ class Rulings:
         statements.forget(Result, self.enrolled.id, chunk)
         self.holdings.results.unchecked.pop(chunk, None)
         self.holdings.results.arrived.pop(chunk, None)
-        for signed in self.results_of(chunk):
-            if content_as(Result, signed).digest == digest:
-                statements.add(signed)
+        for statement in self.results_of(chunk):
+            if content_as(Result, statement).digest == digest:
+                statements.add(statement)

@@ -36,7 +36,7 @@ from p2pfl.gossip.round.gates import Certificate
 from p2pfl.gossip.round.payloads.holdings import Holdings
 from p2pfl.gossip.round.release import adopters, results_digest
 from p2pfl.gossip.round.secure_sum import MaskTerms, is_sum
-from p2pfl.gossip.round.steps import Step
+from p2pfl.gossip.round.steps import recount_key
 from p2pfl.gossip.round.traffic import usual_seconds
 
 CHUNK = 0
@@ -138,7 +138,7 @@ class StarRecount:
         # the rest with `own_commitment`.
         task = partial(is_sum, terms, ring, layout, CHUNK, result, uploads, masks, own_commitment)
         input_bytes = (len(uploads) + 1) * result.nbytes
-        return Compute(context.key(Step.RECOUNT, CHUNK, FIRST_RUN), task, input_bytes)
+        return Compute(recount_key(context.terms.round, CHUNK, FIRST_RUN), task, input_bytes)
 
     def _request(self, uploader: int) -> list[Effect]:
         """Request one member's upload from the center, unless it has come, is under way, or was just requested."""

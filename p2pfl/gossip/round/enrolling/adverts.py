@@ -49,9 +49,11 @@ class Adverts:
     def publish(self, attempt: int, training_ends: float, keys: bytes, base_digest: bytes) -> list[Effect]:
         """Sign and send this peer's advert, and begin to wait for the others. `keys` is empty without masks."""
         context = self.context
-        seconds = min(max(0.0, training_ends - context.deadlines.now), context.terms.patience)
-        effects = context.publish(Advert(context.terms.round, attempt, float(seconds), keys, base_digest))
-        context.deadlines.set(Wait.REPEAT, context.deadlines.patience.seconds)  # Then it asks for missing adverts.
+        agreed_patience = context.terms.patience
+        training_left = min(max(0.0, training_ends - context.deadlines.now), agreed_patience)
+        effects = context.publish(Advert(context.terms.round, attempt, float(training_left), keys, base_digest))
+        measured_answer_time = context.deadlines.patience.seconds
+        context.deadlines.set(Wait.REPEAT, measured_answer_time)  # Then it asks for missing adverts.
         context.deadlines.set(Wait.ALONE, self._seconds_until_alone(attempt))
         if attempt == 0:
             self._await_delayed_members()
@@ -69,7 +71,11 @@ class Adverts:
         return seconds
 
     def _await_delayed_members(self) -> None:
-        """After a failed round, set a longer deadline: a liar may still keep honest members busy in that round."""
+        """After a failed round, wait for members that a liar may still keep busy in that round.
+
+        `Wait.ALONE` says when to give up because too few have come. `Wait.HELD_BACK` says how long to wait for the
+        rest even if enough have come.
+        """
         context = self.context
         have_several_rounds_failed = context.suspended.for_standstill is not None
         has_last_round_failed = context.suspended.follows_failure
@@ -83,7 +89,7 @@ class Adverts:
         """Check the keys of another member's advert, while that member can still be left out.
 
         Raises:
-            WrongKeys: they are not valid public keys. The signer then is a suspect.
+            WrongKeys: the keys are not valid public keys. The signer then is a suspect.
         """
         signer = statement.signer
         content = statement.content

@@ -59,7 +59,7 @@ class Advertised:
         """Read the `keys` of an advert.
 
         Raises:
-            Malformed: they have the wrong length.
+            Malformed: the keys have the wrong length.
         """
         size = suite.agreement.public_bytes
         if len(keys) != 2 * size + SECRET_BYTES:
@@ -75,7 +75,7 @@ def verify_keys(suite: Suite, keys: bytes, peer: PeerId) -> None:
     """Check the `keys` of a member's advert.
 
     Raises:
-        WrongKeys: they have the wrong length, or one is not a public key of the suite.
+        WrongKeys: the keys have the wrong length, or one is not a public key of the suite.
     """
     try:
         advertised = Advertised.read(suite, keys)
@@ -142,7 +142,7 @@ class Setting:
         """Check the seed of a member's self mask.
 
         Raises:
-            RemoteError: it is not what the member committed to.
+            RemoteError: the seed is not what the member committed to.
         """
         verify_commitment(self.suite, SEED, self.about(who), seed, commitment, self.roster[who])
 

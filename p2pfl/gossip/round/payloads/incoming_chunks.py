@@ -33,8 +33,8 @@ def refusal(holdings: Holdings, sender: int, chunk: Chunk) -> str | None:
     """Return why a payload that a member offers is refused; None to accept it.
 
     Raises:
-        TooLarge: it is longer than such a chunk can be.
-        Malformed: it is shorter, or the sender may not send it.
+        TooLarge: the payload is longer than such a chunk can be.
+        Malformed: the payload is shorter, or the sender may not send it.
     """
     number = chunk.chunk
     if chunk.session != holdings.enrolled.id:
