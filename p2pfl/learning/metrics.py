@@ -20,7 +20,7 @@ class Evaluation:
         ks: the Kolmogorov-Smirnov statistic, the maximum of |TPR - FPR| over all thresholds; for more classes the mean
             as for `auc`.
         confusion: how many examples of class i (row) were classified as j (column), int64 [classes, classes].
-        n: the number of examples.
+        n: the number of examples, without those that a negative target marks as ignored.
         further: what the task itself measures, by name, without the accuracy.
     """
 
@@ -52,16 +52,21 @@ class RocCurve(NamedTuple):
 
 
 def evaluation_of(predicted: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
-    """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n]."""
+    """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n].
+
+    A task may mark examples to ignore with a negative target, such as torch's -100. They count in no figure.
+    """
+    is_counted = targets >= 0
+    predicted, probabilities, targets = predicted[is_counted], probabilities[is_counted], targets[is_counted]
     classes = probabilities.shape[1]
     ranked_classes = [1] if classes == 2 else range(classes)
     rankings = [ranking(targets == each, probabilities[:, each]) for each in ranked_classes]
     defined = [each for each in rankings if not math.isnan(each.auc)]
     confusion = np.zeros((classes, classes), np.int64)
-    is_class = np.isin(targets, range(classes))  # A task may mark examples to ignore with a target such as -100.
+    is_class = np.isin(targets, range(classes))  # A class that the model lacks has no row.
     np.add.at(confusion, (targets[is_class].astype(np.int64), predicted[is_class]), 1)
     return Evaluation(
-        accuracy=float((predicted == targets).mean()),
+        accuracy=float((predicted == targets).mean()) if len(targets) else math.nan,
         auc=float(np.mean([each.auc for each in defined])) if defined else math.nan,
         ks=float(np.mean([each.ks for each in defined])) if defined else math.nan,
         confusion=confusion,

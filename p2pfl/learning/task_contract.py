@@ -156,7 +156,9 @@ class Task(ABC):
             has_classes = logits is not None and logits.ndim == 2 and logits.shape[1] >= 2
             if not has_classes or targets.shape != (len(outputs["logits"]),):
                 return {}
-        return {"accuracy": float((scores_in(outputs).argmax(1) == targets).float().mean())}
+        is_correct = scores_in(outputs).argmax(1) == targets
+        is_counted = targets >= 0  # A negative target, such as torch's -100, marks an example to ignore.
+        return {"accuracy": float(is_correct.masked_select(is_counted).float().mean())}
 
     def optimizer(self, parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         """Return the optimizer of the local steps. Default: SGD with a learning rate of 0.1."""

@@ -8,7 +8,7 @@ from torch import nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning import evaluation
 from p2pfl.learning.evaluation import evaluate, forward, predict, ranking
-from p2pfl.learning.task import Examples, load_task, read_data
+from p2pfl.learning.task import Examples, Task, load_task, read_data
 from p2pfl.learning.trainers.trainer import Trainer
 from p2pfl.learning.vector import initial
 
@@ -105,3 +105,11 @@ def test_shares_do_not_move_the_held_out_examples():
     parts = [read_data(TASK, {"peers": 3, "index": i}) for i in range(3)]
     assert all(torch.equal(p.test.inputs, parts[0].test.inputs) for p in parts)
     assert sum(len(p.train) for p in parts) == 455
+
+
+def test_ignored_targets_count_in_no_figure():
+    outputs = [[1.0, 0.0], [0.0, 1.0], [0.0, 2.0]]
+    result = evaluate(TASK, nn.Identity(), identity_examples(outputs, [0, 1, -100]))
+    assert (result.accuracy, result.auc, result.ks, result.n) == (1, 1, 1, 2)
+    assert Task.metrics(TASK, torch.tensor(outputs), torch.tensor([0, 1, -100])) == {"accuracy": 1}
+    assert np.isnan(evaluate(TASK, nn.Identity(), identity_examples(outputs, [-100] * 3)).accuracy)
