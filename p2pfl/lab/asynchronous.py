@@ -64,7 +64,7 @@ def verify_asynchronous(scenario: Scenario) -> None:
     """Check that AD-PSGD supports all settings of a scenario.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: a setting is not supported.
     """
     name = scenario.training.algorithm
     for table in NEED_ROUNDS:
@@ -229,8 +229,8 @@ class _Pairs:
     def _record(self, curve: Curve, rounds: int, seconds: float, evaluator: ModelEvaluator) -> None:
         """Add the row that stands for so many rounds, at the virtual time `seconds`."""
         losses = np.array([np.mean(each) if each else math.nan for each in self._losses])
+        reported = losses[[bool(each) for each in self._losses]]
         self._losses = [[] for _ in self._losses]
-        reported = losses[~np.isnan(losses)]
         row: dict[str, float] = {
             "seed": self._seed,
             "round": rounds,

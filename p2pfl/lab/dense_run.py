@@ -233,7 +233,8 @@ class DenseRun:
         has_trained = metrics.round != BEFORE_TRAINING
         if has_trained:
             self._costs[place].add(metrics.round, self._exchange.size)
-        row = self._training_columns(place, metrics.round, losses)
+        honest_losses = self._honest_losses(place, metrics.round, losses)
+        row = self._training_columns(place, metrics.round, honest_losses)
         if metrics.evaluations:  # Only some rounds are evaluated on the test data.
             evaluation = metrics.evaluations[place]
             row |= self._evaluation_columns(place, evaluation)
@@ -246,19 +247,24 @@ class DenseRun:
         get_honest_models = partial(self._engine.space.rows, self._all_models, honest)
         self._observers[place].add_to(row, get_honest_models, metrics.loss[honest])
         seed.curve.add(row)
-        if has_trained and not all(map(math.isfinite, _values_to_check(row))):
+        if has_trained and not all(map(math.isfinite, _values_to_check(row, honest_losses))):
             seed.curve.outcome = "diverged"
 
-    def _training_columns(self, place: int, round: int, losses: NDArray[np.float64]) -> dict[str, float]:
-        """Return the values that every row of a curve has. The loss of a peer that has not trained is NaN."""
+    def _honest_losses(self, place: int, round: int, losses: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the losses of those honest peers of a seed that have trained in a round."""
+        if round == BEFORE_TRAINING:
+            return np.empty(0)
+        is_working = self._seeds[place].presence.working(round)
+        return losses[: self._honest][is_working[: self._honest]]
+
+    def _training_columns(self, place: int, round: int, honest_losses: NDArray[np.float64]) -> dict[str, float]:
+        """Return the values that every row of a curve has."""
         seed = self._seeds[place]
-        honest_losses = losses[: self._honest]
-        reported = honest_losses[~np.isnan(honest_losses)]
         return {
             "seed": seed.curve.seed,
             "round": round + 1,
-            "train_loss": float(reported.mean()) if len(reported) else math.nan,
-            "working": len(losses) if round == BEFORE_TRAINING else int(seed.presence.working(round).sum()),
+            "train_loss": float(honest_losses.mean()) if len(honest_losses) else math.nan,
+            "working": self._scenario.peers if round == BEFORE_TRAINING else int(seed.presence.working(round).sum()),
             "modelled_bytes": self._costs[place].bytes,
             "modelled_seconds": self._costs[place].seconds,
         }
@@ -303,10 +309,10 @@ class DenseRun:
         return pd.DataFrame(columns)
 
 
-def _values_to_check(row: Mapping[str, float]) -> list[float]:
+def _values_to_check(row: Mapping[str, float], honest_losses: NDArray[np.float64]) -> list[float]:
     """Return the values of a row that are finite unless the models have diverged."""
     values = []
-    if row["working"]:
+    if len(honest_losses):
         values.append(row["train_loss"])
     if "loss" in row:  # only in evaluated rounds
         values += [row["loss"], row["consensus"]]

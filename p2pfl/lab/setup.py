@@ -8,6 +8,7 @@ FILE.py:CLASS. `is_own` tests a setting for that form, and `load_own` makes an o
 """
 
 import dataclasses
+import logging
 import math
 
 import numpy as np
@@ -36,6 +37,8 @@ from p2pfl.learning.loading.class_files import is_own
 from p2pfl.learning.loading.task_loader import with_learning_rate
 from p2pfl.learning.task import Data, LoopTask, Task, make_model
 from p2pfl.learning.vector import layout
+
+logger = logging.getLogger(__name__)
 
 _SUMS = {"doubly": "rows and columns", "row": "rows", "column": "columns"}
 """What sums to 1 in each kind of stochastic matrix."""
@@ -79,6 +82,12 @@ class Setup:
         self.algorithm = with_noise(algorithm, scenario)
 
         self.attackers = scenario.attackers.among(scenario.peers)
+        if scenario.attackers.attack != "none" and not self.attackers:
+            logger.warning(
+                "attackers.fraction %g of %d peers rounds to 0, so nobody attacks; raise it, or take more peers",
+                scenario.attackers.fraction,
+                scenario.peers,
+            )
         self.attack = attack_of(scenario)
         default_strength = math.nan if self.attack is None else self.attack.strength
         self.strength = default_strength if scenario.attackers.strength is None else scenario.attackers.strength

@@ -7,6 +7,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.lab.asynchronous import _Pairs
+from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
@@ -125,3 +126,8 @@ def test_a_round_of_stacked_tensors_takes_as_long_as_its_slowest_peer():
         slowed = simulate(scenario("d-psgd", engine=engine, seeds=[1], cost=SLOW))
         ratio = last(slowed, "modelled_seconds") / last(usual, "modelled_seconds")
         assert 0.8 * SLOWNESS < ratio <= SLOWNESS * 1.01
+
+
+def test_a_peer_with_a_nan_loss_has_worked(monkeypatch):
+    monkeypatch.setattr(RoundLocal, "loss", lambda *_, **__: [np.nan])
+    assert last(simulate(scenario(seeds=[1], training={"rounds": 1})), "working") > 0

@@ -12,6 +12,7 @@ import torch
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.settings import validate
+from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.exchange.costs import load_of
 from p2pfl.lab.exchange.presence import Presence, Present, among
 from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE, is_complete, open_all, open_simulated, save
@@ -436,3 +437,23 @@ def test_a_recurrent_model_is_sent_from_dense_to_simnet_in_one_line(tmp_path):
         InvalidConfig, match='for many peers at once, as the engine "dense" does; use the engine "simnet"'
     ):
         simulate(scenario(peers=3, data={"task": f"{tmp_path}/own.py:Recurrent", "partition": "iid"}))
+
+
+def test_a_round_in_which_only_attackers_work_is_no_divergence():
+    run = simulate(scenario(attackers={"attack": "sign-flip", "count": 4}, participation=0.2))
+    rounds = run.frame.iloc[1:]
+    assert (rounds["train_loss"].isna() & (rounds["working"] > 0)).any()
+    assert run.summary["seeds"][0]["outcome"] == "done"
+
+
+def test_a_nan_loss_of_one_honest_peer_is_divergence(monkeypatch):
+    monkeypatch.setattr(RoundLocal, "loss", lambda *_: torch.tensor([math.nan] + [1.0] * (PEERS - 1)))
+    (seed,) = simulate(scenario()).summary["seeds"]
+    assert (seed["outcome"], seed["rounds"]) == ("diverged", 1)
+
+
+def test_a_fraction_that_gives_no_attacker_is_told(caplog):
+    Setup(scenario(attackers={"attack": "sign-flip", "fraction": 0.1}))
+    assert not caplog.text
+    Setup(scenario(attackers={"attack": "sign-flip", "fraction": 0.05}))
+    assert "0.05 of 6 peers rounds to 0, so nobody attacks" in caplog.text
