@@ -7,6 +7,7 @@ names. Here such a tensor goes by its first name.
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -56,7 +57,8 @@ def save_model(
     except OSError as error:
         raise InvalidConfig(f"cannot write {path}: {error.strerror}; check the folder and the disk") from error
     finally:
-        temporary.unlink(missing_ok=True)
+        with suppress(OSError):  # A failure to clean up must not hide why the writing failed.
+            temporary.unlink()
 
 
 def _in_order(content: bytes) -> tuple[bytes, memoryview]:
@@ -102,9 +104,9 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
         raise InvalidConfig(f"{path}: not a readable safetensors file: {reason}; save the model again") from error
     wanted = tensors_of(model)
     for first_name, names in names_of(model).items():  # Keep one copy of tied weights, under their first name.
-        copies = [stored.pop(name) for name in names if name in stored]
+        copies = {name: stored.pop(name) for name in names if name in stored}
         if copies:
-            stored[first_name] = copies[0]
+            stored[first_name] = _one_of_equal(path, copies)
     # A member's personal tensors may have other shapes than those in the charter's file. Then they keep their values.
     for name in vars(model).get(OWN_SHAPES, ()):
         if name in stored and stored[name].shape != wanted[name].shape:
@@ -118,6 +120,18 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
             else:
                 overwrite(tensor, stored[name])
     return metadata
+
+
+def _one_of_equal(path: Path, copies: Mapping[str, Tensor]) -> Tensor:
+    """Return the first of a file's copies of tied weights, after checking that all are equal."""
+    (first_name, first), *others = copies.items()
+    for name, other in others:
+        if other.shape != first.shape or not ((other == first) | (other.isnan() & first.isnan())).all():
+            raise InvalidConfig(
+                f"{path}: tensors {first_name!r} and {name!r} differ, but the model ties them; "
+                "untie them in the model, or remove one from the file"
+            )
+    return first
 
 
 def _verify_same(path: Path, stored: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> None:

@@ -239,3 +239,21 @@ def test_only_the_task_tabular_starts_with_small_weights_of_its_inputs(
     with seeded(3):
         expected = nn.Linear(*reversed(found.shape)).weight * share
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+def test_copies_of_tied_weights_must_be_equal(tmp_path):
+    path = tmp_path / "m.safetensors"
+    model = Tied()
+    model.embed.weight.data[0, 0] = torch.nan
+    save_model(path, model, {}, every_name=True)
+    load_model(path, Tied())
+    model.out.weight = nn.Parameter(model.embed.weight + 1)
+    save_model(path, model, {})
+    with pytest.raises(InvalidConfig, match="differ, but the model ties them"):
+        load_model(path, Tied())
+
+
+def test_a_model_cannot_be_saved_below_a_file(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(InvalidConfig, match="cannot write"):
+        save_model(tmp_path / "file" / "m.safetensors", nn.Linear(2, 2), {})
