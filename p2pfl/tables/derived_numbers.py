@@ -43,6 +43,25 @@ def _or(x: Numbers, y: Numbers) -> Numbers:
     return np.where(one_is_true, 1.0, truth(False, np.isnan(x) | np.isnan(y)))
 
 
+def _log(x: Numbers, base: Numbers) -> Numbers:
+    """Return `log(x, base)`. It is exact for powers of 10 and 2, where log(1000) / log(10) is just below 3."""
+    return np.select([base == 10, base == 2], [np.log10(x), np.log2(x)], np.log(x) / np.log(base))
+
+
+def _round(x: Numbers, digits: Numbers) -> Numbers:
+    """Return the nearer of the two neighbors of `x` that have so many decimals, and at a tie the even one.
+
+    Distances are measured from `x` itself: the float 0.15 is nearer to 0.1, although ten times it gives exactly 1.5.
+    """
+    scale = 10 ** np.floor(digits + 0.5)
+    scaled = x * scale
+    lower, upper = np.floor(scaled) / scale, np.ceil(scaled) / scale
+    to_lower, to_upper = x - lower, upper - x
+    even = np.where(np.floor(scaled) % 2 == 0, lower, upper)
+    nearest = np.select([to_lower < to_upper, to_upper < to_lower], [lower, upper], even)
+    return np.where(np.abs(scaled) >= 2**52, x, nearest)  # So large a float has no fraction to round off.
+
+
 ARITHMETIC: dict[str, Callable[..., Any]] = {
     "+": np.add,
     "-": np.subtract,
@@ -54,13 +73,13 @@ ARITHMETIC: dict[str, Callable[..., Any]] = {
     "abs": np.abs,
     "sqrt": np.sqrt,
     "exp": np.exp,
-    "log": lambda x, base: np.log(x) / np.log(base),
+    "log": _log,
     "log1p": np.log1p,
     "log2": np.log2,
     "log10": np.log10,
     "floor": np.floor,
     "ceiling": np.ceil,
-    "round": lambda x, digits: np.round(x * 10**digits) / 10**digits,
+    "round": _round,
     "as.numeric": np.positive,
     "as.integer": np.trunc,
     "pmin": lambda *columns: reduce(np.minimum, columns),
