@@ -136,11 +136,10 @@ def _cut_above_header(text: str, options: ReadOptions) -> tuple[str, int, str | 
     skipped = 0
     delimiter = None
     first, _, rest = text.partition("\n")
-    first = first.strip().strip('"')
-    if first.lower().startswith("sep=") and len(first) == len("sep=;"):  # written by and for Excel
+    if named := re.fullmatch(r'\s*"*sep=([^\r"])"*\s*', first, re.IGNORECASE):  # written by and for Excel
         text = rest
         skipped = 1
-        delimiter = first[-1]
+        delimiter = named[1]
     if options.header is not None and (more := options.header - 1 - skipped) > 0:
         one_line = r"[^\r\n]*(?:\r\n|\r|\n)"
         text = re.sub(rf"\A(?:{one_line}){{0,{more}}}", "", text)  # Remove up to `more` lines.

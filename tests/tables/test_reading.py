@@ -389,3 +389,11 @@ def test_rows_to_score_keep_their_ids_and_say_what_is_wrong(tmp_path: Path) -> N
         1: "column 'premium': outside 0 to 4000; column 'region': a value that the charter does not have"
     }
     assert to_inputs(found)[2].tolist() == [np.float32(30 / 4000 * 2 - 1), 0, 1, 0, 0]
+
+
+@pytest.mark.parametrize("first", ["sep=\t\n", "sep=\t\r\n", '"SEP=\t"\n'])
+def test_the_first_line_may_name_a_tab_as_the_separator(tmp_path, first):
+    path = tmp_path / "a.csv"
+    path.write_text(first + "a,b,c\td\n1,2,3\t4\n5,6,7\t8\n")
+    columns = read_columns(path)
+    assert (list(columns.names), columns.notes) == (["a,b,c", "d"], ())
