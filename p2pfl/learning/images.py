@@ -9,7 +9,8 @@ import math
 import struct
 import warnings
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -61,7 +62,8 @@ def read_cifar10(folder: Path, names: Sequence[str], limit: int | None = None) -
     Raises:
         InvalidConfig: a file is missing or has another format. The message names it.
     """
-    has_python_version = any((folder / name).exists() for name in ("data_batch_1", "test_batch"))
+    with _reading(folder):
+        has_python_version = any((folder / name).exists() for name in ("data_batch_1", "test_batch"))
     if has_python_version and not (folder / names[0]).exists():
         raise InvalidConfig(
             f"{folder}: CIFAR-10's python version is pickled, and unpickling runs code; get the binary version, "
@@ -82,8 +84,8 @@ def read_cifar10(folder: Path, names: Sequence[str], limit: int | None = None) -
         count = size // record_bytes
         if limit is not None:
             count = min(count, limit - read_so_far)
-        _verify_bytes(path, size)
-        with path.open("rb") as file:
+        _verify_bytes(folder, (read_so_far + count) * math.prod(shape))
+        with _reading(path), path.open("rb") as file:
             rows = _array(path, _take(file, count * record_bytes), (count, record_bytes))
         _verify_labels(path, rows[:, 0], CIFAR10_CLASSES)
         pixels.append(rows[:, 1:].reshape(-1, *shape))
@@ -161,13 +163,13 @@ def read_folder(folder: Path, classes: Sequence[str], channels: int, side: int) 
     Raises:
         InvalidConfig: a folder has another structure, or a file is not a picture. The message names it.
     """
-    if not folder.is_dir():
+    if not _is_folder(folder):
         raise InvalidConfig(f"{folder}: there is no such folder; give the one that has a folder for each class")
     number_of = {name: number for number, name in enumerate(classes)}
     first_classes = ", ".join(classes[:5])
     files: list[Path] = []
     for subfolder in _visible(folder):
-        if subfolder.name not in number_of or not subfolder.is_dir():
+        if subfolder.name not in number_of or not _is_folder(subfolder):
             listed = f"{first_classes}, …" if len(classes) > 5 else first_classes
             raise InvalidConfig(
                 f"{subfolder}: is not the folder of a class; the classes are {listed}: rename or remove it"
@@ -260,8 +262,15 @@ def _array(path: Path, values: bytearray, shape: tuple[int, ...]) -> Bytes:
 
 
 def _size(path: Path) -> int:
-    try:
+    with _reading(path):
         return path.stat().st_size
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    """Turn a failure to read a file or a folder into an `InvalidConfig`."""
+    try:
+        yield
     except FileNotFoundError as error:
         raise InvalidConfig(f"there is no file {path}; correct the path") from error
     except OSError as error:
@@ -281,8 +290,14 @@ def _verify_labels(path: Path, labels: Bytes, classes: int) -> None:
         )
 
 
+def _is_folder(path: Path) -> bool:
+    with _reading(path):
+        return path.is_dir()
+
+
 def _visible(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+    with _reading(folder):
+        return sorted(path for path in folder.iterdir() if not path.name.startswith("."))
 
 
 def _examples(pixels: Bytes, labels: NDArray[np.integer]) -> Examples:

@@ -275,3 +275,20 @@ def test_a_folder_of_ones_own_is_a_task(tmp_path):
     (tmp_path / "pets.py").write_text(OWN.replace('("cat", "dog")', '("cat",)'))
     told = refusal(read_data, load_task("pets.py:Pets", tmp_path).task, {"path": str(folder)})
     assert "names no classes" in told
+
+
+def test_the_limit_is_for_all_files_of_cifar10_together(cifar10, monkeypatch):
+    monkeypatch.setattr(images, "MAX_BYTES", 10 * 3072)
+    assert "use fewer" in refusal(read_cifar10, cifar10, CIFAR10_TRAIN)
+    assert len(read_cifar10(cifar10, CIFAR10_TRAIN, 10)) == 10
+
+
+def test_unreadable_files_and_folders_are_named(cifar10, monkeypatch):
+    def denied(*_):
+        raise PermissionError(13, "Permission denied")
+
+    with monkeypatch.context() as patch:  # File modes would not stop root.
+        patch.setattr("pathlib.Path.open", denied)
+        patch.setattr("pathlib.Path.iterdir", denied)
+        assert "data_batch_1.bin: cannot be read" in refusal(read_cifar10, cifar10, CIFAR10_TRAIN)
+        assert "cifar: cannot be read" in refusal(read_folder, cifar10, ["cat"], 3, 16)
