@@ -37,6 +37,8 @@ HIDDEN = Hidden("hidden")
 ANSWER_FILE = "answer.json"
 MODEL_FILE = "model.json"
 FORMAT = "p2pfl-answer/1"
+_HEADED_BY_DATA = ("correlations", "covariance", "counts")
+"""The tables whose headings are columns or levels of the data, so that "p" is no p-value there."""
 
 
 @dataclass(frozen=True)
@@ -76,8 +78,16 @@ class Table:
 
     def texts(self) -> list[list[str]]:
         """Return the rows with their numbers rounded for people."""
-        formats = [_p_text if column == "p" else number_text for column in self.columns]
-        return [[printable(text_of(cell)) for text_of, cell in zip(formats, row, strict=True)] for row in self.rows]
+        return [self._texts_of(row) for row in self.rows]
+
+    def _texts_of(self, row: Sequence[Any]) -> list[str]:
+        formats = [_p_text if self._is_p_value(row, column) else number_text for column in self.columns]
+        return [printable(text_of(cell)) for text_of, cell in zip(formats, row, strict=True)]
+
+    def _is_p_value(self, row: Sequence[Any], column: str) -> bool:
+        if self.name == "comparison" and self.columns[0] == "figure":  # Each row begins with its figure's name.
+            return bool(row[0] == "p")
+        return column == "p" and self.name not in _HEADED_BY_DATA
 
     def lines(self) -> list[str]:
         """Return the table for a terminal."""

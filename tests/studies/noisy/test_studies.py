@@ -12,9 +12,10 @@ from p2pfl.cli import app
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.study import NoAnswer
 from p2pfl.studies import Describe, Evaluate, Regression, Scorecard, Survival, rehearse
-from p2pfl.studies.answer import MODEL_FILE, Answer
+from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.fitted import read_fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
+from p2pfl.studies.noisy.comparison import comparison_table
 from p2pfl.studies.noisy.life_table import LifeTable
 from p2pfl.studies.noisy.needs import TooNoisy
 from p2pfl.studies.rehearsal import rehearse_rows
@@ -406,3 +407,9 @@ def test_a_rehearsal_compares_no_coefficients_with_different_references(random):
     assert exact["job[nurse], estimate"] is exact["Intercept, estimate"] is None
     assert exact["age, estimate"] == pytest.approx(0.04, abs=0.015)
     assert any("the reference of job may be another" in note for note in answer.notes)
+
+
+def test_only_a_p_value_of_0_is_shown_as_too_small_for_a_float():
+    answer = Answer([Table("test", "", ["p"], [[0.0]]), Table("metrics", "", ["KS"], [[0.0]])])
+    assert comparison_table(answer, answer, {}).texts() == [["p", "<1e-300", "<1e-300"], ["KS", "0.000", "0.000"]]
+    assert Table("correlations", "", ["column", "p"], [["q", 0.0]]).texts() == [["q", "0.000"]]
