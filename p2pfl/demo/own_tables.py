@@ -69,6 +69,8 @@ def divide_table(
     has_classes = draft.terms.target.classes is not None
     strata = checked.targets.astype(np.int64) if has_classes else _quarters(checked.targets)
     is_test = _test_rows(strata, seed)
+    if not is_test.any():
+        raise InvalidConfig(f"{source}: has too few rows to set some aside for tests; take a larger table")
     training_rows = np.flatnonzero(~is_test)
     rows_by_peer = [training_rows[part] for part in dirichlet(strata[training_rows], peers, alpha, seed)]
     table = _plain_table(read_columns(source, {*draft.terms.columns, target}, options), draft.terms)
@@ -85,12 +87,16 @@ def _quarters(targets: NDArray[Any]) -> NDArray[np.int64]:
 
 
 def _test_rows(strata: NDArray[np.int64], seed: int) -> NDArray[np.bool_]:
-    """Return which rows are for tests: a random `TEST_FRACTION` of each stratum, and at least one row."""
+    """Return which rows are for tests: a random `TEST_FRACTION` of each stratum.
+
+    That is at least one row, unless the stratum has no other to train on.
+    """
     random = np.random.RandomState(seed)
     is_test = np.zeros(len(strata), np.bool_)
     for stratum in np.unique(strata):
         rows = random.permutation(np.flatnonzero(strata == stratum))
-        is_test[rows[: max(1, round(TEST_FRACTION * len(rows)))]] = True
+        if len(rows) > 1:
+            is_test[rows[: max(1, round(TEST_FRACTION * len(rows)))]] = True
     return is_test
 
 

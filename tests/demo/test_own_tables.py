@@ -72,3 +72,9 @@ def test_the_lab_takes_the_same_table(german):
     assert len(setup.data.train) + len(setup.data.test) == ROWS
     with pytest.raises(InvalidConfig, match="the task tabular needs path, a table, and target"):
         Setup(Scenario(name="own", peers=4, data={"task": "tabular", "settings": {"path": str(german)}}))
+
+
+def test_the_only_row_of_a_class_is_trained_on(german, tmp_path):
+    german.write_bytes(german.read_bytes() + b"\r\nK9;1,50;Handwerk;gestundet")
+    own = divide_table(german, "ausfall", tmp_path / "data", 3, 0.5, 0)
+    assert any("gestundet" in pq.read_table(path)["ausfall"].to_pylist() for path in own.shares)
