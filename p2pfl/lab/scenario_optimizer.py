@@ -65,7 +65,7 @@ def _optimizer_of_task(task: Task, algorithm: Algorithm) -> LocalOptimizer:
     """Inspect the task's optimizer. If it is nothing but plain SGD, the simulator makes the steps at its rate.
 
     Raises:
-        InvalidConfig: it is not plain SGD, and the algorithm needs that.
+        InvalidConfig: the optimizer is not plain SGD, and the algorithm needs that.
     """
     if isinstance(task, LoopTask):  # The task's training loop does not show its optimizer.
         return LocalOptimizer(math.nan, is_from_task=True)

@@ -25,7 +25,7 @@ def topology_of(scenario: Scenario, seed: int) -> Schedule:
     """Draw the topology of a scenario.
 
     Raises:
-        InvalidConfig: it does not exist for this number of peers or with these options.
+        InvalidConfig: the topology does not exist for this number of peers or with these options.
     """
     terms = scenario.averaging
     peers = scenario.peers

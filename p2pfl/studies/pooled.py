@@ -76,7 +76,10 @@ def _ranks(member: StudyMember, cuts: Array, sizes: Array, bin_of_row: Array) ->
 
 
 def _has_one_value(cuts: Array, sizes: Array, group_of_bin: Array) -> Array:
-    """Return for each group whether all its rows are in one bin that is too narrow for two different floats."""
+    """Return for each group whether all its rows are in one bin that is too narrow for two different floats.
+
+    `quantile_cuts` makes such a bin for a value that is at several quantiles: it cuts there, and at the next float.
+    """
     is_narrow = np.zeros(len(sizes), bool)  # The first and the last bin have an open end.
     is_narrow[1:-1] = np.nextafter(cuts[:-1], np.inf) == cuts[1:]
     has_one_filled_bin = sums_by(group_of_bin, sizes.clip(0, 1)) == 1
@@ -91,7 +94,7 @@ class Moments(NamedTuple):
         rows: int64 [samples]; `HIDDEN_COUNT` if hidden.
         mean: [samples].
         variance: [samples], with rows - 1 in the denominator.
-        quantiles: [samples, shares].
+        quantiles: [samples, quantiles], in the order in which they were asked for.
     """
 
     rows: Array
@@ -112,7 +115,8 @@ def moments(
     Args:
         member: this member.
         samples: its samples.
-        shares: which quantiles to return, such as 0.25 and 0.75. They are interpolated as in pandas and R (type 7).
+        shares: for each quantile to return, the share of the rows below it, such as 0.25 and 0.75. Quantiles are
+            interpolated as in pandas and R (type 7).
         hides_mean: true to hide a sample's mean and variance whatever its values are; one flag, or one for each sample.
         weights: of each sample's rows, above 0. Only mean and variance are weighted, as by `svyvar` in R.
     """
@@ -162,11 +166,13 @@ def emptied_unless(is_kept: Array, samples: Sequence[Array]) -> list[Array]:
 
 
 def _medians_and_quantiles(
-    member: StudyMember, samples: Sequence[Array], counts: Array, shares: Sequence[float]
+    member: StudyMember, samples: Sequence[Array], counts: Array, probabilities: Sequence[float]
 ) -> Sums[tuple[Array, Array]]:
-    """Return the upper medians [samples], and the quantiles [samples, shares] with NaN for hidden ones."""
+    """Return the upper medians [samples], and the quantiles [samples, probabilities] with NaN for hidden ones."""
     rows = counts.clip(1)[:, None]
-    position = (rows - 1) * np.array(shares)  # [samples, shares]: a rank from 0, which may have a fraction
+    position = (rows - 1) * np.array(
+        probabilities
+    )  # [samples, probabilities]: a rank from 0, which may have a fraction
     lower_rank = np.floor(position).astype(int)
     upper_rank = np.ceil(position).astype(int)
     middle_rank = rows // 2
@@ -177,11 +183,13 @@ def _medians_and_quantiles(
     searched_upper = np.where(is_shown, upper_rank, middle_rank)
 
     # All ranks go into one search. These are their columns in `ranks`, `values` and `is_exact`.
-    median, lower, upper = 0, slice(1, 1 + len(shares)), slice(1 + len(shares), None)
+    median, lower, upper = 0, slice(1, 1 + len(probabilities)), slice(1 + len(probabilities), None)
     ranks = np.hstack([middle_rank, searched_lower, searched_upper])
     results = yield from values_at(member, samples, list(ranks))
     values = np.array([searched.values for searched in results]).reshape(ranks.shape)
     is_exact = np.array([searched.is_exact for searched in results], bool).reshape(ranks.shape)
+    # The search clips extreme rows, which may move a value by some ranks. Such a quantile is hidden. The median in
+    # column 0 may be inexact: it is not reported, and only serves `moments` as a central value.
     is_shown &= is_exact[:, lower] & is_exact[:, upper]
     with np.errstate(all="ignore"):  # The search in an empty sample ends at NaN.
         quantiles = values[:, lower] + (values[:, upper] - values[:, lower]) * (position - lower_rank)

@@ -64,10 +64,10 @@ def text_array(texts: Sequence[str | None]) -> Any:
 
 
 def as_text(cells: Any) -> Any:
-    """Return cells as pandas would write them to a CSV file: True for true, 3 for a float without a fraction.
+    """Return cells as trimmed texts: "True" for true, "3" for the float 3.0, and null for NaN.
 
     Raises:
-        ArrowException: they are lists or the like.
+        ArrowException: the cells are lists or the like.
     """
     import pyarrow as pa  # noqa: PLC0415
     import pyarrow.compute as pc  # noqa: PLC0415

@@ -124,6 +124,7 @@ def keys_in(column: TextColumn, reading: ColumnOptions) -> NDArray[np.int64]:
     sum by two rows, where the noise hides only one.
     """
     incomplete = [text for text in column.values if NO_TEXT in text or len(text) >= LONGEST_CELL]
+    # Unlike levels, keys are not `folded`, nor are their missing codes: "x1" and "X1" may be two persons.
     number_of_key: dict[str, int] = dict.fromkeys((*MISSING, *reading.missing, *incomplete), NO_KEY)
     for text in column.values:
         if text not in number_of_key:

@@ -101,7 +101,7 @@ def verify_experiment(experiment: Experiment, space: Space) -> None:
     """Check that the settings fit each other, and the size of the model.
 
     Raises:
-        InvalidConfig: they do not.
+        InvalidConfig: a setting conflicts with another, or with the size of the model.
     """
     if experiment.peers < 1 or experiment.variants < 1 or experiment.peers % experiment.variants:
         raise InvalidConfig(f"{experiment.peers} peers cannot be divided into {experiment.variants} equal variants")

@@ -49,7 +49,7 @@ def verify_matrix(matrix: Rows, peers: int) -> None:
     """Check that the rows or the columns of a mixing matrix sum to 1.
 
     Raises:
-        InvalidConfig: they do not, or the matrix is for another number of peers.
+        InvalidConfig: neither rows nor columns sum to 1, or the matrix is for another number of peers.
     """
     if len(matrix.indices) != peers:
         raise InvalidConfig(
@@ -71,7 +71,7 @@ def verify_state(algorithm: object, method: str, state: object, space: Space) ->
     """Check that a state has the models, and that each other tensor is flat like them, or has one number per peer.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: the state lacks the models, or a tensor has another shape.
     """
     name = f"{type(algorithm).__name__}.{method}"
     if not isinstance(state, Mapping) or "x" not in state:
@@ -84,7 +84,7 @@ def verify_request(algorithm: object, request: object, space: Space) -> None:
     """Check that a request has flat tensors as vectors, and one number per peer as scalars.
 
     Raises:
-        InvalidConfig: it does not.
+        InvalidConfig: a vector or a scalar of the request has another form.
     """
     name = f"{type(algorithm).__name__}.propose"
     if not isinstance(request, Request) or not isinstance(request.vectors, tuple) or not request.vectors:
@@ -102,7 +102,7 @@ def verify_numbers(algorithm: object, reply: Request, state: Mapping[str, Tensor
     A NaN so early is a mistake in the algorithm. In later rounds it may mean that training diverges, which is a result.
 
     Raises:
-        InvalidConfig: they have one.
+        InvalidConfig: a model has a NaN.
     """
     if bool(torch.isnan(state["x"]).any()) and _are_finite((*reply.vectors, *reply.scalars)):
         raise InvalidConfig(

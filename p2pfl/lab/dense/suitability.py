@@ -40,7 +40,7 @@ def verify_suits(task: Task, data: Data, *, own_optimizer: bool) -> None:
         own_optimizer: whether that optimizer makes the steps, and not plain SGD.
 
     Raises:
-        InvalidConfig: they do not. The message names the engine that does.
+        InvalidConfig: stacked peers would train the task differently. The message names the engine to take.
     """
     if is_built_in(task):
         return

@@ -109,7 +109,7 @@ def made_folder(path: Path) -> Path:
     """Return a folder, which is made if it does not exist.
 
     Raises:
-        InvalidConfig: it cannot be made.
+        InvalidConfig: the folder cannot be made.
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -157,7 +157,7 @@ def open_simulated(path: Path) -> Run:
     """Read a run's folder.
 
     Raises:
-        InvalidConfig: it does not contain a run that has ended, or a file cannot be read.
+        InvalidConfig: the folder does not contain a run that has ended, or a file cannot be read.
     """
     import pandas as pd  # noqa: PLC0415 - an extra: a peer alone asks only whether a folder is a simulated run
 

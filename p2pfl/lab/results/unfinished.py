@@ -77,7 +77,7 @@ class Unfinished:
         """Replace the file.
 
         Raises:
-            InvalidConfig: it cannot be written.
+            InvalidConfig: the file cannot be written.
         """
         if self._folder is not None:
             content = encode({**state, "made_by": self._conditions}, "the state of the run")

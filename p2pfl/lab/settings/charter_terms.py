@@ -69,7 +69,7 @@ def verify_peers(scenario: Scenario) -> None:
     """Check that real peers support all settings of a scenario.
 
     Raises:
-        InvalidConfig: they do not.
+        InvalidConfig: a setting is not supported.
     """
     _verify_terms(scenario)
     if scenario.participation < 1:

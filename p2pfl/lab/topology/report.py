@@ -185,7 +185,7 @@ def verify_weights(source: str, weights: str) -> None:
     """Check that the weights exist, fit links in both directions, and that the topology takes any.
 
     Raises:
-        InvalidConfig: they do not.
+        InvalidConfig: the weights are unknown, or do not fit the links or the topology.
     """
     known = [name for name in WEIGHTS if name != "push"]
     if weights == "push":

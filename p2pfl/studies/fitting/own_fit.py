@@ -93,8 +93,7 @@ def _fit_alone(
     try:
         table = run_alone(model.compute(only(member), rows))["coefficients"]
     except InvalidConfig as error:
-        problem, _, _ = str(error).partition("; ")  # Drop the advice after ";", which is for a pooled study.
-        return {}, problem
+        return {}, error.problem  # The advice is for a pooled study.
     figures = zip(table["estimate"], table["error"], strict=True)
     return dict(zip(table["term"], figures, strict=True)), ""
 

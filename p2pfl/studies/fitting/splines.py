@@ -125,7 +125,9 @@ def _b_splines(knots: Sequence[float], degree: int) -> Array:
     where t is the distance from the piece's *origin*: the knot at which it begins, or for the first piece ends.
     """
     padded = [knots[0]] * degree + list(knots) + [knots[-1]] * degree
-    # Interval i lies between `padded[i]` and the next knot. Those of the padding are empty.
+    # Interval i lies between `padded[i]` and the next knot. Those of the padding are empty. For example, the knots
+    # 0, 5, 9 of degree 2 are padded to 0, 0, 0, 5, 9, 9, 9. The inner intervals are 2 (0 to 5) and 3 (5 to 9), and the
+    # four pieces have the intervals 2, 2, 3, 3 and the origins 0, 0, 5, 9.
     inner_intervals = range(degree, degree + len(knots) - 1)
     # The two pieces beyond the boundary continue the polynomials of the nearest interval.
     intervals = [inner_intervals[0], *inner_intervals, inner_intervals[-1]]
@@ -134,24 +136,24 @@ def _b_splines(knots: Sequence[float], degree: int) -> Array:
     return np.stack(pieces, axis=1)
 
 
-def _polynomials(knots: Sequence[float], degree: int, interval: int, origin: float) -> Array:
-    """Return all B-splines from `knots[interval]` to the next knot, as [splines, powers of t = x - origin].
+def _polynomials(padded: Sequence[float], degree: int, interval: int, origin: float) -> Array:
+    """Return all B-splines from `padded[interval]` to the next knot, as [splines, powers of t = x - origin].
 
     This is the recursion of Cox and de Boor (de Boor 1978, chapter IX), with polynomials in the place of numbers.
-    With B(i, k) for the spline of degree k that begins at `knots[i]`:
+    With B(i, k) for the spline of degree k that begins at `padded[i]`:
 
         B(i, k) = w(i, k) B(i, k - 1) + (1 - w(i + 1, k)) B(i + 1, k - 1)
-        w(i, k) = (x - knots[i]) / (knots[i + k] - knots[i])
+        w(i, k) = (x - padded[i]) / (padded[i + k] - padded[i])
     """
-    splines = np.zeros((len(knots) - 1, 4))
+    splines = np.zeros((len(padded) - 1, 4))
     splines[interval, 0] = 1  # Of degree 0, one spline is 1 in this interval, and all others are 0.
     for k in range(1, degree + 1):
         # Row i of `splines` is B(i, k - 1). Only the k rows up to `interval` are not 0 in this interval.
         times_w = np.zeros_like(splines)  # row i: w(i, k) B(i, k - 1)
         for i in range(interval - k + 1, interval + 1):
-            # The numerator of w is x - knots[i] = t + (origin - knots[i]).
+            # The numerator of w is x - padded[i] = t + (origin - padded[i]).
             times_t = np.r_[0, splines[i, :-1]]  # Each coefficient moves to the next power.
-            times_w[i] = (times_t + (origin - knots[i]) * splines[i]) / (knots[i + k] - knots[i])
+            times_w[i] = (times_t + (origin - padded[i]) * splines[i]) / (padded[i + k] - padded[i])
         times_one_minus_w = splines - times_w  # row i: (1 - w(i, k)) B(i, k - 1)
         splines = times_w[:-1] + times_one_minus_w[1:]  # B(i, k) is row i of the first, plus row i + 1 of the second.
     return splines
@@ -168,14 +170,18 @@ def _natural(pieces: Array) -> Array:
     matrix = np.c_[curvature_below, curvature_above, pieces.reshape(splines, -1)]
     # Each reflection gathers one curvature in the first spline. That spline is dropped, and the curvature with it.
     for _ in range(2):
-        normal = matrix[:, 0].copy()
-        length = math.sqrt(math.fsum(normal * normal))
-        normal[0] += length if normal[0] >= 0 else -length
-        reflected = matrix - np.outer(normal, times(normal, matrix)) * (2 / math.fsum(normal * normal))
-        matrix = reflected[1:, 1:]
+        matrix = _reflected(matrix)[1:, 1:]
     natural = matrix.reshape(splines - 2, *shape)
     natural[:, [0, -1], _SQUARE:] = 0  # The outer pieces are straight, also in their last bits.
     return np.asarray(natural)
+
+
+def _reflected(matrix: Array) -> Array:
+    """Return a matrix after the Householder reflection that makes its first column 0 below the first row."""
+    normal = matrix[:, 0].copy()  # becomes the normal of the mirror
+    length = math.sqrt(math.fsum(normal * normal))
+    normal[0] += length if normal[0] >= 0 else -length  # With equal signs, no digits cancel.
+    return np.asarray(matrix - np.outer(normal, times(normal, matrix)) * (2 / math.fsum(normal * normal)))
 
 
 def _intervals(column: str, knots: Sequence[float]) -> dict[str, Part]:

@@ -61,6 +61,7 @@ def calibration_of(gate: Gate, labels: Array, probabilities: Array, bands: Bands
     deciles = _deciles(bands, edges)
     # The noise suits values from -1 to 1. Stretching each decile to that range shrinks the noise in its mean.
     decile_of_row = deciles.of_band[bands.band_of_row]
+    # A decile of no width gives 0 / 0. The gate counts that as 0, which stands for the center.
     scaled = (probabilities - deciles.centers[decile_of_row]) / deciles.half_widths[decile_of_row]
     squared_errors = (probabilities - labels) ** 2
     # The gate adds each row's value to the row's cell, in two tables at once. The first has a cell for each decile,

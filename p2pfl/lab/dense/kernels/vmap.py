@@ -114,7 +114,7 @@ def verify_vmap_works(task: Task, pool: Examples) -> None:
     """Check that `vmap` supports all layers, by a trial with a stack of one model. Other errors are left to training.
 
     Raises:
-        InvalidConfig: it cannot, as for recurrent layers.
+        InvalidConfig: `vmap` does not support a layer, such as a recurrent one.
     """
     model = make_model(task).to(pool.inputs.device)
     inputs = pool.inputs[:2]
