@@ -9,14 +9,14 @@ little about that update, and members with similar data clip alike.
 
 The peer calls `note` after each round's local steps and `note_average` for each average, and then reads `bound`.
 
-Three lengths come from something else than local steps, and so must not widen the bound for good:
+Three lengths come from something else than local steps:
 
 * The first update of a table's model brings the *statistics* of its columns, such as their means, which makes it long.
   Its length is *provisional*: the next update that is not empty replaces it, even with a shorter one.
 * After a restart, the earlier updates are unknown. `resume` estimates their length. That is provisional, too.
-* At the end of training a peer may *return* to its best average, in one long move without steps. It counts as an update
-  until the peer makes steps again. After a restart, when the length may only grow slowly, a return still counts at once
-  up to the estimate of `resume`.
+* At the end of training a peer may *return* to its best average, in one long move without steps. That counts like any
+  update, so the bound stays wider if a veto lets the training go on. After a restart, when the length may only grow
+  slowly, a return also counts at once up to the estimate of `resume`, until the peer makes steps again.
 """
 
 import math
@@ -54,8 +54,6 @@ class OwnSteps:
         """The bound that still lacks its C; None if nothing is to be measured."""
         self._longest = 0.0
         """The length of this peer's longest update so far."""
-        self._longest_before_return = 0.0
-        """`_longest` after the last update with steps; 0 if there was none, or it was provisional."""
         self._is_provisional = False
         """Whether the next update replaces `_longest`, even if it is shorter."""
         self._least = 0.0
@@ -117,29 +115,18 @@ class OwnSteps:
         norm = planned.length(trained.vector, base)
         length = self._length_in_full_round(norm, trained.steps, planned.local_steps)
 
-        if trained.steps or has_statistics:
-            self._note_training(length, has_statistics=has_statistics)
-        elif length != 0:
-            self._note_return(length)
-        return norm
+        is_return = not trained.steps and not has_statistics
+        if is_return:
+            allowed_return = min(length, self._resumed_length)
+            self._return_length = max(self._return_length, allowed_return)
+        else:
+            self._return_length = 0.0
 
-    def _note_return(self, length: float) -> None:
-        """Widen the bound for a move without steps."""
-        self._return_length = max(self._return_length, min(length, self._resumed_length))
-        self._update_longest(length)
-        self._is_provisional = False
-
-    def _note_training(self, length: float, *, has_statistics: bool) -> None:
-        """Count an update with steps or statistics, and take back what a return has added to the bound."""
-        self._return_length = 0.0
         if length == 0 and self._is_provisional:  # An empty update does not replace a provisional length.
-            return
-        # False stop: a liar could widen the bound by causing a return. But after a veto, this update undoes the return.
-        still_needed = max(self._longest_before_return, length)
-        self._longest = min(self._longest, still_needed)
+            return norm
         self._update_longest(length)
         self._is_provisional = has_statistics
-        self._longest_before_return = 0.0 if has_statistics else self._longest
+        return norm
 
     def _length_in_full_round(self, norm: float, steps: int, full_steps: int) -> float:
         """Scale an update's norm up to all steps of a round, since faster members may have made them all."""

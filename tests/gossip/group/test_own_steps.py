@@ -175,25 +175,7 @@ def test_after_a_restart_the_way_back_to_the_best_average_counts_up_to_the_estim
     steps.resume(ZERO, Checkpoint(Round(25), np.float32([200]), None))
     assert limits(steps, 1) == [2]
     assert limits(steps, 30, 0, 1000, made=0) == [64, 64, 128]
-    assert limits(steps, 1) == [2]
-
-
-def test_a_return_widens_the_limit_only_until_the_next_steps():
-    steps = measuring()
-    assert limits(steps, 2) + limits(steps, 1000, 0, made=0) + limits(steps, 1) == [4, 2048, 2048, 4]
-
-
-def test_a_return_right_after_a_restart_widens_the_limit_only_until_the_next_steps():
-    steps = measuring()
-    steps.resume(ZERO, Checkpoint(Round(25), np.float32([200]), None))
-    assert limits(steps, 1000, made=0) + limits(steps, 1) == [2048, 2]
-
-
-def test_the_limit_allows_for_an_update_that_undoes_a_return():
-    steps = measuring()
-    assert limits(steps, 1) + limits(steps, 30, made=0) == [2, 64]
-    steps.note_average(0.3)
-    assert limits(steps, 30) == [64]
+    assert limits(steps, 1) == [4]
 
 
 @pytest.mark.parametrize("scale", [0, 1e-25, 1, 1e25])
