@@ -8,7 +8,7 @@ from p2pfl.gossip.membership import NO_ROUND
 
 START = "start"
 """The key of the timer that calls `Start.on_deadline`."""
-NOBODY_ANSWERED = "no member answered"
+NOBODY_ANSWERED = "no member answered within"
 """How the error of a peer begins that has waited in vain."""
 
 
@@ -52,5 +52,5 @@ class Start:
         if has_anybody_answered and now < self._began + 2 * seconds:  # All links fell, perhaps only for a moment.
             return [SetTimer(START, Seconds(soon))]
         names = ", ".join(plan.names[place] for place in plan.neighbors)
-        waited = f"{NOBODY_ANSWERED} within {seconds:g} s"
+        waited = f"{NOBODY_ANSWERED} {seconds:g} s"
         return self._state.finish(RoundFailed(f"{waited}: {names}; check their addresses, and that they run"))
