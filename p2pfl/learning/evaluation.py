@@ -23,9 +23,9 @@ from p2pfl.core.errors import InvalidConfig, P2pflError, RoundFailed
 from p2pfl.learning.copies import send
 from p2pfl.learning.examples import classes_in
 from p2pfl.learning.loading.task_loader import EVALUATION_BATCH
+from p2pfl.learning.metrics import IGNORED, evaluation_of
 from p2pfl.learning.metrics import Evaluation as Evaluation  # noqa: PLC0414 - programs import it from here
 from p2pfl.learning.metrics import Ranking as Ranking  # noqa: PLC0414
-from p2pfl.learning.metrics import evaluation_of
 from p2pfl.learning.metrics import ranking as ranking  # noqa: PLC0414 - released tasks import it from here
 from p2pfl.learning.nested import Nested, call, each, on_tensors, scores_in, tensors
 from p2pfl.learning.task import Examples, Task, blame
@@ -96,14 +96,15 @@ def score(
     """Return the task's loss and metrics of a model, by name.
 
     They are computed on all outputs at once. Only where these have different shapes or exceed `MAX_JOINED`, as those
-    of language models do, each is a mean over parts, weighted by their numbers of examples.
+    of language models do, each is a mean over parts, weighted by their numbers of examples. If targets are
+    `IGNORED`, the default accuracy is that of all other targets.
 
     Raises:
         P2pflError: what `failure` returns, if the task fails.
     """
     device = _device_of(model)
     parts = []
-    counts = []
+    sizes = []
     with blame(task, "model", failure):
         for outputs, targets, count in _joined(_batches(model, examples)):
             with blame(task, "loss", failure), torch.no_grad():  # on the device, as in training
@@ -111,10 +112,39 @@ def score(
             with blame(task, "metrics", failure), torch.no_grad():
                 metrics = {} if only_loss else task.metrics(outputs, targets)
                 parts.append({"loss": loss} | {name: float(value) for name, value in metrics.items()})
-            counts.append(count)
+            sizes.append(_size_of(targets, count))
     if len(parts) == 1:
         return parts[0]
-    return {name: float(np.average([part.get(name, np.nan) for part in parts], weights=counts)) for name in parts[0]}
+    is_accuracy_by_targets = type(task).metrics is Task.metrics and any(size.ignored for size in sizes)
+    means = {}
+    for name in parts[0]:
+        values = [part.get(name, np.nan) for part in parts]
+        means[name] = _mean_of_parts(values, sizes, by_targets=is_accuracy_by_targets and name == "accuracy")
+    return means
+
+
+class _Size(NamedTuple):
+    """The number of a part's examples, and of its counted and its ignored targets."""
+
+    examples: int
+    counted: int
+    ignored: int
+
+
+def _size_of(targets: Nested, examples: int) -> _Size:
+    if not isinstance(targets, Tensor) or targets.is_floating_point():
+        return _Size(examples, counted=examples, ignored=0)
+    ignored = int((targets.long() == IGNORED).sum())
+    return _Size(examples, targets.numel() - ignored, ignored)
+
+
+def _mean_of_parts(values: list[float], sizes: list[_Size], *, by_targets: bool) -> float:
+    """Return the weighted mean of a figure, without the NaN of parts in which no target counts."""
+    kept = [at for at, size in enumerate(sizes) if size.counted or not np.isnan(values[at])]
+    if not kept:
+        return np.nan
+    weights = [sizes[at].counted if by_targets else sizes[at].examples for at in kept]
+    return float(np.average([values[at] for at in kept], weights=weights))
 
 
 def predict(task: Task, model: nn.Module, inputs: Nested) -> tuple[NDArray[np.int64], NDArray[np.float64]]:

@@ -8,6 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+IGNORED = -100
+"""The target that torch's losses ignore. Other negative targets may be labels, as in -1 and +1."""
+
 
 @dataclass(frozen=True)
 class Evaluation:
@@ -20,7 +23,7 @@ class Evaluation:
         ks: the Kolmogorov-Smirnov statistic, the maximum of |TPR - FPR| over all thresholds; for more classes the mean
             as for `auc`.
         confusion: how many examples of class i (row) were classified as j (column), int64 [classes, classes].
-        n: the number of examples, without those that a negative target marks as ignored.
+        n: the number of examples, without those whose target is `IGNORED`.
         further: what the task itself measures, by name, without the accuracy.
     """
 
@@ -54,9 +57,9 @@ class RocCurve(NamedTuple):
 def evaluation_of(predicted: NDArray[Any], probabilities: NDArray[np.float64], targets: NDArray[Any]) -> Evaluation:
     """Evaluate predicted classes [n] and their probabilities [n, classes] against the true classes [n].
 
-    A task may mark examples to ignore with a negative target, such as torch's -100. They count in no figure.
+    Examples whose target is `IGNORED` count in no figure.
     """
-    is_counted = targets >= 0
+    is_counted = targets != IGNORED
     predicted, probabilities, targets = predicted[is_counted], probabilities[is_counted], targets[is_counted]
     classes = probabilities.shape[1]
     ranked_classes = [1] if classes == 2 else range(classes)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.learning.examples import Examples as Examples  # noqa: PLC0414 - its former place
+from p2pfl.learning.metrics import IGNORED
 from p2pfl.learning.nested import Nested, on_tensors, scores_in
 from p2pfl.learning.number_files import read_numbers
 from p2pfl.learning.starting_point import files_of
@@ -157,7 +158,7 @@ class Task(ABC):
             if not has_classes or targets.shape != (len(outputs["logits"]),):
                 return {}
         is_correct = scores_in(outputs).argmax(1) == targets
-        is_counted = targets >= 0  # A negative target, such as torch's -100, marks an example to ignore.
+        is_counted = targets.long() != IGNORED  # As a byte, -100 would be the class 156.
         return {"accuracy": float(is_correct.masked_select(is_counted).float().mean())}
 
     def optimizer(self, parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:

@@ -113,3 +113,21 @@ def test_ignored_targets_count_in_no_figure():
     assert (result.accuracy, result.auc, result.ks, result.n) == (1, 1, 1, 2)
     assert Task.metrics(TASK, torch.tensor(outputs), torch.tensor([0, 1, -100])) == {"accuracy": 1}
     assert np.isnan(evaluate(TASK, nn.Identity(), identity_examples(outputs, [-100] * 3)).accuracy)
+
+
+def test_minus_one_is_a_label():
+    examples = identity_examples([[0.0, 1.0], [0.0, 2.0]], [-1, 1])
+    result = evaluate(TASK, nn.Identity(), examples)
+    assert (result.accuracy, result.auc, result.ks, result.n) == (0.5, 1, 1, 2)
+    assert Task.metrics(TASK, examples.inputs, examples.targets) == {"accuracy": 0.5}
+
+
+def test_ignored_targets_weigh_nothing_in_an_accuracy_over_parts(monkeypatch):
+    monkeypatch.setattr(type(TASK), "metrics", Task.metrics)
+    monkeypatch.setattr(evaluation, "CHUNK", 2)
+    monkeypatch.setattr(evaluation, "MAX_JOINED", 0)
+    outputs = [[1.0, 0.0]] * 6
+    figures = evaluation.score(TASK, nn.Identity(), identity_examples(outputs, [-100, -100, 0, 0, 1, -100]))
+    assert figures["accuracy"] == pytest.approx(2 / 3)
+    assert np.isfinite(figures["loss"])
+    assert np.isnan(evaluation.score(TASK, nn.Identity(), identity_examples(outputs, [-100] * 6))["accuracy"])
