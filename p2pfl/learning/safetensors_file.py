@@ -84,10 +84,11 @@ def _sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def load_model(path: Path, model: nn.Module) -> dict[str, str]:
+def load_model(path: Path, model: nn.Module, *, verify_ties: bool = False) -> dict[str, str]:
     """Read a safetensors file into a model; return the file's metadata.
 
-    A tensor with several names (tied weights) may be in the file under one of them, or under each.
+    A tensor with several names (tied weights) may be in the file under one of them, or under each. If the
+    copies differ, the first counts, since a signed charter may name such a file. `verify_ties` refuses them instead.
 
     Raises:
         InvalidConfig: the file cannot be read or holds another model. The model is then unchanged.
@@ -106,7 +107,7 @@ def load_model(path: Path, model: nn.Module) -> dict[str, str]:
     for first_name, names in names_of(model).items():  # Keep one copy of tied weights, under their first name.
         copies = {name: stored.pop(name) for name in names if name in stored}
         if copies:
-            stored[first_name] = _one_of_equal(path, copies)
+            stored[first_name] = _one_of_equal(path, copies) if verify_ties else next(iter(copies.values()))
     # A member's personal tensors may have other shapes than those in the charter's file. Then they keep their values.
     for name in vars(model).get(OWN_SHAPES, ()):
         if name in stored and stored[name].shape != wanted[name].shape:

@@ -241,16 +241,19 @@ def test_only_the_task_tabular_starts_with_small_weights_of_its_inputs(
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
-def test_copies_of_tied_weights_must_be_equal(tmp_path):
+def test_differing_copies_of_tied_weights_are_refused_only_on_request(tmp_path):
     path = tmp_path / "m.safetensors"
     model = Tied()
     model.embed.weight.data[0, 0] = torch.nan
     save_model(path, model, {}, every_name=True)
-    load_model(path, Tied())
+    load_model(path, Tied(), verify_ties=True)
     model.out.weight = nn.Parameter(model.embed.weight + 1)
     save_model(path, model, {})
     with pytest.raises(InvalidConfig, match="differ, but the model ties them"):
-        load_model(path, Tied())
+        load_model(path, Tied(), verify_ties=True)
+    loaded = Tied()
+    load_model(path, loaded)
+    torch.testing.assert_close(loaded.out.weight, model.embed.weight, equal_nan=True)
 
 
 def test_a_model_cannot_be_saved_below_a_file(tmp_path):

@@ -165,7 +165,8 @@ def _with_given_model(request: Request, draft: Charter, model: Values) -> Charte
         raise InvalidConfig("the job: model.file must name the initial model; add it, or remove the table model")
     source = request.beside / model["file"]
     path = request.files / draft.model.file
-    load_model(source, make_model(load_agreed_task(draft, request.files).task))  # raises unless it fits the task
+    task = load_agreed_task(draft, request.files).task
+    load_model(source, make_model(task), verify_ties=True)  # raises unless it fits the task
     shutil.copyfile(source, path)
     copied = draft.model.model_dump() | {"sha256": sha256_of(path, "the initial model"), "seed": None}
     model_terms = {**copied, **model, "file": draft.model.file}  # The copy keeps the draft's file name.
