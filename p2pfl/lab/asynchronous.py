@@ -230,12 +230,15 @@ class _Pairs:
         """Add the row that stands for so many rounds, at the virtual time `seconds`."""
         losses = np.array([np.mean(each) if each else math.nan for each in self._losses])
         reported = losses[[bool(each) for each in self._losses]]
+        working = len(reported)
+        if np.isnan(reported).any() and np.isfinite(self._models()).all():  # as after a minibatch of ignored targets
+            reported = reported[~np.isnan(reported)]
         self._losses = [[] for _ in self._losses]
         row: dict[str, float] = {
             "seed": self._seed,
             "round": rounds,
             "train_loss": float(reported.mean()) if len(reported) else math.nan,
-            "working": len(reported) if rounds else self._scenario.peers,  # peers that have ended a turn
+            "working": working if rounds else self._scenario.peers,  # peers that have ended a turn
             "modelled_bytes": self._exchanges * self._exchange_bytes / self._scenario.peers,
             "modelled_seconds": seconds,
         }

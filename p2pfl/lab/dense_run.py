@@ -251,11 +251,20 @@ class DenseRun:
             seed.curve.outcome = "diverged"
 
     def _honest_losses(self, place: int, round: int, losses: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the losses of those honest peers of a seed that have trained in a round."""
+        """Return the losses of those honest peers of a seed that have trained in a round.
+
+        A NaN beside a finite model is left out: the peer made no step, or all targets of a minibatch were ignored.
+        """
         if round == BEFORE_TRAINING:
             return np.empty(0)
         is_working = self._seeds[place].presence.working(round)
-        return losses[: self._honest][is_working[: self._honest]]
+        peers = np.flatnonzero(is_working[: self._honest])
+        is_kept = ~np.isnan(losses[peers])
+        if not is_kept.all():
+            rows = torch.from_numpy(place * self._scenario.peers + peers[~is_kept])
+            models = self._engine.space.rows(self._all_models, rows)
+            is_kept[~is_kept] = ~models.isfinite().all(1).cpu().numpy()
+        return losses[peers[is_kept]]
 
     def _training_columns(self, place: int, round: int, honest_losses: NDArray[np.float64]) -> dict[str, float]:
         """Return the values that every row of a curve has."""

@@ -131,3 +131,9 @@ def test_a_round_of_stacked_tensors_takes_as_long_as_its_slowest_peer():
 def test_a_peer_with_a_nan_loss_has_worked(monkeypatch):
     monkeypatch.setattr(RoundLocal, "loss", lambda *_, **__: [np.nan])
     assert last(simulate(scenario(seeds=[1], training={"rounds": 1})), "working") > 0
+
+
+def test_a_nan_loss_beside_finite_models_does_not_hide_the_other_losses(monkeypatch):
+    losses = iter([np.nan])
+    monkeypatch.setattr(RoundLocal, "loss", lambda *_, **__: [next(losses, 1.0)])
+    assert last(simulate(scenario(seeds=[1], training={"rounds": 1})), "train_loss") == 1

@@ -446,8 +446,13 @@ def test_a_round_in_which_only_attackers_work_is_no_divergence():
     assert run.summary["seeds"][0]["outcome"] == "done"
 
 
-def test_a_nan_loss_of_one_honest_peer_is_divergence(monkeypatch):
+def test_a_nan_loss_of_one_honest_peer_is_divergence_only_if_its_model_is_not_finite(monkeypatch):
     monkeypatch.setattr(RoundLocal, "loss", lambda *_: torch.tensor([math.nan] + [1.0] * (PEERS - 1)))
+    run = simulate(scenario())
+    assert run.summary["seeds"][0]["outcome"] == "done"
+    assert (run.frame["train_loss"].iloc[1:] == 1).all()
+    steps = RoundLocal.steps
+    monkeypatch.setattr(RoundLocal, "steps", lambda local, x, **options: steps(local, x * math.nan, **options))
     (seed,) = simulate(scenario()).summary["seeds"]
     assert (seed["outcome"], seed["rounds"]) == ("diverged", 1)
 
