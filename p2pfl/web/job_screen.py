@@ -111,7 +111,7 @@ def _read_details(details: Details, visit: Visit, job: JobHandle, dataset: str) 
     details.code = content.code_of(terms)
     if view.state is State.DONE and view.result is not None:
         details.helps_to_score = _helps_to_score(terms, view, visit.consortium.name)
-        details.outcome = outcomes.outcome_of(job, with_ids=visit.person().may_decide)
+        details.outcome = outcomes.outcome_of(job, with_ids=visit.person().may_decide, checks_data=True)
     elif view.state is State.RUNNING:
         details.outcome = outcomes.progress_of(visit.consortium, job.id)
     elif view.waits_for_you and dataset:

@@ -100,8 +100,11 @@ def progress_of(consortium: Consortium, job: str) -> Outcome:
     return Outcome(figures, plots=[plot])
 
 
-def outcome_of(job: JobHandle, *, with_ids: bool) -> Outcome:
-    """Return the result of a job that is done. `with_ids` also offers a vertical job's list of common people."""
+def outcome_of(job: JobHandle, *, with_ids: bool, checks_data: bool = False) -> Outcome:
+    """Return the result of a job that is done. `with_ids` also offers a vertical job's list of common people.
+
+    `checks_data` hashes the job's tables, for a note if they have changed.
+    """
     own_job = job.finished()
     exported = []  # The files whose hashes go into the passport, the signed record of the job for an auditor.
     if own_job.kind == "training":
@@ -115,7 +118,8 @@ def outcome_of(job: JobHandle, *, with_ids: bool) -> Outcome:
     else:
         outcome = _of_study(job.result())
     outcome.warnings += warnings_on_starts(own_job.folder, own_job.dataset)
-    outcome.notes += notes_on_change(own_job.folder, own_job.dataset, quickly=True)
+    if checks_data:
+        outcome.notes += notes_on_change(own_job.folder, own_job.dataset, quickly=True)
     file = job.consortium.file
     stem = exported[0].name if exported else job.id[:8]
     outcome.files[stem + PASSPORT_SUFFIX] = partial(

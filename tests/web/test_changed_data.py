@@ -55,9 +55,20 @@ def test_the_page_does_not_read_a_large_table(job, monkeypatch):
 
 def test_a_folder_is_large_by_the_number_of_its_files(tmp_path, monkeypatch):
     monkeypatch.setattr(data_digests, "QUICK_FILES", 1)
-    dataset = Dataset("scans", {"path": str(tmp_path)}, DatasetLimits())
-    (tmp_path / "1.png").touch()
+    scans = tmp_path / "scans"
+    scans.mkdir()
+    dataset = Dataset("scans", {"path": str(scans)}, DatasetLimits())
+    (scans / "1.png").touch()
+    keep_used_data(tmp_path, dataset.data)
     assert not notes_on_change(tmp_path, dataset, quickly=True)
-    (tmp_path / "2.png").touch()
+    (scans / "2.png").touch()
     assert "too large" in notes_on_change(tmp_path, dataset, quickly=True)[0]
-    assert not notes_on_change(tmp_path, dataset)
+    assert "has changed" in notes_on_change(tmp_path, dataset)[0]
+    (tmp_path / data_digests.DATA_FILE).unlink()
+    assert not notes_on_change(tmp_path, dataset, quickly=True)
+
+
+def test_a_download_reads_no_table(job, monkeypatch):
+    monkeypatch.delattr(data_digests, "digests_of")
+    page = Browser(job.home.path).enter()
+    assert page.ask(f"en/jobs/{job.id}/answer.json").status == 200

@@ -112,6 +112,8 @@ def notes_on_change(folder: Path, dataset: Dataset, *, quickly: bool = False) ->
 
     That reads all of its tables. With `quickly`, large ones are not read, and the note says so.
     """
+    if read_used_data(folder) is None:
+        return []
     paths = [Path(dataset.data[key]) for key in PATH_KEYS if isinstance(dataset.data.get(key), str)]
     if quickly and any(map(_is_large, paths)):
         return [f"this member's data set {dataset.name} is too large to check for changes here; `p2pfl jobs` does that"]
