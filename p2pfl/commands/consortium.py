@@ -19,6 +19,7 @@ from p2pfl.commands.job_common import (
     DatasetName,
     Folder,
     Invited,
+    JobNote,
     MinMembers,
     Options,
     arrived_job,
@@ -89,7 +90,7 @@ def propose(
         str | None, typer.Option(metavar="JOB", help="Propose this job again. Other options say what is to differ.")
     ] = None,
     title: Annotated[str | None, typer.Option(help="The job's name in lists.")] = None,
-    note: Annotated[str | None, typer.Option(help="Your words for the others. All members see them.")] = None,
+    note: JobNote = None,
     option: Options = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait for the job's end, and print its result.")] = False,
     as_json: AsJson = False,

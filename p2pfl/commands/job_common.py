@@ -27,6 +27,7 @@ Invited = Annotated[list[str] | None, typer.Option("--member", help="Invite this
 MinMembers = Annotated[
     int | None, typer.Option(help="The fewest members with which the job may start. Default: all who are invited.")
 ]
+JobNote = Annotated[str | None, typer.Option(help="Your words for the others. All members see them.")]
 Options = Annotated[
     list[str] | None, typer.Option("--option", metavar="KEY=VALUE", help="What else the kind of job asks. Repeatable.")
 ]

@@ -18,7 +18,7 @@ import typer
 from typer.core import TyperGroup
 
 from p2pfl.commands.common import AsJson, ReadingConfig, emit, page
-from p2pfl.commands.job_common import DatasetName, Invited, MinMembers, show_proposed
+from p2pfl.commands.job_common import DatasetName, Invited, JobNote, MinMembers, show_proposed
 from p2pfl.commands.reading import ReadAnswers, answers_of
 from p2pfl.commands.study_answer import await_answer, rehearse_and_show, say_aside
 from p2pfl.commands.term_options import option_for, value_of
@@ -139,6 +139,7 @@ def _run(
     dataset: DatasetName = None,
     member: Invited = None,
     min_members: MinMembers = None,
+    note: JobNote = None,
     consent: Annotated[
         list[str] | None, typer.Option(help="Agree that this member's sums follow from two studies. Repeatable.")
     ] = None,
@@ -155,6 +156,7 @@ def _run(
         "dataset": dataset,
         "member": member,
         "min-members": min_members,
+        "note": note,
         "consent": consent,
         "no-wait": no_wait,
     }
@@ -183,7 +185,13 @@ def _run(
         study = study.changed(model=str(consortium.job(model).finished().folder / ANSWER_FOLDER))
     options = {"consent": consent} if consent else {}
     job = consortium.propose(
-        study.as_job(), dataset=dataset, members=member, min_members=min_members, options=options, tell=say_aside
+        study.as_job(),
+        dataset=dataset,
+        members=member,
+        min_members=min_members,
+        note=note,
+        options=options,
+        tell=say_aside,
     )
     if not as_json:
         show_proposed(job)

@@ -42,7 +42,7 @@ vertical_app = typer.Typer(
 )
 NEXT = f"Next: each partner runs p2pfl approve FOLDER JOB --id COLUMN; {page('vertical.md')} says what each learns."
 
-_NO_TERMS = ("folder", "ids", "person", "columns", "not_monotone", "dataset", "member", "changes", "wait", "as_json")
+_NO_TERMS = ("folder", "ids", "person", "columns", "not_monotone", *ProposalOptions.__annotations__)
 """Parameters of the commands that are no terms of a job."""
 PROGRESS_SECONDS = 5
 
@@ -96,6 +96,7 @@ def _propose(action: str, parameters: dict[str, Any]) -> None:
         {"kind": "vertical", **_terms(action, given)},
         dataset=given["dataset"],
         members=given["member"],
+        note=given["note"],
         options=_choices(given),
         tell=tell,
     )

@@ -11,7 +11,7 @@ from typing import Annotated, TypedDict
 import typer
 
 from p2pfl.commands.common import AsJson, Changes
-from p2pfl.commands.job_common import DatasetName, Invited
+from p2pfl.commands.job_common import DatasetName, Invited, JobNote
 from p2pfl.vertical.id_hashes import HASHES, one_of
 
 Ids = Annotated[list[str], typer.Option("--id", help="The column that names people. Repeat it for an id of several.")]
@@ -107,10 +107,11 @@ class MatchingOptions(IdOptions):
 
 
 class ProposalOptions(TypedDict):
-    """With which data set and members a job is proposed, and what is printed."""
+    """With which data set, members and note a job is proposed, and what is printed."""
 
     dataset: DatasetName
     member: Invited
+    note: JobNote
     changes: Changes
     wait: Wait
     as_json: AsJson

@@ -94,6 +94,7 @@ def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):  
         (["regression", *FILES], "one formula in quotes"),
         (["describe", "a.csv"], "add --rehearse"),
         (["describe", *FILES, "--dataset", "loans"], "--dataset is for a proposal"),
+        (["describe", *FILES, "--note", "Contract 7"], "--note is for a proposal"),
         (["describe", *FILES, "a.csv"], "named twice"),
         (["describe", *FILES, "--quantiles", "half"], "--quantiles: needs numbers"),
         (["describe", *FILES, "--columns", "factor(y)"], "name the column alone, and list its values with --levels"),
