@@ -9,24 +9,46 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tests.docs.handbook import free_ports
+from tests.docs.handbook import blocks_of, free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = Path(sys.executable).parent
 MARK = "--- next block ---"
 
 
-def run_in_one_shell(blocks: Sequence[str], folder: Path) -> list[str]:
+def follow_page(page: str, folder: Path, manual: Path = ROOT, programs: Path = PROGRAMS) -> None:
+    """Run a page's commands, and check that they print what it shows.
+
+    Args:
+        page: the name of a file in docs/.
+        folder: where the commands run.
+        manual: the folder that has docs/ and examples/.
+        programs: the folder that has `python` and `p2pfl`.
+    """
+    blocks = blocks_of((manual / "docs" / page).read_text("utf-8"))
+    commands = [block.text for block in blocks if block.language == "sh"]
+    outputs = iter(run_in_one_shell(commands, folder, manual, programs))
+    printed = ""
+    for block in blocks:
+        if block.language == "sh":
+            printed = next(outputs)
+        elif block.language == "text":
+            missing = lines_not_printed(block.text, printed)
+            assert not missing, f"{missing} are not in:\n{printed}"
+
+
+def run_in_one_shell(blocks: Sequence[str], folder: Path, manual: Path = ROOT, programs: Path = PROGRAMS) -> list[str]:
     """Return what each block printed. The ports 4001 to 4009 stand for free ones.
 
     Raises:
         AssertionError: a command failed.
     """
-    (folder / "examples").symlink_to(ROOT / "examples")
+    (folder / "examples").symlink_to(manual / "examples")
     ports = free_ports(10)
     script = re.sub(
         r"(?<=127\.0\.0\.1:)400(\d)", lambda found: str(ports[int(found[1])]), f"echo {MARK}\n".join(blocks)
     )
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    path = f"{programs}{os.pathsep}{os.environ['PATH']}"
     log = folder / "printed.txt"  # not a pipe: peers in the background would keep that open after a failure
     with log.open("w") as output:
         shell = subprocess.Popen(

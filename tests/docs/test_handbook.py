@@ -11,7 +11,7 @@ from p2pfl.cli import app
 from p2pfl.demo.credit_tables import write_credits
 from p2pfl.node.consortium.client import Consortium
 from tests.docs.handbook import MEMBERS, WAYS, Federation, blocks_of, outline_of, without_blocks
-from tests.docs.session import lines_not_printed, run_in_one_shell
+from tests.docs.session import follow_page, lines_not_printed
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -65,14 +65,7 @@ def test_four_organizations_run_a_single_training(tmp_path: Path) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", ["tutorial.md", "studies.md"])
 def test_the_page_runs_as_typed_and_prints_what_it_shows(page: str, tmp_path: Path) -> None:
-    blocks = [block for block in blocks_of((DOCS / page).read_text("utf-8")) if block.language in ("sh", "text")]
-    outputs = iter(run_in_one_shell([block.text for block in blocks if block.language == "sh"], tmp_path))
-    printed = ""
-    for block in blocks:
-        if block.language == "sh":
-            printed = next(outputs)
-        else:
-            assert lines_not_printed(block.text, printed) == [], printed
+    follow_page(page, tmp_path)
 
 
 def test_a_shown_line_may_differ_only_in_numbers() -> None:

@@ -1,4 +1,4 @@
-"""Installed from a Git URL, outside any copy of the source: all commands work, and what they refer to is there."""
+"""Installed from a wheel or a Git URL, outside the source: commands and tutorial work, and the manual is there."""
 
 import os
 import re
@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl.core.config import PeerConfig
 from p2pfl.node.disk.home import create_home
+from tests.docs.session import follow_page
 from tests.test_cli import COMMANDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
@@ -48,8 +49,8 @@ def copy_source(source: Path) -> None:
             shutil.copy(ROOT / name, source / name)
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def installed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a new virtual environment with p2pfl. It borrows the dependencies of this one."""
     made = tmp_path_factory.mktemp("installed")
     source, environment = made / "source", made / "environment"
@@ -59,8 +60,13 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     who = ("-c", "user.name=test", "-c", "user.email=test@p2pfl.example")
     run("git", *who, "commit", "--quiet", "--message", "all", folder=source)
     run(sys.executable, "-m", "venv", environment, folder=made)
-    pip, url = (environment / "bin/python", "-m", "pip"), f"p2pfl-mesh @ git+file://localhost{source}"
-    run(*pip, "install", "--quiet", "--no-deps", url, folder=made)
+    pip = (environment / "bin/python", "-m", "pip")
+    if request.param == "wheel":
+        run(*pip, "wheel", "--quiet", "--no-deps", source, folder=made)
+        (package,) = made.glob("*.whl")
+    else:
+        package = f"p2pfl-mesh @ git+file://localhost{source}"
+    run(*pip, "install", "--quiet", "--no-deps", package, folder=made)
     shutil.rmtree(source)
     (site,) = environment.glob("lib/python*/site-packages")
     (site / "borrowed.pth").write_text(sysconfig.get_path("purelib") + "\n")
@@ -82,6 +88,12 @@ def test_every_file_that_a_page_links_to_is_there(installed: Path) -> None:
     for page in pages:
         for target in re.findall(r"\]\(([^)#:]+)(?:#[^)]*)?\)", page.read_text("utf-8")):
             assert (page.parent / target).exists(), f"{page}: {target}"
+
+
+@pytest.mark.timeout(900)
+def test_the_tutorial_runs(installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    follow_page("tutorial.md", tmp_path, manual=installed / "share/doc/p2pfl", programs=installed / "bin")
 
 
 def test_a_service_runs_the_installed_program(installed: Path, tmp_path: Path) -> None:

@@ -12,7 +12,8 @@ from tests.packaging.test_installed import copy_source, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
 
-EXTRAS = ("gm", "onnx", "page", "paillier", "report", "sql", "stats")
+EXTRAS = ("gm", "notices", "onnx", "page", "paillier", "report", "sql", "stats")
+"""The extras for trackers and other frameworks are left out: their users bring a version of their own."""
 TEST_TOOLS = ("pytest", "pytest-timeout", "hypothesis", "onnxruntime", "openpyxl", "statsmodels", "lifelines")
 TESTS = (
     "tests/test_cli.py",
@@ -20,6 +21,7 @@ TESTS = (
     "tests/crypto/test_vectors.py",
     "tests/learning/test_private_trainer.py",
     "tests/node/consortium/test_living.py",
+    "tests/node/upkeep/test_chats.py",
     "tests/report/test_report.py",
     "tests/tables",
     "tests/web/test_page.py",

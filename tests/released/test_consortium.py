@@ -104,8 +104,6 @@ def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
     keys = {"target": "default", "training": {"rounds": 12}}
     if proposer != OLD:
         keys["task"] = "tabular@2"  # as the manual advises until all have upgraded
-    if proposer != OLD:  # as the manual says for members with that release
-        keys["task"] = "tabular@2"
     job = run_job(mixed, release, proposer, keys)
     folder = mixed.folders["bank-a"]
     quality = python(None, "-m", "p2pfl", "evaluate", folder, "--job", job.id)
