@@ -49,13 +49,15 @@ def undictionary(cells: Any) -> Any:
 
 def distinct(cells: Any) -> tuple[Any, NDArray[np.int64]]:
     """Return a column's different cells, and each row's position among them, int64 [rows]; -1 for a null."""
+    import pyarrow as pa  # noqa: PLC0415
+
     cells = undictionary(cells)
     chunks = cells.dictionary_encode().chunks
     if not chunks:  # The column has no rows.
         return cells.combine_chunks(), np.empty(0, np.int64)
     # Arrow gives all chunks one dictionary. Unifying them would hash it again for each chunk, in quadratic time.
-    positions = [chunk.indices.fill_null(-1).to_numpy(zero_copy_only=False) for chunk in chunks]
-    return chunks[0].dictionary, np.concatenate(positions, dtype=np.int64)
+    positions = pa.concat_arrays([chunk.indices for chunk in chunks]).fill_null(-1)
+    return chunks[0].dictionary, positions.to_numpy().astype(np.int64)
 
 
 def text_array(texts: Sequence[str | None]) -> Any:

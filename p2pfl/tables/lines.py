@@ -16,16 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.tables.answers import ONLY_HEADER, TextAnswers
-from p2pfl.tables.arrow import text_array
 from p2pfl.tables.delimited import BLOCK_BYTES, is_remark_line, other_line
 from p2pfl.tables.encoding import is_like_ascii, open_bytes
 from p2pfl.tables.header import name_of
 from p2pfl.tables.quotes import holds_rows, pair_up
+from p2pfl.tables.row_collector import RowCollector
 
 MAX_CELL_LINES = 500
 """The most lines of a row, where cells may have line breaks. A guess."""
-CHUNK_CELLS = 1_000_000
-"""Cells that are held as Python objects at once."""
 
 
 @dataclass(frozen=True)
@@ -103,15 +101,7 @@ def read_lines(
     names = read_names(path, encoding, answers)
     places = choose(names)
     width = answers.cells_in_row(len(names))  # one more than the columns, if all rows end with a separator
-    # Rows are collected in `block`, and moved from there into Arrow's arrays, which take far less memory.
-    block: list[list[str]] = []
-    arrays_by_place: dict[int, list[Any]] = {place: [] for place in places}
-
-    def store_block() -> None:
-        for place, arrays in arrays_by_place.items():
-            arrays.append(text_array([cells[place] for cells in block]))
-        block.clear()
-
+    rows = RowCollector(width, places)
     ragged = []
     others = {}
     has_line_breaks = False
@@ -120,18 +110,15 @@ def read_lines(
         after_last_column = "".join(cells[len(names) :])
         fits_header = len(cells) == width and not after_last_column.strip()
         if fits_header:
-            block.append(cells)
+            rows.add(cells)
             has_line_breaks = has_line_breaks or "\n" in text
-            if len(block) * width >= CHUNK_CELLS:
-                store_block()
         elif cells and (description := other_line(text, answers.delimiter, len(cells))):  # such as "a comment"
             others[number] = description
         elif cells and is_remark_line(text, answers.delimiter, len(cells), len(names)):
             others[number] = "a remark"
         else:
             ragged.append(number)
-    store_block()
-    table = pa.table({str(place): pa.chunked_array(arrays) for place, arrays in arrays_by_place.items()})
+    table = pa.table({str(place): column for place, column in rows.columns().items()})
     return Lines(names, table, tuple(ragged), others, has_line_breaks)
 
 

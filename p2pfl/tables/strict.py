@@ -30,8 +30,9 @@ from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.formats import Source, opened
 from p2pfl.tables.header import name_of
 from p2pfl.tables.kept_reading import shown_texts
-from p2pfl.tables.lines import CHUNK_CELLS, lines_of
+from p2pfl.tables.lines import lines_of
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.tables.row_collector import RowCollector
 from p2pfl.tables.strict_cells import LONGEST_CELL, numbers_in
 from p2pfl.tables.typed_files import read_typed
 
@@ -106,7 +107,7 @@ def verify_header(path: Path, wanted: Collection[str], options: ReadOptions) -> 
         hint = f"is it {close[0]!r}?" if close else "if its names are not in line 1, set reading.header"
         raise InvalidConfig(f"{path}: there is no column {absent[0]!r}; {hint}")
     sources = sources_of(wanted, options.derive)
-    no_cells = dict.fromkeys(sources, _joined([]))
+    no_cells = dict.fromkeys(sources, _empty_column())
     # Deriving the columns of a table without rows raises the errors of their formulas.
     derived_by_row(StrictTable(matched_names(names, sources), no_cells, 0, (), options), wanted)
 
@@ -193,14 +194,7 @@ def _read_text(file: Path, places: Sequence[int], options: ReadOptions) -> tuple
     """Return the columns at these places, their length, and the numbers of the lines that do not fit the header."""
     header, delimiter = _header_of(file, options)
     width = len(_cells_in(header, delimiter, options))
-    parts: list[list[Any]] = [[] for _ in places]
-    block: list[list[str]] = []
-
-    def store_block() -> None:
-        for place, part in zip(places, parts, strict=True):
-            part.append(text_array([cells[place] for cells in block]))
-        block.clear()
-
+    collector = RowCollector(width, places)
     rows = 0
     lost_lines = []
     numbered_lines = enumerate(lines_of(file, _encoding(options)), 1)
@@ -212,14 +206,12 @@ def _read_text(file: Path, places: Sequence[int], options: ReadOptions) -> tuple
             lost_lines.append(number)
             continue
         rows += 1
-        block.append(cells)
-        if len(block) * width >= CHUNK_CELLS:
-            store_block()
-    store_block()
-    return [_joined(part) for part in parts], rows, lost_lines
+        collector.add(cells)
+    columns = collector.columns()
+    return [columns[place] for place in places], rows, lost_lines
 
 
-def _joined(parts: Sequence[Any]) -> Any:
+def _empty_column() -> Any:
     import pyarrow as pa  # noqa: PLC0415
 
-    return pa.chunked_array(parts or [text_array([])])
+    return pa.chunked_array([text_array([])])

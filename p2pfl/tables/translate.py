@@ -60,7 +60,12 @@ class TranslatedTable:
 
 
 def translate_table(
-    path: Path, terms: TableTerms, options: ReadOptions | None = None, *, clips_target: bool = True
+    path: Path,
+    terms: TableTerms,
+    options: ReadOptions | None = None,
+    *,
+    clips_target: bool = True,
+    with_inputs: bool = True,
 ) -> TranslatedTable:
     """Return the inputs and targets of the rows of a file.
 
@@ -78,6 +83,7 @@ def translate_table(
             member's `[data]` section. If no answers about this file are kept, they are guessed now from many rows,
             which is not allowed in a job with other members.
         clips_target: whether a target beyond its range is returned as the nearer end.
+        with_inputs: if false, the inputs have no columns. They take more memory than all the rest.
 
     Raises:
         InvalidConfig: the file as a whole cannot be read, or its header lacks a column.
@@ -85,21 +91,26 @@ def translate_table(
     options = options or current_options()
     answers = _answers_about(path, options)
     wanted = [*terms.columns, terms.target.column]
-    all_rows, file_notes = _read_columns(path, wanted, answers, options)
+    columns, file_notes = _read_columns(path, wanted, answers, options)
 
     # The target comes first, because rows without a usable one are left out.
     target_terms = target_column(terms.target)
-    all_targets, column_notes = _translated(all_rows, terms.target.column, target_terms, answers, is_target=True)
+    all_targets, column_notes = _translated(columns, terms.target.column, target_terms, answers, is_target=True)
     is_used = ~all_targets.missing
-    row_notes = _notes_on_unused_rows(all_rows, is_used, wanted)
+    row_notes = _notes_on_unused_rows(columns, is_used, wanted)
     target = Column(all_targets.terms, all_targets.values[is_used], all_targets.missing[is_used])
-    columns = replace(all_rows, table=all_rows.table.filter(is_used), numbers_of_rows=all_rows.numbers_of_rows[is_used])
+    if not is_used.all():
+        columns = replace(
+            columns, table=columns.table.filter(is_used), numbers_of_rows=columns.numbers_of_rows[is_used]
+        )
 
-    inputs = np.zeros((InputLayout.of(terms).width, len(columns)), np.float32).T  # filled column by column
+    width = InputLayout.of(terms).width if with_inputs else 0
+    inputs = np.zeros((width, len(columns)), np.float32).T  # filled column by column
     profiles = []
     for name, input_positions in places_of(terms).items():
         column, cell_notes = _translated(columns, name, terms.columns[name], answers, is_target=False)
-        encode(_imputed(column), inputs, input_positions)
+        if with_inputs:
+            encode(_imputed(column), inputs, input_positions)
         column_notes += [*cell_notes, *_notes_on_imputation(columns, name, column)]
         profiles.append(profile_of(name, column, is_target=False))
     profiles.append(profile_of(terms.target.column, target, is_target=True))
