@@ -218,7 +218,7 @@ def _describe(scenario: "Scenario") -> None:
         say(f"compression: {short(scenario.compression.name)}")
     if attackers.attack != "none" or defense.rule != "none":
         say(
-            f"{attackers.among(scenario.peers)} attackers, attack: {short(attackers.attack)}; "
+            f"{counted(attackers.among(scenario.peers), 'attacker')}, attack: {short(attackers.attack)}; "
             f"defense: {short(defense.rule)}"
         )
     for key, values in scenario.sweep.items():

@@ -235,6 +235,7 @@ class AlgorithmTrainer(Trainer):
         # `missed` takes the states before and after the proposal. No algorithm here reads the first, so it is not kept.
         request = Request(proposed.vectors)
         state = self._algorithm.missed(proposed.state, proposed.state, request, local, self._space)
+        # Of the algorithm's model only the personal values are kept. The shared ones are those of `vector`.
         return {**state, "x": with_personal_values_of(state["x"])}
 
     def _is_tracker_cleared(self, vector: Vector) -> bool:

@@ -18,7 +18,7 @@ MAX_WIDTH = 500
 """The most columns of a model. Each step of a fit sums a square matrix of them: 16 MB at 64 bytes for a real."""
 
 
-def verify_one_reading(formula: Formula, rows: Rows) -> None:
+def verify_one_kind_each(formula: Formula, rows: Rows) -> None:
     """Check that no category is also used as a number, which the saved model could not express."""
     for factor in formula.inputs():
         has_numeric_function = factor.function not in ("", "C")  # "" is a bare column, and C(x) makes a category.
@@ -69,8 +69,8 @@ def cuts_and_knots(factor: Factor) -> list[str]:
         knots = ", ".join(f"{knot:.15g}" for knot in given)
         expressions.append(f"knots({factor.column}, {knots})")
     if not spline.knots:
-        # Knots at quantiles can single out rows, too. Multiplied by a rare 0/1 column, the spline shows the value of
-        # each row with a 1 that is alone between some knots.
+        # Knots at quantiles can single out rows, too. In `ns(age):rare_disease`, a sum can be over the only patient
+        # with that disease in a range of ages, and then shows that patient's age.
         expressions.append(_spline_expression(factor, spline))
     return expressions
 

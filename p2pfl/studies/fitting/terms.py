@@ -22,7 +22,7 @@ from p2pfl.studies.column_names import Name, Needs, Positive, Usable
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.design import Design, design_of
 from p2pfl.studies.fitting.factor_parts import level_indicators, values_of
-from p2pfl.studies.fitting.formula_checks import cuts_and_knots, verify_one_reading, verify_products, verify_width
+from p2pfl.studies.fitting.formula_checks import cuts_and_knots, verify_one_kind_each, verify_products, verify_width
 from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.separation import separating_levels
 from p2pfl.studies.fitting.small_levels import how_to_leave_out
@@ -158,7 +158,7 @@ class FormulaStudy(Study):
         formula = self.parsed()
         if formula.has_dot():
             raise InvalidConfig("the formula has a '.' in the place of its columns; propose the study anew")
-        verify_one_reading(formula, rows)
+        verify_one_kind_each(formula, rows)
         for name in self.key_columns():
             if rows[name].levels:  # In a category, all values that the study does not list would be one group.
                 rows[name].verify_listed()

@@ -22,9 +22,11 @@ def thinned(sample: Sample, seed: int) -> Sample:
         return sample
     counts = np.bincount(sample.id_of_row)
     # The running total is rounded, and not each id's number. So these add up to just the room that there is.
+    # To keep half of the repeats 3, 1, 2: their totals 3, 4, 6 become 1, 2, 3, and each id keeps one repeat.
     kept_repeats_so_far = np.cumsum(counts - 1) * (MAX_ROWS - sample.ids) // (rows - sample.ids)
     kept_counts = 1 + np.diff(kept_repeats_so_far, prepend=0)
 
+    # A sample's rows are sorted by id. So shuffling leaves each id at its places, of which the first ones are kept.
     shuffled_within_ids = np.lexsort((np.random.default_rng(seed).random(rows), sample.id_of_row))
     first_row_of_id = np.cumsum(counts) - counts
     place_within_id = np.arange(rows) - first_row_of_id[sample.id_of_row]
