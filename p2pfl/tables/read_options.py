@@ -9,6 +9,7 @@ import json
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator
@@ -26,6 +27,7 @@ KEPT = "kept"
 """The name of the field `ReadOptions.kept`."""
 _DECLARATION = re.compile(r"\s*(?P<name>`[^`]+`|[\w.]+)\s*(?:=(?!=)|<-)(?P<expression>.*)", re.DOTALL)
 """NAME = EXPRESSION or NAME <- EXPRESSION, as in R. A name with other characters than a word's stands in backticks."""
+_UP_TO_QUOTED_NAME = re.compile(r'(columns|derive)\."([^"\\]|\\.)*"')
 
 
 class ColumnOptions(Settings):
@@ -125,14 +127,12 @@ def with_answers(options: ReadOptions, answers: Iterable[str]) -> ReadOptions:
     """
     values = options.model_dump(exclude_defaults=True)
     for answer in answers:
-        key, equals, text = (part.strip() for part in answer.removeprefix(f"{KEY}.").partition("="))
-        if not equals:
-            raise InvalidConfig(f"--read {answer}: write KEY=VALUE, such as columns.zip.kind=category")
+        key, text = _key_and_text(answer)
         if column_key := re.fullmatch(r"columns\.(?P<column>.+)\.(?P<key>\w+)", key):
-            of_column = values.setdefault("columns", {}).setdefault(column_key["column"].strip('"'), {})
+            of_column = values.setdefault("columns", {}).setdefault(_unquoted(column_key["column"]), {})
             of_column[column_key["key"]] = _value_of(column_key["key"], text)
         elif key.startswith("derive."):
-            name = key.removeprefix("derive.").strip('"')
+            name = _unquoted(key.removeprefix("derive."))
             values.setdefault("derive", {})[name] = _expression_of(text)
         else:
             values[key] = _value_of(key, text)
@@ -157,6 +157,24 @@ def with_derived(options: ReadOptions, declarations: Iterable[str]) -> ReadOptio
     return validate(ReadOptions, values, "--derive")
 
 
+def _key_and_text(answer: str) -> tuple[str, str]:
+    """Split KEY=VALUE at the first = that is not in a quoted name, as in `columns."sex (1=male)".kind=category`."""
+    written = answer.removeprefix(f"{KEY}.")
+    quoted_name = _UP_TO_QUOTED_NAME.match(written)
+    equals = written.find("=", quoted_name.end() if quoted_name else 0)
+    if equals < 0:
+        raise InvalidConfig(f"--read {answer}: write KEY=VALUE, such as columns.zip.kind=category")
+    return written[:equals].strip(), written[equals + 1 :].strip()
+
+
+def _unquoted(name: str) -> str:
+    """Return the name of a column that `key_of` or a person has written."""
+    if name.startswith('"'):
+        with suppress(json.JSONDecodeError):
+            return str(json.loads(name))
+    return name.strip('"')
+
+
 def _expression_of(text: str) -> str:
     """Return an expression without the quotes that it has in `peer.toml`, if it has them."""
     value = _value_of("derive", text) if text.startswith('"') else text
@@ -168,10 +186,11 @@ def _value_of(key: str, text: str) -> Any:
     if key in {"sheet", "encoding"}:  # names, also if they look like numbers
         return text.strip("\"'")
     try:
-        return tomllib.loads(f"x = {text}")["x"]
+        # The values of a category stay as written: the diagnosis 250.10 is not 250.1.
+        return tomllib.loads(f"x = {text}", parse_float=str if key == "values" else float)["x"]
     except tomllib.TOMLDecodeError:
         if text.startswith("["):  # a list of words, such as [n/a, unknown]
-            return [part.strip() for part in text.strip("[]").split(",")]
+            return [part.strip().strip('"') for part in text.strip("[]").split(",")]
         return text
 
 

@@ -202,7 +202,7 @@ def _summarize_undeclared_numbers(
     """
     present = number.values[~number.empty]
     if not is_target and is_key(name, present):
-        override = hint("if it is none", name, key="kind", value='"number"', kind="maybe_no_key")
+        override = hint("if it is no key", name, key="kind", value='"number"', kind="maybe_no_key")
         return unused("looks like a key", [override])
     if _are_codes(name, present, columns.padded(name)):
         summary, notes = summarize_category(columns, name, is_target=is_target, stays_here=stays_here)
