@@ -41,10 +41,24 @@ class Estimate(NamedTuple):
 
 def redrawn(counts: Array, deviation: float | Array) -> Array:
     """Return simulated tables [DRAWS, *counts.shape], normally distributed around the noisy counts."""
-    # Unlike the newer generators, this one gives the same draws in every version of numpy, and so at every member.
-    draws = np.random.RandomState(0).standard_normal((DRAWS, *counts.shape))
+    draws = _standard_draws(counts.size).reshape(DRAWS, *counts.shape)
     sampling_variance = counts.clip(0)  # The variance of a Poisson count is its mean.
     return np.asarray(counts + draws * np.sqrt(sampling_variance + deviation * deviation))
+
+
+def _standard_draws(cells: int) -> Array:
+    """Return standard normal draws [DRAWS, cells], always the same ones.
+
+    As drawn, they would put a standard error off by about 4 %, and in the same direction in each study of that shape.
+    So they get exactly the mean 0, the variance 1 and no correlation (moment matching), if there are enough for that.
+    """
+    # Unlike the newer generators, this one gives the same draws in every version of numpy, and so at every member.
+    draws = np.random.RandomState(0).standard_normal((DRAWS, cells))
+    if cells >= DRAWS:
+        return draws
+    orthonormal, triangle = np.linalg.qr(draws - draws.mean(0))
+    signs = np.sign(triangle.diagonal())  # Libraries are free to choose each column's sign, and members must agree.
+    return np.asarray(orthonormal * signs * math.sqrt(DRAWS))
 
 
 def estimate_of(statistic: Callable[[Array], Array], counts: Array, deviation: float | Array) -> Estimate:

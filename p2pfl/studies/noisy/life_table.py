@@ -154,6 +154,7 @@ def log_rank_test(groups: list[LifeTable]) -> Table:
     statistic = float(excess(counts) @ np.linalg.pinv(covariance) @ excess(counts))
     df = len(groups) - 1
     # The covariance is estimated from draws, so the statistic has Hotelling's distribution, which is a scaled F.
+    # That is a little cautious for small tables, whose draws have exact moments.
     p = f_p(statistic * (DRAWS - df) / (df * (DRAWS - 1)), df, DRAWS - df)
     return Table("test", "Do the groups differ?", ["test", "statistic", "df", "p"], [["log-rank", statistic, df, p]])
 
