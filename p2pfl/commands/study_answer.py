@@ -76,14 +76,16 @@ def await_answer(job: "JobHandle", output: Path | None, *, as_json: bool) -> Non
 
 
 def _show(answer: "Answer", folder: Path, judgment: "Judgment", *, as_json: bool) -> None:
-    """Print an answer. As JSON it includes the `judgment`: what the study can reveal about one person."""
+    """Print an answer. The `judgment` says what the study can reveal about one person."""
+    from p2pfl.commands.text.verdict import verdict_lines
+
     lines = [f"the answer's files are in {folder}"]
     if "model.json" in answer.models:
         lines.append(f"next: p2pfl predict {quoted(folder)} FILE, or p2pfl evaluate, importance or export")
     if as_json:
         emit(answer.to_json() | {"folder": str(folder), "judgment": judgment.to_json()})
     else:
-        say_all([*answer.lines(), "", *lines])
+        say_all([*answer.lines(), "", *verdict_lines(judgment), *lines])
 
 
 def say_aside(line: str) -> None:

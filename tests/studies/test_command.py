@@ -44,6 +44,7 @@ def test_table_1_points_to_levels_and_names_an_unnamed_column_once(p2pfl):  # no
     describe = "study", "describe", "--rehearse", "a.csv", "b.csv", "c.csv"
     printed = p2pfl(*describe).out
     assert printed.count("column 1: left out") == 1
+    assert "verdict   totals only" in printed
     assert "only 0 and 1: y; for counts and shares, list the values of each: --levels y=0,1" in printed
     counted = p2pfl(*describe, "--levels", "y=0,1").out
     assert "y, n (% of known)" in counted
