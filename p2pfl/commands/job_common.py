@@ -42,11 +42,13 @@ def say_all(lines: Sequence[str]) -> None:
 
 def show_proposed(job: "JobHandle") -> None:
     """Print a job that this member has just proposed: its id, a summary of its terms, and what happens next."""
-    from p2pfl.commands.text.jobs import terms_lines
+    from p2pfl.commands.text.jobs import in_quotes, terms_lines
 
     view = job.view()
     folder = quoted(job.consortium.file.home.path)
     say(f"proposed job {job.id[:8]}: {view.kind}: {view.title}")
+    if view.note:
+        say(f"with the note {in_quotes(view.note)}")
     for line in terms_lines(job):
         say(line)
     say(f"it waits for {', '.join(view.waits_for) or 'nobody'}; they run: p2pfl approve THEIR-FOLDER {job.id[:8]}")

@@ -63,7 +63,8 @@ def again_form(visit: Visit, status: int = 200, **more: Any) -> Response:
         # On first showing, fill in the earlier job's choices. The consent is left out: it is given anew for each job.
         earlier = dict(earlier_options(content.terms_of(job)))
         earlier.pop(forms.EXPOSED.key, None)
-        visit.filled = {**earlier, "members": job.invited, **visit.filled}
+        note = " ".join(job.note.splitlines())  # The field has one line.
+        visit.filled = {**earlier, "members": job.invited, "note": [note], **visit.filled}
     values = {"heading": translate(visit.language, AGAIN), "about": job.title, "fields": _again_fields(visit)}
     return _show(visit, status, job.kind, approved_dataset(visit, job), values | more)
 
@@ -79,6 +80,7 @@ def again_arguments(visit: Visit) -> dict[str, Any]:
     for field in fields:
         if field.key in (forms.EXPOSED.key, forms.OWN_COLUMNS.key):
             options.setdefault(field.key.removeprefix("options."), [])
+    values.setdefault("note", "")  # Likewise for a note that the person has deleted.
     return {"like": job, "dataset": approved_dataset(visit, job), "options": options, **values}
 
 

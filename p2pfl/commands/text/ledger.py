@@ -79,6 +79,8 @@ def audit_lines(audit: Audit) -> list[str]:
         lines += _ledger_lines(audit)
     else:
         lines += [f"job {audit.job['id'][:8]}: {audit.job['kind']}: {in_quotes(audit.job['title'])}"]
+        if audit.job["note"]:
+            lines.append(f"its proposer notes: {in_quotes(audit.job['note'])}")
         lines += summary_lines(audit.summary)
         if audit.judgment is not None:
             lines += verdict_lines(audit.judgment)

@@ -44,7 +44,13 @@ def check_job(report: Audit, ledger: Ledger, passport: Passport) -> str:
 
     files = Path("JOB")  # A placeholder, since the auditor does not have the proposal's files.
     audited = Job(job.id, proposal.kind, charter, job.proposer, len(participants.members), proposal.continues, files)
-    report.job = {"id": job.id, "kind": proposal.kind, "title": proposal.title, "result": end.result}
+    report.job = {
+        "id": job.id,
+        "kind": proposal.kind,
+        "title": proposal.title,
+        "note": proposal.note,
+        "result": end.result,
+    }
     report.summary = kind_named(proposal.kind).summary(audited)
     report.judgment = judgment_of(audited)
     report.approvals = {

@@ -19,7 +19,7 @@ class CommonSettings(Settings):
 
     kind: str = "training"
     title: str | None = None
-    note: str = ""
+    note: str | None = None
     members: Names | None = None
     min_members: int | None = None
     dataset: str | None = None

@@ -47,7 +47,7 @@ class JobRequest:
         values: its settings; see `p2pfl.node.jobs.kind_inputs.Request`.
         beside: the folder of the files that they name.
         title: None for the kind's own.
-        note: the proposer's words for the others.
+        note: the proposer's words for the others; None if not given.
         members: whom to invite; None for all.
         min_members: None for all who are invited.
         continues: the beginning of the id of a job with whose model to begin.
@@ -60,7 +60,7 @@ class JobRequest:
     values: Mapping[str, Any]
     beside: Path = Path()
     title: str | None = None
-    note: str = ""
+    note: str | None = None
     members: tuple[str, ...] | None = None
     min_members: int | None = None
     continues: str | None = None
@@ -173,7 +173,7 @@ def _draft(file: LedgerFile, request: JobRequest, kind_request: Request) -> Prop
     values = {
         "kind": request.kind,
         "title": title[:200] if request.title is None else request.title,
-        "note": request.note,
+        "note": request.note or "",
         "invited": kind_request.invited,
         "min_members": kind_request.min_members,
         "continues": None if kind_request.continues is None else kind_request.continues.id,

@@ -36,6 +36,7 @@ def request_like(file: LedgerFile, original: JobEntries, changes: JobRequest) ->
     return replace(
         changes,
         kind=proposal.kind,
+        note=proposal.note if changes.note is None else changes.note,
         members=members,
         min_members=min_members,
         continues=proposal.continues,

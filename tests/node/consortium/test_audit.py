@@ -1,5 +1,7 @@
 """What an auditor finds in a ledger and a passport."""
 
+import json
+
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
@@ -108,3 +110,13 @@ def test_a_result_is_named_by_its_tensors_and_not_by_metadata(tmp_path):
     save_file({"own": np.full(1, 7.0)}, top)
     write_over(one, top, two, {})
     assert (load_file(two)["own"].tolist(), load_file(two)["w"].sum()) == ([7.0], 15.0)
+
+
+def test_verify_shows_the_note_on_one_line(banks, p2pfl, tmp_path):
+    note = 'Contract 4"\nFINDING: \x1b[2Knone'
+    job = banks.propose(approvers=["bank-b", "bank-c"], note=note)
+    banks.run(job)
+    passport = job.passport(tmp_path / "job.passport")
+    line = 'its proposer notes: "Contract 4\' FINDING: \N{REPLACEMENT CHARACTER}[2Knone"'
+    assert line in p2pfl("verify", passport).splitlines()
+    assert json.loads(p2pfl("verify", passport, "--json"))["job"]["note"] == note

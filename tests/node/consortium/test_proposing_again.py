@@ -82,3 +82,11 @@ def test_only_a_member_that_has_approved_a_job_proposes_it_again(banks):
     assert banks["bank-b"].propose(like=job.id).proposer == "bank-b"
     with pytest.raises(InvalidConfig, match="bank-c has not approved that job"):
         banks["bank-c"].propose(like=job.id)
+
+
+@pytest.mark.parametrize(("given", "note"), [((), "Contract 4"), (("--note", "new"), "new"), (("--note", ""), "")])
+def test_a_job_is_proposed_again_with_its_note_unless_one_is_given(banks, p2pfl, given, note):
+    first = banks.propose(note="Contract 4")
+    said = p2pfl("propose", banks.folders["bank-a"], "--like", first.id, *given)
+    assert [job.note for job in banks["bank-a"].jobs() if job.id != first.id] == [note]
+    assert (f'with the note "{note}"' in said) == bool(note)
