@@ -66,7 +66,7 @@ def _consents_of_study(consortium: Consortium, job: Job[Any], dataset: str) -> l
     consented_earlier = earlier_options(job).get(forms.EXPOSED.key, ())
     optional = {me, *consented_earlier} - needed
     fields = [
-        replace(forms.EXPOSED, names=tuple(sorted(needed)), is_rare=False),
+        replace(forms.EXPOSED, names=tuple(sorted(needed)), hint=forms.CONSENT_IS_NEEDED, is_rare=False),
         replace(forms.EXPOSED, names=tuple(sorted(optional))),  # folded away under "More settings"
     ]
     return [field for field in fields if field.names]

@@ -54,8 +54,11 @@ EXPOSED = Field(
     "options.consent",
     "I agree",
     "members",
-    "Earlier studies had other members. By comparing them, the others can work out the totals of those whom you tick.",
+    "Only needed if earlier studies had other members. The others can then work out the totals of those whom you tick.",
     is_rare=True,
+)
+CONSENT_IS_NEEDED = (
+    "Earlier studies had other members. By comparing them, the others can work out the totals of those whom you tick."
 )
 LEVELS = Field(
     "levels", "All values of a column", "levels", "A line for each column: region = north, south", is_rare=True

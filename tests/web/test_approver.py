@@ -10,7 +10,7 @@ from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.web import forms
 from p2pfl.web.advice import for_people, has_field
 from p2pfl.web.language import chinese, reword
-from tests.living import BANKS, make_consortium
+from tests.living import BANKS, Living, make_consortium
 from tests.web.browser import DESCRIBE, Browser, finish, unfolded
 
 
@@ -58,6 +58,7 @@ def test_the_page_offers_the_consent_for_a_member_that_is_left_out(tmp_path):
     second = page.gets(DESCRIBE | {"columns": ["debt"]}, members=["bank-a", "bank-c"], options={"consent": ["bank-d"]})
     address = f"en/jobs/{second.id}"
     assert re.findall(r'name="options.consent" value="(.*?)"', unfolded(page.ask(address))) == ["bank-d"]
+    assert "Earlier studies had" in unfolded(page.ask(address))
     refused = page.ask(address, {"do": "approve"})
     assert "“I agree” bank-d" in refused.text
     assert "--consent" not in refused.text
@@ -175,3 +176,42 @@ def test_a_members_contact_is_shown_as_text(page):
     write_peer_state(page.bank.file, PeerState(contacts={"bank-b": "<a>Li, 555 0100"}))
     for screen in ("en/", f"en/jobs/{job.id}"):
         assert "Contact: &lt;a&gt;Li, 555 0100" in page.ask(screen).text
+
+
+def test_the_first_study_claims_no_earlier_ones(tmp_path):
+    page = Browser(make_consortium(tmp_path, BANKS[:3])["bank-a"]).enter()
+    for address in (f"en/jobs/{page.gets(DESCRIBE).id}", "en/propose/describe"):
+        text = page.ask(address).text
+        assert "Earlier studies had" not in text
+        assert "Only needed if earlier studies" in text
+
+
+@pytest.mark.parametrize("floor_at_start", [10, 11])
+def test_an_approver_raises_min_rows_to_its_floor_and_signs_nothing_below_it(tmp_path, floor_at_start):
+    folders = make_consortium(tmp_path, BANKS[:3])
+    Living(folders).add_dataset("bank-a", "loans", "loans.csv", min_rows=10)
+    page = Browser(folders["bank-a"]).enter()
+    job = page.gets(DESCRIBE)
+    address = f"en/jobs/{job.id}"
+    assert "needs 10" in page.ask(address, {"do": "approve", "options.min_rows": "9"}).text
+    assert page.ask(address, {"do": "approve", "options.min_rows": "10"}).status == 303
+    Browser(folders["bank-c"]).receives(job.id).approve()
+    Living(folders).add_dataset("bank-a", "loans", "loans.csv", min_rows=floor_at_start)
+    members = [folders[name] for name in ("bank-b", "bank-a", "bank-c")]
+    if floor_at_start == 10:
+        finish(members, job.id)
+        assert job.in_force().charter.study.min_rows == 10
+    else:
+        JobFolder(job.terms().folder).keep_options({"min_rows": 11})  # not in the approval, so it must not count
+        with pytest.raises(InvalidConfig, match="needs 11; refuse the job"):
+            finish(members, job.id)
+
+
+@pytest.mark.parametrize("note", ["Contract 4", ""])
+def test_the_form_that_proposes_again_has_the_earlier_note_which_can_be_deleted(page, note):
+    job = page.bank.propose(DESCRIBE, note="Contract\n4").withdraw()
+    address = f"en/again/{job.id}"
+    assert 'value="Contract 4"' in page.ask(address).text
+    shown = page.ask(address, {"members": BANKS[1:3], "note": note})
+    again = page.bank.job(page.ask(address, shown.fields()).headers["location"].rpartition("/")[2])
+    assert again.note == note

@@ -119,7 +119,8 @@ def verify_rows(job: OwnJob[StudyCharter]) -> None:
 
 def verify_members(job: OwnJob[StudyCharter]) -> None:
     """Check that the study may start with the members that have approved it."""
-    _verify_terms(job, job.charter.study)
+    # Before the start, the charter lacks what this member's approval adds. Afterwards only the charter counts.
+    _verify_terms(job, job.charter.study if _has_started(job) else _with_own_min_rows(job))
     _verify_consent(job)
 
 
@@ -135,7 +136,13 @@ def _verify_terms(job: OwnJob[StudyCharter], study: Study) -> None:
     study.verify_members(len(job.charter.members))
     if study.min_rows < (floor := job.dataset.limits.min_rows):
         what = f"the study has min_rows = {study.min_rows}, and the data set {job.dataset.name} needs {floor}"
+        if _has_started(job):  # An approval's conditions cannot change.
+            raise InvalidConfig(f"{what}; refuse the job, and have it proposed again")
         raise InvalidConfig(f"{what}; approve with --min-rows {floor}")
+
+
+def _has_started(job: OwnJob[StudyCharter]) -> bool:
+    return bool(job.datasets)  # The start records the data sets of all members that take part.
 
 
 def _verify_consent(job: OwnJob[StudyCharter]) -> None:
