@@ -52,7 +52,8 @@ def approve(
 ) -> None:
     """Show what a job does, check this member's data against it, and approve it.
 
-    On a terminal it asks first. The check runs the job's own task file, if it has one.
+    On a terminal it asks first. Without one, as after a pipe, it reads no answer and approves, also despite warnings.
+    The check runs the job's own task file, if it has one.
     """
     from p2pfl.commands.text.jobs import heading, terms_lines
     from p2pfl.core.settings import settings_from

@@ -124,6 +124,7 @@ def test_rows_that_differ_by_few_from_another_study_get_a_warning(banks):
     edit(first, lambda table: table.iloc[2:])
     warnings = proposed(banks, studies.Describe(columns=["income"]))[1].warnings
     assert any(f"differ from those of job {first.id[:8]} by only 2" in each for each in warnings)
+    assert "If people were removed or added, refuse this study" in warnings[0]
 
 
 def test_a_study_starts_four_times_and_only_with_the_same_rows(banks):

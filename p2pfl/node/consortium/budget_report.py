@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from p2pfl.core.config import DEFAULT_DATASET
 from p2pfl.core.ledger import Approve, Sign
 from p2pfl.core.text import counted, rounded_up
 from p2pfl.gossip.consortium.costs import RHO, Cost, share_left, studies_spent, total_epsilon, trainings_epsilon
@@ -117,11 +118,15 @@ def names_with_lower_budget(file: LedgerFile, dataset: str) -> Iterator[str]:
     own = file.home.dataset(dataset).limits.epsilon
     for name in sorted(names_of(file, dataset) & {*file.home.dataset_names()}):
         budget = file.home.dataset(name).limits.epsilon
-        if budget is not None and (own is None or budget < own):
-            yield (
-                f"the data set {dataset} names the same file as {name}, and does not keep to its epsilon {budget:g}; "
-                "give both the same epsilon"
-            )
+        if budget is None or (own is not None and own <= budget):
+            continue
+        problem = f"the data set {dataset} names the same file as {name}, and does not keep to its epsilon {budget:g}"
+        if own is not None:
+            yield f"{problem}; give both the same epsilon"
+        elif dataset == DEFAULT_DATASET:  # A job gets this one if nobody chooses.
+            yield f"{problem}; give {dataset} that epsilon, and use another name for jobs without noise"
+        else:
+            yield f"{problem}; choose {name} for every job with noise"
 
 
 def pending_without_noise(file: LedgerFile, dataset: str) -> Iterator[str]:

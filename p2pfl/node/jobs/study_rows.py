@@ -91,6 +91,7 @@ def nearness_warnings(near: Mapping[str, int]) -> list[str]:
     """Return a warning for each near study. `near` maps its job's id to the number of rows that differ."""
     return [
         f"the rows differ from those of job {other[:8]} by only {rows}; both answers together can show these rows. "
+        "If people were removed or added, refuse this study or do not propose it, until many more rows have changed. "
         "If missing values are the cause, give both studies the same --complete COLUMNS, or derive a filled column"
         for other, rows in near.items()
     ]

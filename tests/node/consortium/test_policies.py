@@ -305,10 +305,18 @@ def test_a_policys_total_follows_its_file_too(banks):
     assert policy_total(banks["bank-b"].file, "credits").used > 0.1
 
 
-def test_a_second_name_without_the_budget_is_a_warning(banks):
-    rename(banks, loans={"path": "loans.csv", "epsilon": 8.0}, open={"path": "loans.csv"})
-    with pytest.warns(UserWarning, match="names the same file as loans"):
-        banks["bank-b"].job(banks.propose().id).approve("open")
+@pytest.mark.parametrize(
+    ("name", "limits", "advice"),
+    [
+        ("open", {}, "choose loans for every job with noise"),
+        ("default", {}, "give default that epsilon"),
+        ("open", {"epsilon": 9.0}, "give both the same epsilon"),
+    ],
+)
+def test_a_second_name_without_the_budget_is_a_warning(banks, name, limits, advice):
+    rename(banks, loans={"path": "loans.csv", "epsilon": 8.0}, **{name: {"path": "loans.csv", **limits}})
+    with pytest.warns(UserWarning, match=f"names the same file as loans.*; {advice}"):
+        banks["bank-b"].job(banks.propose(epsilon=1.0).id).approve(name)
 
 
 def lose_name(banks):
