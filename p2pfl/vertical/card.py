@@ -128,16 +128,21 @@ def _only_column(model: Linear, column: int) -> Linear:
 
 
 def _levels(model: Linear, terms: ColumnTerms) -> Iterator[tuple[str, float]]:
-    """Yield the name and the position of each level that has an input, and then one position for all others."""
+    """Yield the name and the position of each level that has an input, and one position for all others."""
     names = terms.values or ()
     # The position after the last name stands for all levels that are rare or new.
     with_input = {int(input.at) for input in model.inputs if input.kind == "level"}
-    for position in sorted(with_input):
-        yield (names[position] if position < len(names) else "(rare or new)"), position
+    for position in sorted(with_input - {len(names)}):
+        yield names[position], position
     if others := set(range(len(names) + 1)) - with_input:
         named = [names[position] for position in sorted(others) if position < len(names)]
-        label = f"{', '.join(named)}, {OTHER_LEVELS}" if 0 < len(named) <= MAX_NAMED_OTHERS else OTHER_LEVELS
-        yield label, min(others)
+        if len(named) > MAX_NAMED_OTHERS:
+            named = []
+        if len(named) < len(others):
+            named.append(OTHER_LEVELS)
+        yield ", ".join(named), min(others)
+    if len(names) in with_input:
+        yield "(rare or new)", len(names)
 
 
 def _ranges(model: Linear, terms: ColumnTerms) -> Iterator[tuple[str, float]]:

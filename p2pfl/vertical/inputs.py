@@ -221,6 +221,30 @@ def finest_scorecard(
     return inputs
 
 
+def neutral_for_unseen(card: Linear, x: Array, levels: Sequence[int]) -> Linear:
+    """Return a fitted scorecard that gives 0 points to a category's missing or new value, if no training row had one.
+
+    Such a value would else get the points of the levels without an input, of which one may be frequent. The added
+    inputs are 0 in all training rows `x`, so they take no sum of residuals, and change no score of these rows.
+    """
+    inputs, weights = list(card.inputs), list(card.weights)
+    for column, level_count in enumerate(levels):
+        fitted = [pair for pair in zip(card.inputs, card.weights, strict=True) if pair[0].column == column]
+        if not level_count or not fitted:
+            continue
+        # Added in the order of scoring, so that the points cancel exactly, and make no reason.
+        without_input = 0.0
+        for input, weight in fitted:
+            without_input += weight * (-input.center * input.scale)
+        new_values = Input(column=column, kind="level", at=level_count - 1)  # They share the last level.
+        for unseen in (new_values, Input(column=column, kind="missing")):
+            is_fitted = any((input.kind, input.at) == (unseen.kind, unseen.at) for input, _ in fitted)
+            if not is_fitted and not unseen.of(x).any():
+                inputs.append(unseen)
+                weights.append(-without_input)
+    return card.model_copy(update={"inputs": tuple(inputs), "weights": tuple(weights)})
+
+
 def matrix_of(inputs: Sequence[Input], x: Array) -> Array:
     """Return all inputs for the rows of `x`, float32 [inputs, rows]."""
     matrix = np.empty((len(inputs), x.shape[1]), np.float32)

@@ -20,7 +20,7 @@ import numpy as np
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical import label_limits
-from p2pfl.vertical.inputs import Linear, matrix_of
+from p2pfl.vertical.inputs import Linear, matrix_of, neutral_for_unseen
 from p2pfl.vertical.monotone import monotone
 from p2pfl.vertical.newton import weighted_sum
 from p2pfl.vertical.partner_inputs import agree_on_inputs
@@ -87,6 +87,8 @@ def follow(side: Side, sample: Sample, names: list[str], free_columns: Collectio
     model = Linear(inputs=inputs, weights=tuple(weights.tolist()))
     if side.terms.monotone:
         model = yield from computed(monotone, model, x, free_columns, text="making the points monotone")
+    if side.terms.model == "scorecard":
+        model = yield from computed(neutral_for_unseen, model, x, sample.levels)
     unit = yield from _send_final_scores(side, sample, model)
     return PartnerResult(model, unit, sum_count, notes)
 

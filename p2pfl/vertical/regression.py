@@ -29,6 +29,7 @@ from p2pfl.vertical.inputs import (
     finest_scorecard,
     inputs_of,
     most_inputs,
+    neutral_for_unseen,
     verify_input_count,
 )
 from p2pfl.vertical.joint import Joint
@@ -105,11 +106,13 @@ def lead(
     fit = yield from _steps(side, sample, start, gradient_lengths)
     training_totals, held_out_totals = yield from _total_scores(side, sample, fit)
 
-    def monotone_if_asked(part: Linear, from_partners: Array) -> Linear:
+    def final_part(part: Linear, from_partners: Array) -> Linear:
         """Return the label holder's final part. `from_partners` is what they add to the margins in training, [rows]."""
-        if not side.terms.monotone:
-            return part
-        return with_fitted_constant(monotone(part, start.x, free_columns), start.x, start.targets, from_partners)
+        if side.terms.monotone:
+            part = with_fitted_constant(monotone(part, start.x, free_columns), start.x, start.targets, from_partners)
+        if side.terms.model == "scorecard":
+            part = neutral_for_unseen(part, start.x, sample.levels)
+        return part
 
     # To show what each partner adds, refit without it. With a single partner, that model is `alone`.
     margins_without = {}
@@ -118,10 +121,10 @@ def lead(
         for partner in side.partners:
             of_others = {name: totals for name, totals in training_totals.items() if name != partner}
             margins_without[partner] = yield from computed(
-                _margins_with, start, sample, of_others, held_out_totals, monotone_if_asked, text=text
+                _margins_with, start, sample, of_others, held_out_totals, final_part, text=text
             )
     own_part = yield from computed(start.own_part, fit.weights, fit.coefficients @ fit.scores)
-    own_part = yield from computed(monotone_if_asked, own_part, sum(training_totals.values()))
+    own_part = yield from computed(final_part, own_part, sum(training_totals.values()))
     return Joint(own_part, held_out_totals, margins_without, gradient_lengths, tuple(notes))
 
 
@@ -180,7 +183,7 @@ def _margins_with(
     sample: Sample,
     training_totals: dict[str, Array],
     held_out_totals: dict[str, Array],
-    monotone_if_asked: Callable[[Linear, Array], Linear],
+    final_part: Callable[[Linear, Array], Linear],
 ) -> Array:
     """Refit on the total scores of the partners in `training_totals`, and return the margins of the held-out rows.
 
@@ -193,5 +196,5 @@ def _margins_with(
     weights, _ = start.fit_with(training_scores, start.weights)
     coefficients = weights[len(start.weights) :]
     from_partners = coefficients @ training_scores
-    own_part = monotone_if_asked(start.own_part(weights, from_partners), from_partners)
+    own_part = final_part(start.own_part(weights, from_partners), from_partners)
     return np.asarray(own_part.of(sample.x[:, sample.held_out]) + coefficients @ held_out_scores)

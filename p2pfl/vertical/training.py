@@ -25,9 +25,9 @@ from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
 from p2pfl.gossip.vertical.script import Script, computed
 from p2pfl.vertical import partner_regression, regression, transfer, trees
-from p2pfl.vertical.card_notes import notes_on_pooled_levels, notes_on_turned_points
+from p2pfl.vertical.card_notes import notes_on_pooled_gaps, notes_on_pooled_levels, notes_on_turned_points
 from p2pfl.vertical.common_sample import Common, agree_on_sample
-from p2pfl.vertical.inputs import Linear
+from p2pfl.vertical.inputs import Linear, neutral_for_unseen
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.joint_trees.credit import rivals_of
@@ -166,7 +166,9 @@ def _lead_regression(side: Side, people: People, everybody: Sample, common: Comm
         names = list(people.columns)
         turned = yield from computed(notes_on_turned_points, joint.model, common.sample, names)
         pooled = yield from computed(notes_on_pooled_levels, alone, everybody, names)  # Both models have these bins.
-        joint = replace(joint, notes=(*joint.notes, *turned, *pooled))
+        alone = yield from computed(neutral_for_unseen, alone, everybody.x[:, everybody.training], everybody.levels)
+        gaps = yield from computed(notes_on_pooled_gaps, alone, everybody, names)
+        joint = replace(joint, notes=(*joint.notes, *turned, *pooled, *gaps))
     return _Trained(alone, joint, common.sample)
 
 
@@ -252,6 +254,7 @@ def _follow_regression(side: Side, people: People, sample: Sample) -> Script[Lea
     notes += _notes_on_unused_columns(side, people, {input.column for input in score.inputs})
     if side.terms.model == "scorecard":
         notes += yield from computed(notes_on_pooled_levels, score, sample, list(people.columns))
+        notes += yield from computed(notes_on_pooled_gaps, score, sample, list(people.columns))
     entries = {"model": side.terms.model, "sums": {side.name: sums}}
     return Learned(Part(score=score, unit=rounding_unit, names_reasons=shows_names, **attributes), entries, notes)
 

@@ -20,7 +20,7 @@ from p2pfl.models.quality_text import render_importances, render_quality
 from p2pfl.models.vertical_model import VerticalModel
 from p2pfl.node.jobs.vertical.files import HELD_OUT
 from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.vertical.card import card_of
+from p2pfl.vertical.card import card_alone, card_of
 from p2pfl.vertical.reasons import reasons_of
 from p2pfl.vertical.scale import Scale
 from p2pfl.vertical.terms import Choices
@@ -93,6 +93,7 @@ def test_the_label_holder_is_told_of_points_against_a_columns_own_evidence():
     members = {"bank": people_of(range(900), np.c_[other, echo], y), "shop": people_of(range(900), np.c_[risk])}
     played = run(terms_of(monotone=True), members)
     assert "the points of x1 run against its own evidence" in " ".join(played["bank"].report.notes)
+    assert "--consent more-steps" in " ".join(played["bank"].report.notes)
     assert "evidence" not in " ".join(played["shop"].report.notes)
 
 
@@ -107,6 +108,39 @@ def test_the_owner_of_a_category_is_told_if_many_levels_share_a_bin():
     for name in members:
         (note,) = [each for each in played[name].report.notes if "share one bin" in each]
         assert note.startswith("'grade': 29 levels with ")
+
+
+def with_records(gaps):
+    """Return two members, each with a yes/no column that raises the risk, and is missing in so many rows."""
+    rng = np.random.default_rng(0)
+    x = 1.0 * (rng.random((2, 600)) < 0.3)
+    y = rng.random(600) < expit(2 * x.sum(0) - 2)
+    x[:, :gaps] = np.nan
+    columns = {"records": ColumnTerms(kind="category", values=("no", "yes"), other=True)}
+    members = {"bank": people_of(range(600), x[:1].T, y), "shop": people_of(range(600), x[1:].T)}
+    return {name: replace(people, columns=columns) for name, people in members.items()}
+
+
+@pytest.mark.parametrize("keys", [{}, {"monotone": True}])
+def test_a_missing_or_new_value_that_the_training_never_had_gets_no_points(keys):
+    terms = terms_of(**keys)
+    played = run(terms, with_records(gaps=0))
+    model, part = played["bank"].model, played["shop"].model
+    for card in (card_of(model, terms), card_alone(model, terms), card_of(part, terms)):
+        points = {line.bin: line.points for line in card.lines}
+        assert points["yes"] < points["(missing)"] == points["(rare or new)"] == 0 < points["no"]
+    unseen = np.array([[np.nan, 2]])
+    assert reasons_of(model, unseen, {"shop": part.of(unseen)}, 2) == [(), ()]
+    assert played["bank"].report.sums == {"shop": 1}
+    assert "frequent level" not in " ".join(played["bank"].report.notes + played["shop"].report.notes)
+
+
+def test_a_few_gaps_stay_hidden_in_a_frequent_level_and_their_owner_is_told():
+    played = run(terms_of(), with_records(gaps=5))
+    of_gap, of_yes = played["shop"].model.of(np.array([[np.nan, 1]]))[0]
+    assert of_gap == of_yes
+    for name in ("bank", "shop"):
+        assert "in records, a missing or new value gets the points of a" in " ".join(played[name].report.notes)
 
 
 def test_a_rehearsal_advises_partners_by_its_own_option(tmp_path):
