@@ -299,6 +299,7 @@ def rehearse(
             options=answers_of(config, read),
             output=output,
             progress=_progress_printer(),
+            warn=lambda line: _tell(f"warning: {line}"),
         )
     except RoundFailed as error:
         raise RoundFailed(_for_rehearsal(str(error))) from None

@@ -21,6 +21,7 @@ from p2pfl.crypto.draws import Array
 from p2pfl.tables.dates import FIRST_YEAR, LAST_YEAR, read_dates
 from p2pfl.tables.faults import listed
 from p2pfl.tables.matching import folded
+from p2pfl.tables.notes import Note
 from p2pfl.tables.numerals import YES
 from p2pfl.tables.read_options import ReadOptions, setting
 from p2pfl.tables.reader import read_columns
@@ -140,7 +141,7 @@ def _checked_target(
             f"{path}: the target {target!r} is a number, and information values need two classes; add a column that "
             "says whether it exceeds a limit, and name that with --target"
         )
-    notes = []
+    notes: list[str] = []
     if not classes and len(np.unique(y)) <= MAX_CLASSES:
         notes.append(f"{target}: has few values, and the model predicts it as a number")
     if terms.positive is not None:
@@ -150,7 +151,10 @@ def _checked_target(
     elif classes and not _is_for_information_values(terms):  # These are the same for either class.
         is_obvious = folded(classes[1]) in YES | {"1"}
         if not is_obvious:
-            notes.append(f"{target}: {classes[1]!r} counts as the event; for the other class, add --positive")
+            text = f"{classes[1]!r} counts as the event; for the other class, add --positive"
+            if terms.action == "train" and terms.model == "scorecard":
+                text += f"; as it is, the likelier {classes[1]!r} is, the FEWER points a person gets"
+            notes.append(Note("target", text, target))
     return y, classes, notes
 
 

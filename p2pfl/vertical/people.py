@@ -67,6 +67,11 @@ class People:
     placeholders: frozenset[bytes] = frozenset()
     choices: Choices = field(default_factory=Choices)
 
+    @property
+    def warnings(self) -> list[str]:
+        """Those of the `notes` that must stand out: that the event is a guess, which can invert the model."""
+        return [note for note in self.notes if isinstance(note, Note) and note.kind == "target"]
+
     def rows_of(self, places: Array) -> tuple[Array, Array]:
         """Return the rows of some ids, ordered as these are; and for each of those rows, its id's index in `places`.
 

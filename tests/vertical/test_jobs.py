@@ -143,12 +143,36 @@ def test_a_partner_whose_table_may_be_too_large_to_score_is_warned_before_it_app
     assert not warnings(trees)
 
 
-def test_only_a_partner_in_trees_on_shares_states_its_consents_in_a_passport(unlinked):
+def test_only_a_partner_in_trees_or_with_named_reasons_states_its_consents_in_a_passport(unlinked):
     job, own = as_partner(unlinked, model="trees")
     consents = job.implementation.consents
     assert consents(own) == ()
     assert consents(with_consent(own, "trees")) == ("trees",)
     assert consents(with_consent(as_partner(unlinked)[1], "more-steps")) is None
+    assert consents(with_consent(as_partner(unlinked, partner_reasons=True)[1], "reasons")) == ("reasons",)
+
+
+def test_a_proposal_and_a_rehearsal_warn_if_the_event_is_a_guess(unlinked, tmp_path, capsys):
+    bank, shop = tmp_path / "bank.csv", tmp_path / "shop.csv"
+    bank.write_text(bank.read_text().replace("yes", "bad").replace("no", "good"))
+    told = []
+    terms = {"kind": "vertical", "action": "train", "target": "default"}
+    unlinked["bank"].propose(terms, dataset="people", options={"id": "customer"}, tell=told.append)
+    (warning,) = [line for line in told if "'good' counts as the event" in line]
+    assert warning.startswith("warning: ")
+    assert "FEWER points" in warning
+    with pytest.raises(SystemExit):
+        cli.main(
+            ["vertical", "rehearse", str(bank), str(shop), "--id=customer", "--partner-id=card", "--target=default"]
+        )
+    assert warning in capsys.readouterr().err
+
+
+def test_the_proposer_of_values_is_told_that_its_own_stay_with_it(unlinked):
+    told = []
+    terms = {"kind": "vertical", "action": "value", "target": "default"}
+    unlinked["bank"].propose(terms, dataset="people", options={"id": "customer"}, tell=told.append)
+    assert "your own columns, whose information values only you see: debt" in told
 
 
 def test_trees_that_release_0_2_has_proposed_are_refused_and_described_as_it_ran_them(unlinked, monkeypatch):
@@ -313,7 +337,9 @@ def test_a_partner_answers_only_the_label_holder_and_within_the_budget(unlinked,
 
     assert "absent" in scored(1, asker="shop")[0]
     assert scored(3) == [""] * 3
-    assert scored(3)[0] == "shop refuses: 3 of the 5 look-ups of a day (UTC) are used"
+    assert (
+        scored(3)[0] == "shop refuses: 3 of the 5 look-ups of a day (UTC) are used; score at most 2 of these rows today"
+    )
     table = (shop.folder / "scoring.bin").read_bytes()
     assert scored(1) == [""]
     assert (shop.folder / "scoring.bin").read_bytes() == table

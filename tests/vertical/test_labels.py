@@ -58,7 +58,7 @@ def test_a_note_on_a_range_says_where_that_comes_from(read):
 def test_positive_chooses_the_predicted_class(read):
     y = {"y": ["bad"] * 30 + ["good"] * (ROWS - 30)}
     assert read(y).classes == read(y, positive="good").classes == ("bad", "good")
-    assert read(y).notes == ("y: 'good' counts as the event; for the other class, add --positive",)
+    assert read(y, model="regression").notes == ("y: 'good' counts as the event; for the other class, add --positive",)
     balanced = {"y": ["bad", "good"] * (ROWS // 2)}
     assert read(balanced, action="value").notes == ()  # That command has no --positive, and needs none.
     assert read(y, positive="good").notes == read({}).notes == ()

@@ -102,7 +102,9 @@ def test_each_row_is_a_look_up_and_the_partner_sees_no_id_twice(pair, monkeypatc
     assert lookups_today(pair.shop.folder) == 3
     assert len(np.unique(np.frombuffer(points[0], f"V{POINT_BYTES}"))) == 3
     assert [result.predict_one(rows[row]).value for row in (0, 2)] == scores["p(yes)"][[0, 2]].tolist()
-    assert result.predict(rows[:1] * 396)["note"][0] == "shop refuses: 5 of the 400 look-ups of a day (UTC) are used"
+    assert result.predict(rows[:1] * 396)["note"][0] == (
+        "shop refuses: 5 of the 400 look-ups of a day (UTC) are used; score at most 395 of these rows today"
+    )
 
 
 def test_transfers_are_kept_until_the_partner_starts_again_also_for_a_new_table(pair, new_sessions):

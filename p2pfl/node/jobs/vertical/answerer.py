@@ -149,8 +149,10 @@ class Answerer:
         """
         try:
             used = lookups_today(self._job.folder)
-            if used + people > self._terms.lookups:
-                return Refused(f"{used:,} of the {self._terms.lookups:,} look-ups of a day (UTC) are used")
+            left = self._terms.lookups - used
+            if people > left:
+                advice = f"score at most {left:,} of these rows today" if left > 0 else "wait for the next day"
+                return Refused(f"{used:,} of the {self._terms.lookups:,} look-ups of a day (UTC) are used; {advice}")
             table = self._table.current()
             if table is None:  # Not which column: the label holder does not know a partner's columns.
                 return Refused("its table no longer fits the model; the output of its peer says why")

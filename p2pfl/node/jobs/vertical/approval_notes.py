@@ -40,14 +40,18 @@ def notes_and_warnings(job: OwnJob[VerticalCharter], people: "People") -> Checke
     from p2pfl.vertical.persons import person_notes
 
     terms = job.charter.vertical
-    notes = [f"{len(people.ids):,} ids ({people.shape})", *people.notes, *person_notes(terms, people)]
+    on_table = [note for note in people.notes if note not in people.warnings]
+    notes = [f"{len(people.ids):,} ids ({people.shape})", *on_table, *person_notes(terms, people)]
     columns = ", ".join(people.columns) or "no column of this member"
-    if terms.action == "value":
+    if terms.action == "value" and job.member == terms.holder:
+        notes.append(f"your own columns, whose information values only you see: {columns}")
+    elif terms.action == "value":
         notes.append(f"{terms.holder} learns the name and the information value of: {columns}")
     elif terms.has_target:
         notes.append(f"the model may use: {columns}")
     notes += [*_notes_on_leaves(job), *_notes_on_time(job, len(people.ids))]
     warnings = [
+        *people.warnings,
         *_warnings_on_earlier_values(job),
         *_warnings_on_few_columns(job, len(people.columns)),
         *_warnings_on_many_people(job, len(people.ids)),

@@ -97,13 +97,13 @@ class VerticalKind(Kind[VerticalCharter]):
         return notes_and_warnings(job, people)
 
     def consents(self, job: OwnJob[VerticalCharter]) -> tuple[str, ...] | None:
-        """Return a partner's `--consent` options, for its record of the job; None unless the job grows trees.
+        """Return a partner's `--consent` options, for its record of the job; None without trees or named reasons.
 
         Other jobs may have members with release 0.2, which could not verify a record that lists consents.
         """
         terms = job.charter.vertical
         grows_trees = terms.needs_p2pfl_0_3  # set in each proposal of trees
-        if not grows_trees or job.member == terms.holder:
+        if not (grows_trees or terms.partner_reasons) or job.member == terms.holder:
             return None
         return tuple(sorted(set(job.options.consent)))
 

@@ -55,6 +55,7 @@ def rehearse_files(
     options: ReadOptions = NO_OPTIONS,
     output: Path | None = None,
     progress: Progress = lambda *_: None,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> Report:
     """Run a job, and return the label holder's report with all members' notes.
 
@@ -68,6 +69,7 @@ def rehearse_files(
         options: how to read the files.
         output: gets a folder for each member, with what it would keep.
         progress: is told how far the job is.
+        warn: is told before the job starts if the event is a guess.
 
     Raises:
         P2pflError: a file or a setting is wrong, or the job fails as it would between real members.
@@ -88,6 +90,8 @@ def rehearse_files(
             members[name] = read_people(path, agreed, holder_choices, is_holder=True, options=its_options)
         else:
             members[name] = _read_partner(name, path, agreed, partner, its_options, overrides[name])
+    for warning in members[agreed.holder].warnings:
+        warn(warning)
     # Two terms default to what suits the label holder's table: which id columns name a person, and `tags`, the method
     # by which ids are matched.
     agreed = with_person(agreed, members[agreed.holder], holder_choices.person)
