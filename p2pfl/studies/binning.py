@@ -241,6 +241,8 @@ def label_and_indicator(column: Column, edges: Sequence[float], is_inside: Array
 
 def _range_label(low: float, high: float) -> str:
     """Return a label such as ">= 25 and < 30"."""
+    if high == math.nextafter(low, math.inf):
+        return f"exactly {low:.15g}"
     limits = []
     if low > -ENDLESS:
         limits.append(_limit_text(low, sign=">=", sign_for_float_below=">"))

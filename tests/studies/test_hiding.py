@@ -9,7 +9,10 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.small_cells import large_cells
+from p2pfl.models.predictions import predict_file
+from p2pfl.models.study_model import StudyModel
 from p2pfl.studies import HIDDEN, Answer, NoAnswer
+from p2pfl.studies.binning import _range_label
 from p2pfl.studies.boosting.bins import cuts_of, slots_of
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
 from tests.studies.tables import answer_of, cancer, shares, totals_of
@@ -59,6 +62,29 @@ def test_a_level_with_few_events_joins_the_nearest_rate_whatever_its_name(safest
         answer = answer_of(studies.InformationValue(target="bad", columns=["job"]), parts)
         assert sorted(answer["bins"]["events"]) == [33, 150, 300]
         assert "In job, small cells have joined" in answer.notes[-1]
+
+
+def test_a_level_of_two_events_counts_as_average_and_the_note_says_so():
+    table = loans(low=(600, 60), middle=(600, 200), high=(600, 360), tiny=(2, 2))
+    answer = answer_of(studies.InformationValue(target="bad", columns=["job"]), dealt(table))
+    assert sorted(answer["bins"]["events"]) == [60, 202, 360]
+    assert "counts as average" in answer.notes[-1]
+
+
+def test_a_bin_of_one_number_is_named_by_it():
+    above = float(np.nextafter(3000, np.inf))
+    assert _range_label(3000.0, above) == "exactly 3000"
+    assert _range_label(2000.0, above) == ">= 2000 and <= 3000"
+
+
+def test_a_cards_note_on_an_unknown_value_names_no_charter(tmp_path):
+    answer = answer_of(studies.Scorecard(target="bad", columns=["job"]), dealt(loans(a=(300, 30), b=(300, 150))))
+    (tmp_path / "model.json").write_bytes(dict(answer.files(plots=False))["model.json"])
+    model = StudyModel.load(tmp_path)
+    file = tmp_path / "new.csv"
+    file.write_text("job,bad\nastronaut,1\n")
+    for notes in (predict_file(model, file).notes, model.labelled_rows(file).notes):
+        assert "a value that the model does not list" in notes[0]
 
 
 def test_the_rough_counts_do_not_show_how_many_rows_a_small_cell_has():

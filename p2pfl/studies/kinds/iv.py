@@ -126,7 +126,10 @@ def _notes_on_losses(binnings: Mapping[str, Binning]) -> list[str]:
             f"To see it, {LOWER_MIN_ROWS}."
         )
     if joined := ", ".join(name for name, each in binnings.items() if each.has_joined and not each.is_hidden):
-        notes.append(f"In {joined}, small cells have joined those with the nearest rate, which lowers the IV.")
+        notes.append(
+            f"In {joined}, small cells have joined others by rates from rounded counts, which lowers the IV. "
+            "A cell of very few rows counts as average."
+        )
     for name, each in binnings.items():
         if each.free_value is not None:  # the IV before the bins were made monotone, if that is clearly higher
             notes.append(
