@@ -73,7 +73,9 @@ def quality(terms: VerticalTerms, bank: People, shop: People, places: np.ndarray
     is_new = ~np.isin(bank.id_of_row, ours.places[: ours.training_ids])  # Both tables have their rows in one order.
     margins = joint.model.of(bank.x[:, is_new]) + partner.score.of(shop.x[:, is_new])
     metrics = metrics_of(bank.y[is_new], expit(margins) if bank.classes else margins, bool(bank.classes))
-    return next(iter(metrics.values())), partner.sums < len(partner.score.inputs)
+    # A scorecard's inputs for values that no training row has are not centered, and take no sum.
+    fitted = [input for input in partner.score.inputs if input.center or terms.model != "scorecard"]
+    return next(iter(metrics.values())), partner.sums < len(fitted)
 
 
 def main() -> None:

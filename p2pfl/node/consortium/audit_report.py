@@ -25,7 +25,7 @@ class Audit:
         jobs: the number of jobs in each state.
         notes: what is unusual, and can have an honest cause.
         findings: what only a member that broke the rules, or an incomplete copy, explains.
-        job: for a passport, the job's id, kind, title and result. The fields up to `datasets` are about that job.
+        job: for a passport, the job's id, kind, title, note and result. The fields up to `datasets` are about that job.
         summary: what the job reads, sends and reveals, as approvers were shown it.
         judgment: what its terms can reveal about one person.
         approvals: who approved its terms, and whether a `person` or a `policy` did.
@@ -33,7 +33,8 @@ class Audit:
         files: for each exported file, what has been checked.
         datasets: each member's own name for the data set that it gave.
         people: the decisions for which the member that wrote the file names a person: `job`, `type` and `person`.
-        consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees.
+        consents: what that member says it gave with `--consent`; None unless it is a partner in vertical trees,
+            or in a job with `--partner-reasons`.
     """
 
     consortium: str

@@ -51,7 +51,7 @@ class Cox(WeightedStudy):
     kind = "cox"
     reveals = (
         "the model, the number of events, and the means, covariances and weighted sums of its columns; "
-        "no time, but with --zph the mean time of events, or for km a life table"
+        "no time, but with --zph the mean and spread of the times of events, or for km a life table"
     )
     takes = ("strata",)
 

@@ -249,7 +249,8 @@ class Survival(Study):
             notes.append("A hidden median or limit lies among few events or points, if anywhere; --every-event tells.")
         if any(not each.is_time_shown.all() for each in estimates.values()):
             notes.append(
-                "A time is hidden if few events lie after it, or since the one before; --every-event shows it."
+                "A time is hidden if some member's others have few events after it, or since the one before; "
+                "--every-event shows it."
             )
         if self.competing:
             notes.append("Survival and medians are until the event or a competing one, whichever comes first.")

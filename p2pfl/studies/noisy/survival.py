@@ -96,7 +96,11 @@ class NoisySurvival(NoisyStudy[Survival]):
             )
 
         answer = self._answer_of(life_tables, rows[terms.event])
-        notes = [f"{count_note(deviation, 'the events of an interval')} So these can be negative.", *answer.notes]
+        notes = [
+            f"{count_note(deviation, 'the events of an interval')} So these can be negative.",
+            count_note(deviation * math.sqrt(counts[0].size), "the size of a group"),
+            *answer.notes,
+        ]
         if small := [level for level in levels[:-1] if level not in life_tables]:  # The last level is all other values.
             notes.append(f"Too few rows for a curve: {terms.by} = {', '.join(small)}.")
         return Answer(answer.tables, notes, answer.plots)
@@ -149,7 +153,10 @@ class NoisySurvival(NoisyStudy[Survival]):
         }
         tables = [curves_table(terms.by, survival), self._groups_table(life_tables, with_any_event)]
         plots = [terms.plot("survival", "Survival", survival, beginning=1)]
-        notes = ["The curves are life tables. Each ends where few rows are at risk, and may so lack its median."]
+        notes = [
+            "The curves are life tables. Each ends where few rows are at risk, and may so lack its median.",
+            "At risk at a time are the rows of the interval that ends there, with all its events.",
+        ]
         if terms.times:
             head = [terms.by or "group", "time", "at risk", "survival", *ESTIMATE_HEAD]
             lines = [[level, *line] for level, curve in survival.items() for line in self._at_times(curve)]
