@@ -186,11 +186,11 @@ def _value_of(key: str, text: str) -> Any:
     if key in {"sheet", "encoding"}:  # names, also if they look like numbers
         return text.strip("\"'")
     try:
-        # The values of a category stay as written: the diagnosis 250.10 is not 250.1.
+        # The values of a category keep their decimals: the diagnosis 250.10 is not 250.1.
         return tomllib.loads(f"x = {text}", parse_float=str if key == "values" else float)["x"]
     except tomllib.TOMLDecodeError:
         if text.startswith("["):  # a list of words, such as [n/a, unknown]
-            return [part.strip().strip('"') for part in text.strip("[]").split(",")]
+            return [re.sub(r'^"(.*)"$', r"\1", part.strip()) for part in text.strip("[]").split(",")]
         return text
 
 

@@ -75,6 +75,6 @@ def notes_on_pooled_gaps(part: Linear, sample: Sample, names: Sequence[str]) -> 
     if not affected:
         return []
     return [
-        f"in {', '.join(affected)}, a missing or new value gets the points of a frequent level, since the training had "
-        "too few for a bin; review it"
+        f"in {', '.join(affected)}, a missing or new value can get the points of a frequent level, since the "
+        "training had too few for a bin; review it"
     ]

@@ -12,7 +12,12 @@ def test_an_advised_setting_names_its_column(name):
 
 @pytest.mark.parametrize(
     ("text", "values"),
-    [("250.10", ("250.10",)), ("[250.1, 250.10]", ("250.1", "250.10")), ('["not known", a=b]', ("not known", "a=b"))],
+    [
+        ("250.10", ("250.10",)),
+        ("[250.1, 250.10]", ("250.1", "250.10")),
+        ('["not known", a=b]', ("not known", "a=b")),
+        ('[5", 6"]', ('5"', '6"')),
+    ],
 )
 def test_values_stay_as_written(text, values):
     assert with_answers(NO_OPTIONS, [f"columns.code.values={text}"]).of("code").values == values

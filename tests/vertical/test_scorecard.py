@@ -140,7 +140,7 @@ def test_a_few_gaps_stay_hidden_in_a_frequent_level_and_their_owner_is_told():
     of_gap, of_yes = played["shop"].model.of(np.array([[np.nan, 1]]))[0]
     assert of_gap == of_yes
     for name in ("bank", "shop"):
-        assert "in records, a missing or new value gets the points of a" in " ".join(played[name].report.notes)
+        assert "in records, a missing or new value can get the points of a" in " ".join(played[name].report.notes)
 
 
 def test_a_rehearsal_advises_partners_by_its_own_option(tmp_path):

@@ -109,7 +109,8 @@ def _independence_test(counts: Array, deviation: float) -> Table:
     def statistic(tables: Array) -> Array:
         return np.asarray(((tables - _expected(tables)) ** 2 / variances).sum((-1, -2)))
 
-    simulated = statistic(redrawn(_expected(counts), deviation))
+    # With matched moments, a sum of many squares would vary too little, and p-values would be too small.
+    simulated = statistic(redrawn(_expected(counts), deviation, matches_moments=False))
     # A chi-squared variable with k degrees of freedom, times `scale`, has the mean scale k and variance 2 scale^2 k.
     scale = simulated.var() / simulated.mean() / 2
     fitted_df = simulated.mean() / scale

@@ -39,23 +39,22 @@ class Estimate(NamedTuple):
         return [float(np.clip(self.value, least, most)), float(self.error), *map(float, self.interval(least, most))]
 
 
-def redrawn(counts: Array, deviation: float | Array) -> Array:
-    """Return simulated tables [DRAWS, *counts.shape], normally distributed around the noisy counts."""
-    draws = _standard_draws(counts.size).reshape(DRAWS, *counts.shape)
-    sampling_variance = counts.clip(0)  # The variance of a Poisson count is its mean.
-    return np.asarray(counts + draws * np.sqrt(sampling_variance + deviation * deviation))
+def redrawn(counts: Array, deviation: float | Array, *, matches_moments: bool = True) -> Array:
+    """Return simulated tables [DRAWS, *counts.shape], normally distributed around the noisy counts.
 
-
-def _standard_draws(cells: int) -> Array:
-    """Return standard normal draws [DRAWS, cells], always the same ones.
-
-    As drawn, they would put a standard error off by about 4 %, and in the same direction in each study of that shape.
-    So they get exactly the mean 0, the variance 1 and no correlation (moment matching), if there are enough for that.
+    The seed is fixed. Plain draws would thus put a standard error off by about 4 %, the same way in each study of a
+    shape. `matches_moments` prevents that, if there are more draws than cells. It suits nearly linear statistics.
     """
     # Unlike the newer generators, this one gives the same draws in every version of numpy, and so at every member.
-    draws = np.random.RandomState(0).standard_normal((DRAWS, cells))
-    if cells >= DRAWS:
-        return draws
+    draws = np.random.RandomState(0).standard_normal((DRAWS, counts.size))
+    if matches_moments and counts.size < DRAWS:
+        draws = _with_exact_moments(draws)
+    sampling_variance = counts.clip(0)  # The variance of a Poisson count is its mean.
+    return np.asarray(counts + draws.reshape(DRAWS, *counts.shape) * np.sqrt(sampling_variance + deviation * deviation))
+
+
+def _with_exact_moments(draws: Array) -> Array:
+    """Return draws [DRAWS, cells] in which the cells have exactly the mean 0, the variance 1 and no correlation."""
     orthonormal, triangle = np.linalg.qr(draws - draws.mean(0))
     signs = np.sign(triangle.diagonal())  # Libraries are free to choose each column's sign, and members must agree.
     return np.asarray(orthonormal * signs * math.sqrt(DRAWS))

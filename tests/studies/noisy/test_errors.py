@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from p2pfl.studies.noisy.crosstab import _independence_test
 from p2pfl.studies.noisy.errors import DRAWS, estimate_of
 from p2pfl.studies.noisy.life_table import ANY_EVENT, life_table_of
 
@@ -21,3 +22,9 @@ def test_a_curve_with_hardly_any_noise_has_greenwood_s_errors(intervals):
     at_risk = counts.sum() - 5 - 25 * np.arange(intervals)
     greenwood = (1 - 20 / at_risk).cumprod() * np.sqrt((20 / (at_risk * (at_risk - 20))).cumsum())
     assert table.share_with(ANY_EVENT).error == pytest.approx(greenwood, rel=0.01)
+
+
+def test_a_large_crosstab_with_hardly_any_noise_has_pearson_s_p_value():
+    counts = np.full((16, 16), 1000.0)
+    counts += 32 * (-1.0) ** np.indices(counts.shape).sum(0)  # chi-squared is 262.1, with 225 degrees of freedom
+    assert _independence_test(counts, 0.01)["p"][0] == pytest.approx(0.045, abs=0.015)
