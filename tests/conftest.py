@@ -1,8 +1,10 @@
 """What holds for every test."""
 
+import gc
 import os
 import signal
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.budget import Budget
@@ -26,3 +28,14 @@ settings.load_profile("seeded")
 
 def pytest_configure(config):
     config.pluginmanager.register(Budget())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector from walking all modules and tests again and again. They live to the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
