@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.models.cutoffs import Cutoff, choose_cutoff
 from p2pfl.models.reasons import reason_columns
-from p2pfl.models.table_model import Array, Inputs, TableModel, reading_notes
+from p2pfl.models.table_model import Array, Inputs, TableModel
 from p2pfl.node.disk.table_files import Column
 from p2pfl.node.jobs.vertical.deadline import Deadline
 from p2pfl.tables.given_rows import Records
@@ -105,7 +105,7 @@ def predict_file(
             f"reasons speak for a row's label, so with the label {model.classes[0]} they are its strengths; "
             "for reasons to decline, add your --cutoff, or --cutoff 0 to get them for every row"
         )
-    return Predictions(kept | answers, len(table), len(problems), reading_notes(table), cutoff, advice=advice)
+    return Predictions(kept | answers, len(table), len(problems), table.notes, cutoff, advice=advice)
 
 
 def labels_of(probabilities: Array, cutoff: Cutoff | None) -> Array:

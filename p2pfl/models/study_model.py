@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows, reading_notes
+from p2pfl.models.table_model import Array, Inputs, LabelledRows, NoOwnRows
 from p2pfl.node.disk.data_digests import has_changed_since
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.studies.additive import Additive
@@ -193,9 +193,7 @@ class StudyModel:
             used = used[held_out(list(inputs.take(used).columns.values()), held_out_share)]
         if not len(used):
             raise InvalidConfig(f"none of the {source} can be measured: {min(left_out, default='there are none')}")
-        return LabelledRows(
-            inputs.take(used), targets[used], source, dict(left_out.most_common()), reading_notes(table)
-        )
+        return LabelledRows(inputs.take(used), targets[used], source, dict(left_out.most_common()), table.notes)
 
     def trained_alone(self) -> None:
         """Return None: a study has no model that the member has trained alone, for comparison."""

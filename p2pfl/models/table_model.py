@@ -9,7 +9,6 @@ from numpy.typing import NDArray
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.tables.notes import Note
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.table import Table
 
@@ -122,11 +121,3 @@ class TableModel(Protocol):
         Raises:
             InvalidConfig: the model has no such format, or the file cannot be written.
         """
-
-
-def reading_notes(table: Table) -> tuple[Note, ...]:
-    """Return how a table was read for a model. The notes speak of the model, since that of a study has no charter."""
-    return tuple(
-        Note(note.kind, note.text.replace("the charter does not", "the model does not"), note.column, note.setting)
-        for note in table.notes
-    )

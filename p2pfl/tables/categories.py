@@ -83,7 +83,7 @@ def codes_of_rows(columns: Columns, column: TextColumn, terms: ColumnTerms) -> t
     is_other = (code_of_row == other_code) & ~is_mark_or_empty  # Marks have their own notes.
     if is_other.any():
         rows = columns.where(is_other)
-        notes.append(Note("other", f"a value that the charter does not list counts as other in {rows}"))
+        notes.append(Note("other", f"a value that is not listed counts as other in {rows}"))
     return code_of_row, notes
 
 

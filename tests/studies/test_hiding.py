@@ -84,7 +84,7 @@ def test_a_cards_note_on_an_unknown_value_names_no_charter(tmp_path):
     file = tmp_path / "new.csv"
     file.write_text("job,bad\nastronaut,1\n")
     for notes in (predict_file(model, file).notes, model.labelled_rows(file).notes):
-        assert "a value that the model does not list" in notes[0]
+        assert "a value that is not listed" in notes[0]
 
 
 def test_the_rough_counts_do_not_show_how_many_rows_a_small_cell_has():

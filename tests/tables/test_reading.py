@@ -377,7 +377,7 @@ def test_letter_case_is_told_and_not_counted_as_other(tmp_path: Path) -> None:
     assert checked.inputs.tolist() == [[1, 0, 0], [0, 1, 0], [0, 0, 1]]
     assert checked.notes == (
         "'job': 'Nurse', 'COOK' differ from 'nurse', 'cook' in letter case only, and are read as that",
-        "'job': a value that the charter does not list counts as other in row 3",
+        "'job': a value that is not listed counts as other in row 3",
     )
 
 
