@@ -112,6 +112,13 @@ def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protect
     assert not verdict.weak
 
 
+@pytest.mark.parametrize("seed", [388, 500])
+def test_a_member_that_is_overtaken_while_it_waits_for_a_lost_chunk_ends_with_the_others_model(seed: int) -> None:
+    """Two of four fail and come back, one of them after it has revealed its secrets."""
+    verdict = run_plan(draw_plan(seed, 4))
+    assert (verdict.reason, verdict.outcome) == ("", "partial and void")
+
+
 def test_one_that_is_a_round_ahead_waits_for_the_others_adverts() -> None:
     """With exactly as many left as a sum takes, who skipped at their first word would be ahead again, and so on."""
     network, judge = matrix_network(replace(draw_plan(86, 4), protection=1))
