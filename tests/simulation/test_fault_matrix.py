@@ -61,18 +61,19 @@ def excused(verdicts: list[Verdict]) -> float:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("members", "seeds", "outcomes"),
+    ("members", "seeds"),
     [
-        (4, 152, {"full", "partial", "void"}),
+        (4, 152),
         # The same stages with other roles, moments and fates; and each pair in a group of eight: minutes.
-        pytest.param(4, 1000, {"full", "partial", "void"}, marks=pytest.mark.alone),
-        pytest.param(8, 200, {"full", "partial"}, marks=pytest.mark.alone),
+        pytest.param(4, 1000, marks=pytest.mark.alone),
+        pytest.param(8, 200, marks=pytest.mark.alone),
     ],
 )
-def test_the_matrix(members: int, seeds: int, outcomes: set[str]) -> None:
+def test_the_matrix(members: int, seeds: int) -> None:
     """Each stage and each pair of stages at least once: 152 of them, in turn.
 
-    Six of eight are left for a certificate; two of four are not.
+    Six of eight are left for a certificate; two of four are not. Among eight, a round is void only if two members of
+    the sum fail before its check.
     """
     verdicts = run_all([draw_plan(seed, members) for seed in range(seeds)])
     assert not failures(verdicts), failures(verdicts)
@@ -80,7 +81,7 @@ def test_the_matrix(members: int, seeds: int, outcomes: set[str]) -> None:
     struck = [verdict for verdict in verdicts if verdict.hit]
     assert len(struck) > 0.95 * len(verdicts)
     reached = {outcome for verdict in struck for outcome in verdict.outcome.split(" and ")}
-    assert reached - {"skip", "late", "waits"} == outcomes
+    assert reached - {"skip", "late", "waits"} == {"full", "partial", "void"}
 
 
 @pytest.mark.parametrize("members", [4, pytest.param(8, marks=pytest.mark.long)])
