@@ -28,6 +28,7 @@ KEPT = "kept"
 _DECLARATION = re.compile(r"\s*(?P<name>`[^`]+`|[\w.]+)\s*(?:=(?!=)|<-)(?P<expression>.*)", re.DOTALL)
 """NAME = EXPRESSION or NAME <- EXPRESSION, as in R. A name with other characters than a word's stands in backticks."""
 _UP_TO_QUOTED_NAME = re.compile(r'(columns|derive)\."([^"\\]|\\.)*"')
+"""The start of a key whose name stands in quotes, up to the closing one. A backslash escapes a quote."""
 
 
 class ColumnOptions(Settings):
