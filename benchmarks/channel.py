@@ -40,7 +40,6 @@ from slow_links import proxies_in_process
 
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.crypto.identity import Identity
-from p2pfl.demo.local_federation import free_ports
 from p2pfl.demo.wire.capture import Endpoint
 from p2pfl.demo.wire.link import Link
 from p2pfl.demo.wire.proxy import Route
@@ -345,6 +344,8 @@ def sender_process(send: Callable[..., Any], job: Job, pipe: Connection) -> None
 
 def measure(receive: Callable[..., Any], send: Callable[..., Any], size: int, delay: float) -> Took:
     """Run one transfer, and return its times."""
+    from p2pfl.demo.local_federation import free_ports  # noqa: PLC0415 - loads torch, which the other processes do not need
+
     listen, through = free_ports(2)
     route = Route(Endpoint(HOST, through), Endpoint(HOST, listen))
     link = Link(latency=Seconds(delay))

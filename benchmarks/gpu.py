@@ -1,6 +1,6 @@
 """Measures what a GPU saves: the local steps of a real peer, and rounds of the engine dense.
 
-    python benchmarks/gpu.py [--device cuda] [--peers 1000,10000] [--repeats 5]
+    python benchmarks/gpu.py [--device cuda] [--peers 1000,10000] [--repeats 5] [--steps 20]
 
 A peer's round is `Trainer.train`: the vector goes to the device, 20 steps of 64 examples run there, and the vector
 comes back. One network is a convolutional one for images of 32 by 32 pixels (2.1 million parameters), the other a
@@ -99,13 +99,11 @@ def verify_place(model: Tensor, device: torch.device) -> None:
         sys.exit(f"the model is on {model.device}, so {device} would not be measured")
 
 
-def local_steps(task: Task, device: torch.device) -> Round:
+def local_steps(task: Task, device: torch.device, steps: int = LOCAL_STEPS) -> Round:
     """Return a function that makes the local steps of a peer's round."""
     torch.manual_seed(0)
     data = task.data({})
-    trainer = Trainer(
-        task, data, local_steps=LOCAL_STEPS, batch_size=EXAMPLES, clip_norm=0.0, seed=0, device=device
-    )  # fmt: skip
+    trainer = Trainer(task, data, local_steps=steps, batch_size=EXAMPLES, clip_norm=0.0, seed=0, device=device)
     start = initial(task, 0)
     verify_place(next(trainer.model.parameters()), device)
     return lambda: trainer.train(start, 0).loss
@@ -146,6 +144,7 @@ def main() -> None:
     parser.add_argument("--device", default=next(iter(accelerators()), None), help="the device to compare with the CPU")
     parser.add_argument("--peers", default="1000,10000", help="numbers of simulated peers")
     parser.add_argument("--repeats", type=int, default=5, help="number of rounds")
+    parser.add_argument("--steps", type=int, default=LOCAL_STEPS, help="local steps in a real peer's round")
     arguments = parser.parse_args()
     if arguments.device is None:
         sys.exit("this machine has no GPU that torch can use; nothing was measured")
@@ -154,8 +153,8 @@ def main() -> None:
     print(f"{name}, {torch.get_num_threads()} threads on the CPU, torch {torch.__version__}\n")
 
     work: dict[str, Callable[[torch.device], Round]] = {
-        "convolutions": lambda where: local_steps(Images(), where),
-        "transformer": lambda where: local_steps(Texts(), where),
+        "convolutions": lambda where: local_steps(Images(), where, arguments.steps),
+        "transformer": lambda where: local_steps(Texts(), where, arguments.steps),
     }
     # The engine dense sums in float64, which Apple's GPUs do not have.
     for peers in map(int, arguments.peers.split(",") if device.type != "mps" else ()):

@@ -1,6 +1,6 @@
 """Measures `p2pfl data check` on large tables: the time, the memory, and how both grow with the table.
 
-    python benchmarks/tables.py [--rows 1000000]
+    python benchmarks/tables.py [--rows 1000000] [--columns 2000]
 
 A table has 30 columns: numbers, some with empty cells, categories, an identifier and the target. A tenth of the rows is
 checked, too, so that the growth does not depend on the machine. The last table has 2,000 columns.
@@ -60,10 +60,10 @@ def _block(first: int, rows: int, random: np.random.Generator) -> pa.Table:
     return pa.table({name: pa.array(cells, from_pandas=True) for name, cells in columns.items()})
 
 
-def write_wide(path: Path) -> None:
-    """Write a table with 2,000 columns of numbers."""
+def write_wide(path: Path, columns: int = WIDE_COLUMNS) -> None:
+    """Write a table with many columns of numbers."""
     random = np.random.default_rng(0)
-    frame = pd.DataFrame(random.normal(0, 1, (WIDE_ROWS, WIDE_COLUMNS)).round(3)).add_prefix("x")
+    frame = pd.DataFrame(random.normal(0, 1, (WIDE_ROWS, columns)).round(3)).add_prefix("x")
     frame.assign(y=random.integers(0, 2, WIDE_ROWS)).to_csv(path, index=False)
 
 
@@ -102,16 +102,18 @@ def main() -> None:
     """Measure, print a line for each table, and a line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the largest table")
-    rows = parser.parse_args().rows
+    parser.add_argument("--columns", type=int, default=WIDE_COLUMNS, help="columns of the widest table")
+    arguments = parser.parse_args()
+    rows, columns = arguments.rows, arguments.columns
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         write_table(folder / "large.csv", rows, 0)
         write_table(folder / "small.csv", rows // 10, 1)
-        write_wide(folder / "wide.csv")
+        write_wide(folder / "wide.csv", columns)
         found = {
             f"{rows // 10:,} rows, 30 columns": measure(folder, "small.csv", "default", rows // 10),
             f"{rows:,} rows, 30 columns": measure(folder, "large.csv", "default", rows),
-            f"{WIDE_ROWS:,} rows, {WIDE_COLUMNS:,} columns": measure(folder, "wide.csv", "y", WIDE_ROWS),
+            f"{WIDE_ROWS:,} rows, {columns:,} columns": measure(folder, "wide.csv", "y", WIDE_ROWS),
         }
     for table, each in found.items():
         print(f"{table:<32}{each.seconds:6.1f} s, processor {each.processor:6.1f} s {each.gigabytes:6.2f} GB")

@@ -122,9 +122,9 @@ def run_seeds(seeds: range, mix: str = "standard", processes: int | None = None,
         network: other fields of `Case`.
     """
     cases = [Case(seed, mix, **network) for seed in seeds]
-    batches = [cases[begin : begin + BATCH] for begin in range(0, len(cases), BATCH)]
     with worker_pool(processes) as pool:
-        return [failure for batch in pool.map(run_cases, batches) for failure in batch]
+        reasons = list(pool.map(run_case, cases))
+    return [Failure(case, reason) for case, reason in zip(cases, reasons, strict=True) if reason]
 
 
 def worker_pool(processes: int | None = None) -> ProcessPoolExecutor:

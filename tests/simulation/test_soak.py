@@ -60,7 +60,7 @@ class Drawn:
     Attributes:
         first: seed.
         usual: seeds in `make test`.
-        many: seeds in `make test-long`, the usual ones among them.
+        many: seeds in `make test` and `make test-long` together.
         mix: where the faults are drawn from.
         network: other fields of `Case`.
     """
@@ -70,6 +70,10 @@ class Drawn:
     many: int
     mix: str = "standard"
     network: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def in_test_protocol(self) -> int:
+        return max(IN_TEST_PROTOCOL, self.many // 10)
 
     def cases(self, begin: int, end: int) -> list[Case]:
         return [Case(self.first + seed, self.mix, **self.network) for seed in range(begin, end)]
@@ -106,7 +110,7 @@ def test_what_once_failed_does_not(path: Path) -> None:
     [
         pytest.param(name, seed, marks=[] if seed < drawn.usual else pytest.mark.long)
         for name, drawn in DRAWN.items()
-        for seed in range(max(IN_TEST_PROTOCOL, drawn.many // 10))
+        for seed in range(drawn.in_test_protocol)
     ],
 )
 def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
@@ -119,9 +123,10 @@ def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", DRAWN)
 def test_no_drawn_fault_of_many_seeds_breaks_what_is_promised(name: str) -> None:
-    """The same with many seeds, which take minutes."""
+    """The same with all further seeds, which take minutes."""
     drawn = DRAWN[name]
-    check(run_seeds(range(drawn.first, drawn.first + drawn.many), drawn.mix, **drawn.network))
+    seeds = range(drawn.first + drawn.in_test_protocol, drawn.first + drawn.many)
+    check(run_seeds(seeds, drawn.mix, **drawn.network))
 
 
 def check(failures: list[Failure]) -> None:

@@ -172,7 +172,7 @@ def run_all(plans: Sequence[Plan], processes: int | None = None) -> list[Verdict
         processes: the number of processes; by default one for each core.
     """
     with worker_pool(processes) as pool:
-        return list(pool.map(run_plan, plans, chunksize=8))
+        return list(pool.map(run_plan, plans))
 
 
 def kills(seed: int, members: int, place: int) -> list[Plan]:
