@@ -21,7 +21,7 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.simulation import case_checks, standard
 from p2pfl.simulation.absence import PEERS, absence_network, absences, story
 from p2pfl.simulation.faults import Crash
-from p2pfl.simulation.invariants import Check
+from p2pfl.simulation.invariants import Check, InvariantViolated
 from p2pfl.simulation.matrix import (
     LIARS_OUTCOMES,
     NEED_PROTECTION,
@@ -73,7 +73,7 @@ def test_the_matrix(members: int, seeds: int) -> None:
     """Each stage and each pair of stages at least once: 152 of them, in turn.
 
     Six of eight are left for a certificate; two of four are not. Among eight, a round is void only if two members of
-    the sum fail before its check.
+    the sum fail, and at least one of them before it has sent its checksums.
     """
     verdicts = run_all([draw_plan(seed, members) for seed in range(seeds)])
     assert not failures(verdicts), failures(verdicts)
@@ -116,8 +116,24 @@ def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protect
 @pytest.mark.parametrize("seed", [388, 500])
 def test_a_member_that_is_overtaken_while_it_waits_for_a_lost_chunk_ends_with_the_others_model(seed: int) -> None:
     """Two of four fail and come back, one of them after it has revealed its secrets."""
-    verdict = run_plan(draw_plan(seed, 4))
-    assert (verdict.reason, verdict.outcome) == ("", "partial and void")
+    network, judge = matrix_network(draw_plan(seed, 4))
+    judge.run()
+    assert judge.outcome() == "partial and void"
+    assert all(peer.finished for peer in network.peers)
+    assert len({peer.last_model.tobytes() for peer in network.peers}) == 1
+
+    judge.witness.ends.sort(key=lambda end: end[1])  # as if nobody had been ahead
+    with pytest.raises(InvariantViolated, match="is void, and not full or partial"):
+        judge.verify()
+
+
+@pytest.mark.parametrize(("seed", "outcome"), [pytest.param(126, "void", marks=pytest.mark.long), (151, "full")])
+def test_two_deaths_among_eight_may_void_a_round_only_before_its_check(seed: int, outcome: str) -> None:
+    _, judge = matrix_network(draw_plan(seed, 8))
+    judge.run()
+    assert judge.outcome() == outcome
+    record, _ = judge.witness.records[judge.spared[0]][judge.plan.round]
+    assert ("void" in judge.expected(bytes.fromhex(record.evidence))) == (outcome == "void")
 
 
 def test_one_that_is_a_round_ahead_waits_for_the_others_adverts() -> None:

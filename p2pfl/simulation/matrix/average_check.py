@@ -71,7 +71,7 @@ class AverageCheck:
             return  # Rounds after training average earlier averages; `AveragesComputed` checks those.
         members = self.witness.enrollments[session].members
         for chunk in self._differing_chunks(model, session, members, survivors):
-            if record.outcome != "partial" or not self._may_be_lost(chunk, place, members, survivors):
+            if record.outcome != "partial" or not self._may_be_lost(chunk, place, members, session):
                 raise InvariantViolated(f"{who}: chunk {chunk} is not the survivors' sum")
 
     def _differing_chunks(
@@ -84,11 +84,11 @@ class AverageCheck:
         parts = [slice(*bounds(len(model), len(members), chunk)) for chunk in range(len(members))]
         return [chunk for chunk, part in enumerate(parts) if model[part].tobytes() != right[part].tobytes()]
 
-    def _may_be_lost(self, chunk: int, place: int, members: Sequence[int], survivors: Sequence[int]) -> bool:
+    def _may_be_lost(self, chunk: int, place: int, members: Sequence[int], session: bytes) -> bool:
         """Return whether the faults and lies of the case explain that the member at `place` has lost a chunk."""
         faulty = {victim.place for victim in self.victims} | self.network.faults.liars
         are_too_few_left = len(set(members) - faulty) < votes_needed(len(members))
-        if place in faulty or self.plan.lie in _SPLITTING or are_too_few_left or self.is_unprovable(survivors):
+        if place in faulty or self.plan.lie in _SPLITTING or are_too_few_left or self.is_unprovable(session):
             return True
         # A faulty aggregator can always cost its chunk: the deputy may be too late, or the signed sum may be wrong.
         aggregator = members[chunk]
@@ -101,15 +101,26 @@ class AverageCheck:
             causes.add(before_aggregator)
         return not causes.isdisjoint(faulty)
 
-    def is_unprovable(self, survivors: Sequence[int]) -> bool:
+    def is_unprovable(self, session: bytes) -> bool:
         """Return whether the group may be unable to check the sums of chunks, and so may discard right ones.
 
         The check needs the help of all survivors but one. It can fail if one survivor is dead and a liar hinders the
-        check, or if two are dead and the protection level checks every sum.
+        check, or if two are dead, the checksums of one are missing, and the protection level checks every sum.
         """
-        dead = sum(victim.place in survivors for victim in self.victims)
-        is_hindered = dead > 0 and self.plan.lie in HINDERING
-        return is_hindered or (dead > 1 and guards_of(self.case.protection).checks_all)
+        survivors = self.witness.certificate(session) or ()
+        victims = [victim for victim in self.victims if victim.place in survivors]
+        if victims and self.plan.lie in HINDERING:
+            return True
+        dead = [victim for victim in victims if victim.strike.fate != "slow"]
+        lacks_checksums = not all(self._had_sent_checksums(session, victim) for victim in dead)
+        return len(dead) > 1 and lacks_checksums and guards_of(self.case.protection).checks_all
+
+    def _had_sent_checksums(self, session: bytes, victim: Victim) -> bool:
+        """Return whether all members that are no victims had this victim's checksums when its fault began."""
+        arrivals = self.witness.heard.get((session, victim.place, "Products"), {})
+        reached = {place for place, at in arrivals.items() if at <= victim.at}
+        others = set(self.witness.enrollments[session].members) - {each.place for each in self.victims}
+        return others <= reached
 
 
 def places_of(network: Network, names: Iterable[str]) -> list[int]:

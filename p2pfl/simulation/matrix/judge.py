@@ -112,7 +112,7 @@ class Judge:
         record = records.get(self.plan.round)
         outcome = "waits" if record is None else record.outcome
         session = b"" if record is None else _session_of(record)
-        expected = self.expected(session) | self._excused_outcomes()
+        expected = self.expected(session) | self._excused_outcomes(place, session)
         if outcome not in expected:
             raise InvariantViolated(
                 f"{self._name(place)}: round {self.plan.round} is {outcome}, and not {' or '.join(sorted(expected))}"
@@ -145,7 +145,7 @@ class Judge:
             outcomes.add("void")
         if self.plan.lie in DISPUTING:  # The honest member in the dispute may be left out of the sum.
             outcomes.add("late")
-        if self._averages.is_unprovable(survivors):  # The group may be unable to check right sums, and discard them.
+        if self._averages.is_unprovable(session):  # The group may be unable to check right sums, and discard them.
             outcomes |= {"partial", "void"}
         return outcomes
 
@@ -175,12 +175,19 @@ class Judge:
         highest = self.witness.level(session, victim.place, by=range(self.plan.members), until=math.inf)
         return list(range(lowest, highest + 1))
 
-    def _excused_outcomes(self) -> set[str]:
+    def _excused_outcomes(self, place: int, session: bytes) -> set[str]:
         """Return further outcomes that are excused as a known weakness of the protocol.
 
         If the members enroll a second time, one that is late with its second advert misses the session.
+        If few members are spared, one may still wait for a lost chunk when victims have come back and gone on with
+        the rest. It then gives up the round, and catches up.
         """
-        return {"skip", "late"} if self._enrolled_twice() else set()
+        excused = {"skip", "late"} if self._enrolled_twice() else set()
+        may_wait_for_chunk = len(self.spared) < self.min_survivors and "partial" in self.expected(session)
+        is_overtaken = len(self.witness.ahead_of(place, self.plan.round)) > 1  # One alone might be lying.
+        if may_wait_for_chunk and is_overtaken:
+            excused.add("void")
+        return excused
 
     def _enrolled_twice(self) -> bool:
         return any(each.round == self.plan.round and each.attempt > 0 for each in self.witness.enrollments.values())

@@ -144,10 +144,7 @@ def possible_outcomes(
 
     for chunk in range(len(members)):
         if chunk_may_be_lost(members, survivors, chunk, lost):
-            # With so few left, one may still wait for that chunk when the others and those that have come back are
-            # rounds ahead. It then gives up the round, and catches up.
-            are_few_left = share_holders < shares_needed
-            return {"full", "partial", "void"} if are_few_left else {"full", "partial"}
+            return {"full", "partial"}
     return {"full"}
 
 

@@ -12,6 +12,7 @@ removes its masks. If a survivor is proven to have lied, the others vote and rev
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 
 from p2pfl.core.machine import Effect, Emit, Input, Persist, Received, Send, Vector
 from p2pfl.core.statements import Enrollment, SecondVote, Statement, Vote
@@ -38,6 +39,7 @@ class Witness:
         second_votes: the same for second votes.
         contributions: (session, place) -> float32 [parameters], the vector that the member uploaded.
         records: place -> for each round, how it ended for the member, and the member's base after it.
+        ends: (place, round) of all these records, in the order of time.
     """
 
     case: Case
@@ -47,6 +49,7 @@ class Witness:
     second_votes: dict[bytes, dict[tuple[int, ...], set[int]]] = field(default_factory=dict)
     contributions: dict[tuple[bytes, int], Vector] = field(default_factory=dict)
     records: dict[int, list[tuple[RoundEnded, Vector]]] = field(default_factory=dict)
+    ends: list[tuple[int, int]] = field(default_factory=list)
 
     def see(self, now: float, peer: Host, input: Input, effects: Sequence[Effect]) -> None:
         """Record an input of a peer's machine, and its effects."""
@@ -65,6 +68,12 @@ class Witness:
                     self.contributions[effect.record.session, peer.place] = vector.copy()
             elif isinstance(effect, Emit) and isinstance(effect.event, RoundEnded) and peer.disk.checkpoint is not None:
                 self.records.setdefault(peer.place, []).append((effect.event, peer.disk.checkpoint.base))
+                self.ends.append((peer.place, effect.event.round))
+
+    def ahead_of(self, place: int, round: int) -> set[int]:
+        """Return the members that had ended a later round when the member at `place` ended `round`."""
+        earlier = takewhile(lambda end: end != (place, round), self.ends)
+        return {who for who, ended in earlier if ended > round}
 
     def _record_statement(self, statement: Statement) -> None:
         content = statement.content
