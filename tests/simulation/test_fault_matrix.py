@@ -42,16 +42,16 @@ from p2pfl.simulation.matrix import (
 )
 from p2pfl.simulation.soak import PATIENCE
 
-MAX_EXCUSED = 0.0
-"""The share of rounds that may end by a weakness of today's protocol; see `Judge.is_weak`."""
+OVERTAKEN = (388, 500)
+"""The only seeds, in a group of four, whose round may end by a weakness of today's protocol; see `Judge.is_weak`."""
 
 
 def failures(verdicts: list[Verdict]) -> str:
     return "\n".join(str(verdict) for verdict in verdicts if verdict.reason)
 
 
-def excused(verdicts: list[Verdict]) -> float:
-    return sum(verdict.weak for verdict in verdicts) / len(verdicts)
+def excused(verdicts: list[Verdict]) -> list[int]:
+    return [verdict.plan.seed for verdict in verdicts if verdict.weak]
 
 
 # Stage x stage x role
@@ -77,7 +77,7 @@ def test_the_matrix(members: int, seeds: int) -> None:
     """
     verdicts = run_all([draw_plan(seed, members) for seed in range(seeds)])
     assert not failures(verdicts), failures(verdicts)
-    assert excused(verdicts) <= MAX_EXCUSED
+    assert excused(verdicts) == [seed for seed in OVERTAKEN if members == 4 and seed < seeds]
     struck = [verdict for verdict in verdicts if verdict.hit]
     assert len(struck) > 0.95 * len(verdicts)
     reached = {outcome for verdict in struck for outcome in verdict.outcome.split(" and ")}
@@ -89,7 +89,7 @@ def test_the_matrix(members: int, seeds: int) -> None:
 def test_every_stage_alone(seed: int, members: int) -> None:
     verdicts = [run_plan(draw_plan(seed, members))]
     assert not failures(verdicts), failures(verdicts)
-    assert excused(verdicts) <= MAX_EXCUSED
+    assert not excused(verdicts)
 
 
 @pytest.mark.long_except("1-416-4", "1-418-4", "1-52-8", "1-49-8", "1-89-8", "1-116-8", "1-386-8", "4-416-4")
@@ -113,7 +113,7 @@ def test_a_death_costs_nobody_a_vote_or_a_chunk(seed: int, members: int, protect
     assert not verdict.weak
 
 
-@pytest.mark.parametrize("seed", [388, 500])
+@pytest.mark.parametrize("seed", OVERTAKEN)
 def test_a_member_that_is_overtaken_while_it_waits_for_a_lost_chunk_ends_with_the_others_model(seed: int) -> None:
     """Two of four fail and come back, one of them after it has revealed its secrets."""
     network, judge = matrix_network(draw_plan(seed, 4))
