@@ -2,7 +2,7 @@
 # make test   everything that is checked before a change lands, in 10 to 15 minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
-# make test-long  all that `make test` leaves out: the handbook's commands, the rehearsal, many more random cases
+# make test-long  all that these two test commands leave out: the handbook's commands, the rehearsal, other frameworks
 # make coverage  the lines and branches that the quick tests do not reach; ARGS=tests/studies for a part
 # make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
@@ -66,12 +66,16 @@ test: venv
 test-side-by-side: venv
 	$(BIN)/python -m pytest -m "not alone and not long" -n 2 --dist worksteal
 
+PROTOCOL := tests/gossip tests/crypto tests/simulation
+NOT_PROTOCOL := $(addprefix --ignore=,$(PROTOCOL))
+
 test-protocol: venv
-	$(BIN)/python -m pytest -m "not alone" -n 2 --dist worksteal --timeout 900 tests/gossip tests/crypto tests/simulation
+	$(BIN)/python -m pytest -m "not alone" -n 2 --dist worksteal --timeout 900 $(PROTOCOL)
+	$(BIN)/python -m pytest -m alone $(PROTOCOL)
 
 test-long: venv docs-packages interop-packages table-packages
-	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900
-	$(BIN)/python -m pytest -m "long and alone"
+	$(BIN)/python -m pytest -m "long and not alone" -n 2 --dist worksteal --timeout 900 $(NOT_PROTOCOL)
+	$(BIN)/python -m pytest -m "long and alone" $(NOT_PROTOCOL)
 
 # Traced code is slower, so tests get more time. The report comes also if a test fails.
 coverage: venv

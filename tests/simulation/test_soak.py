@@ -60,7 +60,7 @@ class Drawn:
     Attributes:
         first: seed.
         usual: seeds in `make test`.
-        many: seeds in `make test` and `make test-long` together.
+        many: seeds in `make test-protocol`, the usual ones among them.
         mix: where the faults are drawn from.
         network: other fields of `Case`.
     """
@@ -70,10 +70,6 @@ class Drawn:
     many: int
     mix: str = "standard"
     network: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def in_test_protocol(self) -> int:
-        return max(IN_TEST_PROTOCOL, self.many // 10)
 
     def cases(self, begin: int, end: int) -> list[Case]:
         return [Case(self.first + seed, self.mix, **self.network) for seed in range(begin, end)]
@@ -96,8 +92,6 @@ DRAWN = {
     "first release, worse than any TCP": Drawn(0, 1, 100, "hostile", FIRST_RELEASE | {"masked": False}),
     "first release, torus": Drawn(40_000, 0, 25, network=FIRST_RELEASE | {"topology": "torus", "peers": 12}),
 }
-IN_TEST_PROTOCOL = 10
-"""The fewest seeds of each network in `make test-protocol`."""
 
 
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
@@ -107,11 +101,7 @@ def test_what_once_failed_does_not(path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "seed"),
-    [
-        pytest.param(name, seed, marks=[] if seed < drawn.usual else pytest.mark.long)
-        for name, drawn in DRAWN.items()
-        for seed in range(drawn.in_test_protocol)
-    ],
+    [(name, seed) for name, drawn in DRAWN.items() for seed in range(drawn.usual)],
 )
 def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
     check(soak.run_cases(DRAWN[name].cases(seed, seed + 1)))
@@ -125,7 +115,7 @@ def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
 def test_no_drawn_fault_of_many_seeds_breaks_what_is_promised(name: str) -> None:
     """The same with all further seeds, which take minutes."""
     drawn = DRAWN[name]
-    seeds = range(drawn.first + drawn.in_test_protocol, drawn.first + drawn.many)
+    seeds = range(drawn.first + drawn.usual, drawn.first + drawn.many)
     check(run_seeds(seeds, drawn.mix, **drawn.network))
 
 
