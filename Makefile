@@ -2,7 +2,7 @@
 # make test   everything that is checked before a change lands, in 10 to 15 minutes on two cores
 # make check  the fast part of that: format, lint, types, imports
 # make test-protocol  all cases of the simulated protocols; run it after a change in gossip/ or crypto/
-# make test-long  all that these two test commands leave out: the handbook's commands, the rehearsal, other frameworks
+# make test-long  all that `test` and `test-protocol` leave out: the handbook's commands, the rehearsal, other frameworks
 # make coverage  the lines and branches that the quick tests do not reach; ARGS=tests/studies for a part
 # make guards switch off one guard of the protocol after another, and name those that no quick test needs
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS

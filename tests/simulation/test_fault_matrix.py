@@ -60,24 +60,17 @@ def excused(verdicts: list[Verdict]) -> list[int]:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    ("members", "seeds"),
-    [
-        (4, 152),
-        # The same stages with other roles, moments and fates; and each pair in a group of eight: minutes.
-        pytest.param(4, 1000, marks=pytest.mark.alone),
-        pytest.param(8, 200, marks=pytest.mark.alone),
-    ],
-)
+@pytest.mark.alone
+@pytest.mark.parametrize(("members", "seeds"), [(4, 1000), (8, 200)])
 def test_the_matrix(members: int, seeds: int) -> None:
-    """Each stage and each pair of stages at least once: 152 of them, in turn.
+    """Each stage and each pair of stages at least once: 152 of them in turn, with drawn roles, moments and fates.
 
     Six of eight are left for a certificate; two of four are not. Among eight, a round is void only if two members of
-    the sum fail, and at least one of them before it has sent its checksums.
+    the sum fail, and at least one of them before its checksums have reached the others.
     """
     verdicts = run_all([draw_plan(seed, members) for seed in range(seeds)])
     assert not failures(verdicts), failures(verdicts)
-    assert excused(verdicts) == [seed for seed in OVERTAKEN if members == 4 and seed < seeds]
+    assert excused(verdicts) == (list(OVERTAKEN) if members == 4 else [])
     struck = [verdict for verdict in verdicts if verdict.hit]
     assert len(struck) > 0.95 * len(verdicts)
     reached = {outcome for verdict in struck for outcome in verdict.outcome.split(" and ")}

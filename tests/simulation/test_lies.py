@@ -22,6 +22,7 @@ from p2pfl.simulation.invariants import Check, HonestUnharmed, InvariantViolated
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import salts
 from p2pfl.simulation.matrix import LIARS_OUTCOMES, LIARS_ROLES, Verdict, draw_lie, matrix_network, run_all, run_plan
+from p2pfl.simulation.matrix.outcomes import integer_average
 from p2pfl.simulation.promise import Promise
 from p2pfl.simulation.soak import PATIENCE
 from p2pfl.simulation.standard import Case, standard_network
@@ -45,6 +46,26 @@ def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
 def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: str) -> None:
     verdict = run_plan(draw_lie(0, 8, lie, role))
     assert not verdict.reason, verdict
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("seed", "lie", "role"), [(0, "hush", "deputy"), (1, "products", "proposer"), (1, "products", "charge")]
+)
+def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(seed: int, lie: str, role: str) -> None:
+    network, judge = matrix_network(draw_lie(seed, 8, lie, role))
+    judge.run()
+    for place in judge.spared:
+        (record, model), *later = judge.witness.records[place]
+        session = bytes.fromhex(record.evidence)
+        right = integer_average([judge.witness.contributions[session, each] for each in range(8)], 8)
+        assert np.all((model == right) | (model == 0))  # The first model is zero.
+        assert {record.outcome for record, _ in later} == {"full"}
+    assert {each.member for each in judge.witness.convictions} == {peer.name for peer in network.peers if peer.lying}
+
+    judge.witness.convictions.clear()
+    with pytest.raises(InvariantViolated):
+        judge.verify()
 
 
 @pytest.mark.alone

@@ -105,17 +105,22 @@ class AverageCheck:
         """Return whether the group may be unable to check the sums of chunks, and so may discard right ones.
 
         The check needs the help of all survivors but one. It can fail if one survivor is dead and a liar hinders the
-        check, or if two are dead, the checksums of one are missing, and the protection level checks every sum.
+        check. Where the protection level checks every sum, it can also fail if one has failed before its checksums
+        arrived, and a second one has failed or is convicted.
         """
         survivors = self.witness.certificate(session) or ()
         victims = [victim for victim in self.victims if victim.place in survivors]
         if victims and self.plan.lie in HINDERING:
             return True
         dead = [victim for victim in victims if victim.strike.fate != "slow"]
-        lacks_checksums = not all(self._had_sent_checksums(session, victim) for victim in dead)
-        return len(dead) > 1 and lacks_checksums and guards_of(self.case.protection).checks_all
+        lacks_checksums = not all(self._had_checksums_arrived(session, victim) for victim in dead)
+        if not lacks_checksums or not guards_of(self.case.protection).checks_all:
+            return False
+        round = self.witness.enrollments[session].round
+        convicted = places_of(self.network, {each.member for each in self.witness.convictions if each.round == round})
+        return len(dead) > 1 or any(place in survivors for place in convicted)
 
-    def _had_sent_checksums(self, session: bytes, victim: Victim) -> bool:
+    def _had_checksums_arrived(self, session: bytes, victim: Victim) -> bool:
         """Return whether all members that are no victims had this victim's checksums when its fault began."""
         arrivals = self.witness.heard.get((session, victim.place, "Products"), {})
         reached = {place for place, at in arrivals.items() if at <= victim.at}

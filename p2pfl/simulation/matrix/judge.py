@@ -185,7 +185,7 @@ class Judge:
         excused = {"skip", "late"} if self._enrolled_twice() else set()
         may_wait_for_chunk = len(self.spared) < self.min_survivors and "partial" in self.expected(session)
         is_overtaken = len(self.witness.ahead_of(place, self.plan.round)) > 1  # One alone might be lying.
-        if may_wait_for_chunk and is_overtaken:
+        if self.victims and may_wait_for_chunk and is_overtaken:
             excused.add("void")
         return excused
 

@@ -16,7 +16,7 @@ from itertools import takewhile
 
 from p2pfl.core.machine import Effect, Emit, Input, Persist, Received, Send, Vector
 from p2pfl.core.statements import Enrollment, SecondVote, Statement, Vote
-from p2pfl.core.trace import RoundEnded
+from p2pfl.core.trace import MemberConvicted, RoundEnded
 from p2pfl.core.upload_log import Uploading
 from p2pfl.core.wire import StatementMessage
 from p2pfl.gossip.round.enrolled import session_id
@@ -40,6 +40,7 @@ class Witness:
         contributions: (session, place) -> float32 [parameters], the vector that the member uploaded.
         records: place -> for each round, how it ended for the member, and the member's base after it.
         ends: (place, round) of all these records, in the order of time.
+        convictions: those that honest members have reported.
     """
 
     case: Case
@@ -50,6 +51,7 @@ class Witness:
     contributions: dict[tuple[bytes, int], Vector] = field(default_factory=dict)
     records: dict[int, list[tuple[RoundEnded, Vector]]] = field(default_factory=dict)
     ends: list[tuple[int, int]] = field(default_factory=list)
+    convictions: list[MemberConvicted] = field(default_factory=list)
 
     def see(self, now: float, peer: Host, input: Input, effects: Sequence[Effect]) -> None:
         """Record an input of a peer's machine, and its effects."""
@@ -69,6 +71,8 @@ class Witness:
             elif isinstance(effect, Emit) and isinstance(effect.event, RoundEnded) and peer.disk.checkpoint is not None:
                 self.records.setdefault(peer.place, []).append((effect.event, peer.disk.checkpoint.base))
                 self.ends.append((peer.place, effect.event.round))
+            elif isinstance(effect, Emit) and isinstance(effect.event, MemberConvicted) and not peer.lying:
+                self.convictions.append(effect.event)
 
     def ahead_of(self, place: int, round: int) -> set[int]:
         """Return the members that had ended a later round when the member at `place` ended `round`."""
