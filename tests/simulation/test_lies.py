@@ -44,15 +44,18 @@ def test_a_lie_beside_a_death_harms_nobody(lie: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(("lie", "role"), [("header", "deputy"), ("falsify", "deputy"), ("dodge", "enroller")])
 def test_an_exclusion_beside_a_death_costs_no_sum_of_the_others(lie: str, role: str) -> None:
-    verdict = run_plan(draw_lie(0, 8, lie, role))
-    assert not verdict.reason, verdict
+    _, judge = matrix_network(draw_lie(0, 8, lie, role))
+    judge.run()
+    judge.witness.convictions.clear()  # They would excuse the loss of any chunk.
+    judge.verify()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("seed", "lie", "role"), [(0, "hush", "deputy"), (1, "products", "proposer"), (1, "products", "charge")]
+    ("seed", "lie", "role", "delayed"),
+    [(0, "hush", "deputy", None), (1, "products", "proposer", 5), (1, "products", "charge", None)],
 )
-def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(seed: int, lie: str, role: str) -> None:
+def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(seed, lie, role, delayed):
     network, judge = matrix_network(draw_lie(seed, 8, lie, role))
     judge.run()
     for place in judge.spared:
@@ -60,11 +63,12 @@ def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(s
         session = bytes.fromhex(record.evidence)
         right = integer_average([judge.witness.contributions[session, each] for each in range(8)], 8)
         assert np.all((model == right) | (model == 0))  # The first model is zero.
-        assert {record.outcome for record, _ in later} == {"full"}
+        full = [record.round for record, _ in later if record.outcome == "full"]
+        assert full == ([3] if place == delayed else [1, 2, 3])
     assert {each.member for each in judge.witness.convictions} == {peer.name for peer in network.peers if peer.lying}
 
     judge.witness.convictions.clear()
-    with pytest.raises(InvariantViolated):
+    with pytest.raises(InvariantViolated, match=r"is not the survivors' sum|round 0 is void"):
         judge.verify()
 
 
