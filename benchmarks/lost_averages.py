@@ -64,14 +64,14 @@ def table_for(model: str) -> tuple[np.ndarray, np.ndarray]:
     """Return inputs [rows, columns] and targets [rows, outputs], sorted so that the thirds of the rows differ."""
     if model == "linear":
         inputs, values = load_diabetes(return_X_y=True)
-        order = np.argsort(values)
+        order = np.argsort(values, kind="stable")
         return scale(inputs)[order], scale(values)[order, None]
     if model == "logistic":
         inputs, labels = load_breast_cancer(return_X_y=True)
-        order = np.argsort(inputs[:, 0])
+        order = np.argsort(inputs[:, 0], kind="stable")
         return scale(inputs)[order], labels[order, None]
     inputs, labels = load_digits(return_X_y=True)
-    order = np.argsort(labels)
+    order = np.argsort(labels, kind="stable")
     return inputs[order] / 16, np.eye(10)[labels[order]]
 
 

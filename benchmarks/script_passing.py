@@ -7,6 +7,7 @@ Memory is the peak above that of the two models, from Linux's /proc.
 
 import argparse
 import json
+import re
 import statistics
 import tempfile
 import threading
@@ -81,7 +82,7 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
             array[0] += 1  # or the script is warned that it does not train
         if number == rounds:
             break
-    counted_twice = memory("RssShmem") / 2  # Both ends map the shared memory.
+    counted_twice = shared_memory() / 2  # Both ends map the shared memory.
     peak = memory("VmHWM") - counted_twice - before
     link.exchange({"loss": None}, lambda _: None)  # so that the peer ends
     link.disconnect()
@@ -121,6 +122,12 @@ def seconds_of_a_copy(sources: list[np.ndarray], destinations: list[np.ndarray])
             np.copyto(destination, source)
         seconds.append(time.process_time() - start)
     return statistics.median(seconds)
+
+
+def shared_memory() -> int:
+    """Return the resident bytes of shared mappings. `RssShmem` misses them where they are of a temporary file."""
+    mappings = Path("/proc/self/smaps").read_text()
+    return 1024 * sum(map(int, re.findall(r" rw-s .*?\nRss: +(\d+)", mappings, re.DOTALL)))
 
 
 def memory(field: str) -> int:
