@@ -6,6 +6,8 @@ Memory is the peak above that of the two models, from Linux's /proc.
 """
 
 import argparse
+import ctypes
+import gc
 import json
 import re
 import statistics
@@ -73,6 +75,11 @@ def measure(folder: Path, model: Any, arrays: list[np.ndarray], rounds: int) -> 
     peer.start()
     home = SimpleNamespace(charter_path=folder / "charter.toml")
     link = PeerLink(SimpleNamespace(home=lambda: home, connect=lambda: wait_for_peer(run)))
+    # What the preparation has freed must be gone by now, or its release would lower the peak.
+    gc.collect()
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "malloc_trim"):  # only in glibc
+        libc.malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = memory("VmRSS")
     starts = []
