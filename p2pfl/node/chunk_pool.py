@@ -6,6 +6,7 @@ mapped blocks, which are aligned to huge pages.
 
 import math
 import mmap
+import sys
 import weakref
 from collections import deque
 from collections.abc import Iterator
@@ -21,6 +22,8 @@ KEPT_VECTORS = 1.8
 
 A peer may hold three times that size in all, and the vector itself takes one of the three."""
 _FLOAT32_BYTES = 4
+_LINUX_ADVICE = {"MADV_FREE": 8} if sys.platform == "linux" else {}
+"""From Linux's `mman-common.h`. A Python that was built for old systems, such as conda-forge's, lacks this name."""
 
 
 @contextmanager
@@ -87,8 +90,11 @@ class ChunkPool:
 
 def _advise(block: mmap.mmap, advice: str) -> bool:
     """Tell the system how memory is used; return whether it knows this advice."""
+    number = getattr(mmap, advice, _LINUX_ADVICE.get(advice))
+    if number is None:
+        return False
     try:
-        block.madvise(getattr(mmap, advice))
-    except (AttributeError, OSError):
+        block.madvise(number)
+    except OSError:
         return False
     return True

@@ -166,6 +166,15 @@ def test_the_pool_keeps_no_more_than_its_limit_and_no_chunks_of_an_old_size() ->
     assert all(block() is None for block in blocks)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the pool knows only Linux's number")
+def test_the_pool_keeps_blocks_if_python_lacks_the_name_madv_free(monkeypatch) -> None:
+    monkeypatch.delattr("mmap.MADV_FREE", raising=False)
+    pool = ChunkPool(CHUNK)
+    block = block_of(pool.take(CHUNK))
+    chunk = pool.take(CHUNK)
+    assert block_of(chunk)() is block()
+
+
 def test_worker_threads_of_a_peer_use_its_pool() -> None:
     with reusing_chunks(CHUNK):
         block = block_of(empty_bytes(CHUNK))
