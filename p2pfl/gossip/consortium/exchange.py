@@ -118,11 +118,7 @@ class Exchange:
                 self._changed = set()
                 effects += [each for peer in self._up() for each in self._digests(peer, changed)]
             case LinkUp(peer):
-                neighbor = self._neighbors[peer]
-                neighbor.is_up = True
-                neighbor.since = now
-                neighbor.heard = now
-                effects += self._digests(peer, set(self._shelves))
+                effects += self._on_link_up(peer, now)
             case LinkDown(peer):
                 self._neighbors[peer].is_up = False
             case Received(peer) | BulkOffered(peer) | BulkReceived(peer):
@@ -137,6 +133,15 @@ class Exchange:
             case StopRequested():
                 effects.append(Finish())
         return effects
+
+    def _on_link_up(self, peer: PeerId, now: Seconds) -> list[Effect]:
+        neighbor = self._neighbors[peer]
+        neighbor.is_up = True
+        neighbor.since = now
+        neighbor.heard = now
+        answers = [self._buckets(peer, version) for version in sorted(neighbor.unanswered)]
+        neighbor.unanswered.clear()
+        return self._digests(peer, set(self._shelves)) + answers
 
     def _up(self) -> list[PeerId]:
         return [peer for peer, each in self._neighbors.items() if each.is_up]
@@ -196,6 +201,9 @@ class Exchange:
     def _bulk(self, peers: tuple[PeerId, ...], topic: Topic, version: str, payload: bytes, body: bytes = b"") -> Effect:
         return SendBulk(peers, self._message(topic, version, body, len(payload)), np.frombuffer(payload, np.uint8))
 
+    def _buckets(self, peer: PeerId, version: str) -> Effect:
+        return self._bulk((peer,), Topic.BUCKETS, version, b"".join(self._shelves[version].hashes()))
+
     def _entries(self, peers: tuple[PeerId, ...], version: str, places: list[int]) -> Effect:
         """Send the entries at these places of the ledger, as many as fit into a message."""
         entries = self._ledger.entries
@@ -229,13 +237,17 @@ class Exchange:
         return self._shares(peer, version) and neighbor.messages <= MAX_ANSWERS
 
     def _on_digest(self, peer: PeerId, version: str, digest: bytes) -> list[Effect]:
-        shelf = self._shelves[version]
         neighbor = self._neighbors[peer]
-        if digest != shelf.digest():
-            return [self._bulk((peer,), Topic.BUCKETS, version, b"".join(shelf.hashes()))]
-        if version == self._present:
-            neighbor.note_equal(range(BUCKETS), self._shelved)
-        return []
+        if digest == self._shelves[version].digest():
+            if version == self._present:
+                neighbor.note_equal(range(BUCKETS), self._shelved)
+            return []
+        # A link comes up at one end first. Until it is up here too, an answer would be dropped, and the member would
+        # wait a whole `PERIOD` for what it lacks.
+        if not neighbor.is_up:
+            neighbor.unanswered.add(version)
+            return []
+        return [self._buckets(peer, version)]
 
     def _on_buckets(self, peer: PeerId, version: str, payload: bytes) -> list[Effect]:
         if len(payload) != BUCKETS * BUCKET_BYTES:

@@ -23,6 +23,7 @@ class Neighbor:
         since: when the link came up.
         heard: when its last message came.
         messages: how many of its messages have come since the last tick.
+        unanswered: the versions for which it has sent a differing digest while the link was not up here.
         pulls: how often entries were requested of it.
         in_step_at: for each bucket, the length of our ledger when both members last had the same hash for that bucket.
         is_compared: whether we have caught up with its ledger at least once since this peer began. Jobs wait for that.
@@ -33,6 +34,7 @@ class Neighbor:
     since: float = 0.0
     heard: float = 0.0
     messages: int = 0
+    unanswered: set[str] = field(default_factory=set)
     pulls: int = 0
     in_step_at: list[int] = field(default_factory=lambda: [0] * BUCKETS)
     is_compared: bool = False

@@ -12,6 +12,7 @@ from p2pfl.core.machine import (
     BulkReceived,
     Disconnect,
     Finish,
+    LinkDown,
     LinkUp,
     Persist,
     Persisted,
@@ -28,7 +29,7 @@ from p2pfl.gossip.consortium import costs, exchange, limits
 from p2pfl.gossip.consortium.duties import Duty, next_duty, start_of
 from p2pfl.gossip.consortium.exchange import NEWS, Exchange
 from p2pfl.gossip.consortium.limits import DAY
-from p2pfl.gossip.consortium.messages import MAX_PAYLOAD, Topic
+from p2pfl.gossip.consortium.messages import ID_BYTES, MAX_PAYLOAD, Topic
 from p2pfl.gossip.consortium.participants import valid_starts
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Partition, Reorder, Schedule
@@ -251,6 +252,22 @@ def test_a_member_that_asks_without_end_gets_so_many_answers():
     machine, _ = machine_of()
     digest = Received(PEERS["b"], JobMessage(FIRST.hash(), Round(0), int(Topic.DIGEST), FIRST.hash() + bytes(32)))
     assert sum(len(machine.handle(digest, 0.0)) for _ in range(2 * exchange.MAX_ANSWERS)) == exchange.MAX_ANSWERS
+
+
+def test_a_digest_that_comes_before_the_link_is_up_is_answered_then():
+    ledger, theirs = ledger_under(), ledger_under()
+    entry = Bank("a", ledger).write(proposal())
+    ahead, behind = Exchange(ledger, "a", lambda: 0.0), Exchange(theirs, "b", lambda: 0.0)
+    (digest,) = behind.handle(LinkUp(PEERS["a"]), 0.0)
+    assert ahead.handle(Received(PEERS["b"], digest.message), 0.0) == []
+
+    _, buckets = ahead.handle(LinkUp(PEERS["b"]), 0.0)
+    (pull,) = send(behind, theirs, Topic.BUCKETS, buckets.payload.tobytes(), sender="a")
+    (answer,) = send(ahead, ledger, Topic.PULL, pull.payload.tobytes(), body=pull.message.body[ID_BYTES:])
+    assert answer.payload.tobytes() == lines(entry)
+
+    ahead.handle(LinkDown(PEERS["b"], "closed"), 1.0)
+    assert [each.message.topic for each in ahead.handle(LinkUp(PEERS["b"]), 2.0)] == [Topic.DIGEST]
 
 
 def test_a_proposer_learns_who_has_received_its_proposal():
