@@ -16,11 +16,14 @@ from safetensors.torch import load_file
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.trace import LinkChanged
 from p2pfl.learning.raw_torch import raw_of
 from p2pfl.learning.starting_point import start_from
 from p2pfl.learning.tasks.script import Script
 from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader
 from p2pfl.node.disk.warnings_file import read_warnings
+from tests.docs.handbook import wait_until
 from tests.environments import ROOT, python_with
 from tests.living import make_consortium
 from tests.models.members import EXAMPLES
@@ -119,6 +122,11 @@ def test_an_example_ends_with_the_same_bits_as_members_with_torch(tmp_path, exam
             assert np.array_equal(raw_of(tensor).data, raw_of(other[name]).data), name
 
 
+def has_a_link(folder):
+    events = (entry.event for entry in TraceReader(folder / "run" / TRACE_FILE).read_new())
+    return any(isinstance(event, LinkChanged) and event.up for event in events)
+
+
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(900)
@@ -136,6 +144,8 @@ def test_a_member_with_another_order_of_classes_is_refused_and_the_others_wait_f
 
     with pytest.warns(UserWarning, match=r"same\['classes'\] differs at bank-0"), ThreadPoolExecutor() as threads:
         others = [threads.submit(member, folder, ["cat", "dog"], their_rounds) for folder in folders[1:]]
+        # If the refused member left before these two had met, they would wait for it until `deadlines.start` is over.
+        wait_until(lambda: all(map(has_a_link, folders[1:])))
         with pytest.raises(InvalidConfig, match=r"same\['classes'\] differs from that of bank-1, bank-2"):
             member(folders[0], ["dog", "cat"], refused_rounds)
         for _ in others:  # They compare just before their first round, and would else see only the corrected value.
