@@ -17,6 +17,7 @@ Each author has a daily *limit* of entries. Those beyond it are not accepted (`a
 members can differ for long if an author cheats.
 """
 
+from collections import deque
 from collections.abc import Callable
 
 import numpy as np
@@ -62,6 +63,8 @@ NEWS = "news"
 MAX_ANSWERS = 200
 """The most messages of one member that are worked on in a `PERIOD`. That is enough for a member that is behind to fetch
 1,000 entries a second."""
+MAX_DIGESTS = MAX_ANSWERS // 2
+"""The most digests sent to a member at once. They count toward `MAX_ANSWERS`, and must leave room for entries."""
 
 _TICK = "tick"
 _ANNOUNCE = "announce"
@@ -84,6 +87,8 @@ class Exchange:
         members = ledger.versions[self._present].charter.members
         self._neighbors = {PeerId(each.peer_id): Neighbor(each.name) for each in members if each.name != me}
         self._shelves = {digest: Shelf(ledger.index.ids) for digest in ledger.versions}
+        self._earlier = deque(sorted(ledger.versions.keys() - {self._present}))
+        """The earlier versions, which move on by one position in each `PERIOD`; see `_in_turn`."""
         self._shelved = 0
         """How many of the ledger's entries `_shelve` has seen."""
         self._arrivals = Arrivals(ledger, me)
@@ -98,7 +103,7 @@ class Exchange:
 
     @property
     def compared(self) -> set[str]:
-        """The members whose entries have all been here, at some time since this machine began."""
+        """The members that this one has caught up with since the machine began, or has waited for long enough."""
         return {each.name for each in self._neighbors.values() if each.is_compared}
 
     def holders(self, entry: str) -> set[str]:
@@ -120,7 +125,7 @@ class Exchange:
             case LinkUp(peer):
                 effects += self._on_link_up(peer, now)
             case LinkDown(peer):
-                self._neighbors[peer].is_up = False
+                self._neighbors[peer].note_link_down()
             case Received(peer) | BulkOffered(peer) | BulkReceived(peer):
                 self._neighbors[peer].heard = now
                 try:
@@ -139,7 +144,7 @@ class Exchange:
         neighbor.is_up = True
         neighbor.since = now
         neighbor.heard = now
-        answers = [self._buckets(peer, version) for version in sorted(neighbor.unanswered)]
+        answers = [self._buckets(peer, version) for version in self._in_turn(neighbor.unanswered)]
         neighbor.unanswered.clear()
         return self._digests(peer, set(self._shelves)) + answers
 
@@ -179,6 +184,7 @@ class Exchange:
 
     def _tick(self, now: Seconds) -> list[Effect]:
         effects: list[Effect] = [SetTimer(_TICK, Seconds(now + PERIOD))]
+        self._earlier.rotate()
         for peer, neighbor in self._neighbors.items():
             neighbor.messages = 0
             if neighbor.is_up and now - neighbor.heard > SILENCE:
@@ -188,11 +194,20 @@ class Exchange:
                 effects += self._digests(peer, set(self._shelves))
         return effects
 
+    def _in_turn(self, versions: set[str]) -> list[str]:
+        """Return versions in the order in which to compare them: the earlier ones in turn, and the present one last.
+
+        Each version that differs causes a bulk message, and a link keeps only the newest few of those. Some versions
+        may differ for good, and if these always came last, the others would never be compared.
+        The receiver also relies on this order: when it finds the present version equal, it knows which others differ.
+        """
+        return [version for version in (*self._earlier, self._present) if version in versions]
+
     def _digests(self, peer: PeerId, versions: set[str]) -> list[Effect]:
+        shared = [version for version in self._in_turn(versions) if self._shares(peer, version)]
         return [
             Send(peer, self._message(Topic.DIGEST, version, self._shelves[version].digest()))
-            for version in sorted(versions)
-            if self._shares(peer, version)
+            for version in shared[-MAX_DIGESTS:]
         ]
 
     def _message(self, topic: Topic, version: str, body: bytes = b"", length: int = 0) -> JobMessage:
@@ -241,7 +256,10 @@ class Exchange:
         if digest == self._shelves[version].digest():
             if version == self._present:
                 neighbor.note_equal(range(BUCKETS), self._shelved)
+            neighbor.differing_earlier.discard(version)
             return []
+        if version != self._present:
+            neighbor.differing_earlier.add(version)
         # A link comes up at one end first. Until it is up here too, an answer would be dropped, and the member would
         # wait a whole `PERIOD` for what it lacks.
         if not neighbor.is_up:
@@ -262,7 +280,7 @@ class Exchange:
                 differing.append(bucket)
         if version == self._present:
             neighbor.note_equal(equal, self._shelved)
-        return [self._pull(peer, version, neighbor.buckets_to_pull(differing))] if differing else []
+        return [self._pull(peer, version, neighbor.buckets_to_pull(version, differing))] if differing else []
 
     def _pull(self, peer: PeerId, version: str, buckets: list[int]) -> Effect:
         """Ask for the entries that this member lacks in some buckets, except those of authors beyond their limit."""
