@@ -9,7 +9,7 @@ import pytest
 from p2pfl.core.ledger import End
 from p2pfl.core.machine import LinkDown, LinkUp, Received, Send, SendBulk, TimerFired
 from p2pfl.gossip.consortium import limits
-from p2pfl.gossip.consortium.exchange import MAX_ANSWERS, NEWS
+from p2pfl.gossip.consortium.exchange import MAX_ANSWERS, MAX_DIGESTS, NEWS
 from p2pfl.gossip.consortium.messages import BUCKETS_PULLED, ID_BYTES, Topic
 from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS
 from p2pfl.simulation.network.host import MAX_BULK
@@ -85,6 +85,14 @@ def test_the_digests_of_many_versions_leave_room_for_entries():
     entry = pair.write_unheard("a", "a", proposal())
     pair.pass_period()
     assert pair.b_has(entry)
+
+
+def test_versions_beyond_those_compared_at_once_have_their_turn():
+    pair = Pair(MAX_DIGESTS + 10)
+    entries = [pair.write_unheard("a", "a", End(job="0" * 64, outcome="left"), version) for version in pair.earlier]
+    for _ in pair.earlier:
+        pair.pass_period()
+    assert all(map(pair.b_has, entries))
 
 
 def test_a_restored_member_has_not_caught_up_while_it_lacks_entries_of_earlier_versions():
