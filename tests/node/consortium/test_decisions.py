@@ -262,5 +262,7 @@ def test_a_restored_folder_signs_nothing_until_it_is_confirmed_and_gets_its_cost
     job = banks.propose(epsilon=5.0)
     assert "seems to be restored" in p2pfl("approve", folder, job.id, code=2)
     assert "not confirmed" in p2pfl("ledger", folder, "--confirm", code=2)
-    assert "has not heard from: bank-a, bank-c" in p2pfl("ledger", folder, "--confirm", "--yes")
+    confirmed = p2pfl("ledger", folder, "--confirm", "--yes")
+    assert "has not heard from: bank-a, bank-c" in confirmed
+    assert "more entries may still arrive" in confirmed
     assert "5 is spent" in p2pfl("approve", folder, job.id, code=2)
