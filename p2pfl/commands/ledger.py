@@ -90,7 +90,7 @@ def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
     if not_heard_from:
         say(f"it has not heard from: {', '.join(not_heard_from)}")
     # `fetched_from` also names members whose entries did not all arrive before the wait ran out.
-    say("more entries may still arrive: a privacy budget can show too little as spent until the ledger stops growing")
+    say("more entries may still arrive: until all have, a privacy budget can show too little as spent")
     say("a job that only silent or dishonest members know of stays unknown: it is not charged to any privacy budget")
     for job in file.doubtful_jobs():
         say(f"job {job.id[:8]} will end as failed, and counts as run: it is signed, and may have run after the backup")
