@@ -205,6 +205,38 @@ def test_studies_whose_rows_differ_by_few_are_found(study, table, distance):
     assert closest(first, sketch_of(own_rows(study, table), ""), 5, is_same_table=True) == distance
 
 
+TRIAL = pd.DataFrame({"arm": ["a"] * 100 + ["b"] * 102, "y": [0, 1] * 101})
+
+
+def trial_with(arms):
+    table = TRIAL.copy()
+    table.loc[[*arms], "arm"] = [*arms.values()]
+    return table
+
+
+@pytest.mark.parametrize(
+    ("table", "distance"),
+    [
+        (TRIAL, 0),
+        (TRIAL.iloc[1:], 1),
+        (trial_with({0: "b", 101: "a"}), 1),
+        (trial_with({0: "b"}).replace({"a": "drug", "b": "placebo"}), 1),
+    ],
+    ids=["unchanged", "one has left", "two have changed arms", "renamed, and one has changed arms"],
+)
+def test_the_arms_of_a_trial_are_not_taken_for_nearly_the_same_rows(table, distance):
+    study = studies.Describe(columns=["y"], by="arm")
+    first, second = (sketch_of(own_rows(study, each), "arm") for each in (TRIAL, table))
+    assert closest(first, second, 5, is_same_table=True) == distance
+
+
+def test_a_log_rank_test_that_would_show_few_events_is_said_to_be_hidden():
+    table = people().assign(arm=["a", "b"] * 200)
+    table.loc[(table.arm == "b"), "y"] = [1] + [0] * 199
+    answer = answer_of(studies.Survival(time="age", event="y", by="arm"), table)
+    assert "The test is hidden: it would give a hidden cell away." in answer.notes
+
+
 def test_the_digest_of_rows_sees_each_cell_but_no_order():
     study = studies.Describe(columns=["age", "job"])
     digests = [

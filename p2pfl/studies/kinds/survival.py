@@ -209,8 +209,10 @@ class Survival(Study):
         """Return the table of the log-rank test, if groups can be compared, and notes on it."""
         # The test sums each group's observed less expected events, which would give a hidden count away.
         tested = [group for level, group in groups.items() if counts[level].events != HIDDEN_COUNT]
-        if len(tested) < 2:
+        if len(groups) < 2:
             return [], []
+        if len(tested) < 2:
+            return [], ["The test is hidden: it would give a hidden cell away."]
         if self.weights:
             return [], ["The log-rank test takes no weights; a Cox model with --weights compares the groups."]
         head = ["test", "statistic", "df", "p"]
