@@ -96,11 +96,20 @@ def _shown_of_rare_combinations(study: Study) -> str:
             "Only a person with a rare combination of values can show, such as the one smoker who is pregnant. "
             "Others can then work out that person's further values in the model, such as the age, but no name."
         )
+        if _sums_residuals(study):
+            sentences.append("With this model, that can include the person's outcome.")
     if isinstance(study, FormulaStudy) and _has_curve(study):
         sentences.append("A spline, or three functions of one column, can show all its values in a small category.")
     if isinstance(study, Regression) and study.family in ("poisson", "negative-binomial"):
         sentences.append("The sums can show how often each count occurs, also one that a single person has.")
     return " ".join(sentences)
+
+
+def _sums_residuals(study: Study) -> bool:
+    """Return whether a sum over products of inputs weighs each row by its residual, from which its outcome follows."""
+    if isinstance(study, Cox):
+        return bool(study.robust or study.weights)  # Weights that are no integers make the errors robust.
+    return isinstance(study, Regression) and (study.robust or study.family == "gamma")
 
 
 def _has_curve(study: FormulaStudy) -> bool:

@@ -53,7 +53,8 @@ def notes_on_pooled_levels(part: Linear, sample: Sample, names: Sequence[str]) -
         if pooled_levels > MAX_NAMED_OTHERS and len(pooled) >= BIN_PEOPLE:
             notes.append(
                 f"{names[column]!r}: {pooled_levels:,} levels with {len(pooled):,} rows in training share one bin, "
-                "however they differ; group similar levels in a derived column"
+                "however they differ; its points can be too near the average; "
+                "group similar levels in a derived column"
             )
     return notes
 

@@ -301,6 +301,22 @@ def test_a_study_with_small_cells_can_show_single_people(terms):
     assert_translated(judgment)
 
 
+@pytest.mark.parametrize(
+    ("model", "option"),
+    [
+        ({"kind": "regression", "formula": "y ~ a + b", "family": "logistic"}, {"robust": True}),
+        ({"kind": "regression", "formula": "y ~ a + b"}, {"family": "gamma"}),
+        ({"kind": "cox", "formula": "Surv(t, y) ~ a + b"}, {"robust": True}),
+        ({"kind": "cox", "formula": "Surv(t, y) ~ a + b"}, {"weights": "w"}),
+    ],
+)
+def test_the_verdict_names_the_outcome_where_residuals_show_it(model, option):
+    assert "outcome" not in judge_study(study_of(model), 3).reason
+    judgment = judge_study(study_of(model | option), 3)
+    assert "the person's outcome" in judgment.reason
+    assert_translated(judgment)
+
+
 @pytest.mark.parametrize("action", ["count", "match", "value", "train", "transfer"])
 def test_every_vertical_job_can_show_single_people(action):
     target = "default" if action in ("value", "train", "transfer") else None

@@ -69,6 +69,7 @@ def test_a_level_of_two_events_counts_as_average_and_the_note_says_so():
     answer = answer_of(studies.InformationValue(target="bad", columns=["job"]), dealt(table))
     assert sorted(answer["bins"]["events"]) == [60, 202, 360]
     assert "counts as average" in answer.notes[-1]
+    assert "can even join a safe bin" in answer.notes[-1]
 
 
 def test_a_bin_of_one_number_is_named_by_it():

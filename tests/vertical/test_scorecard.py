@@ -108,6 +108,7 @@ def test_the_owner_of_a_category_is_told_if_many_levels_share_a_bin():
     for name in members:
         (note,) = [each for each in played[name].report.notes if "share one bin" in each]
         assert note.startswith("'grade': 29 levels with ")
+        assert "too near the average" in note
 
 
 def with_records(gaps):

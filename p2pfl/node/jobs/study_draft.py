@@ -12,6 +12,7 @@ from typing import Any
 
 from p2pfl.core.privacy import rho_for
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.node.charter.noise_terms import epsilon_from
 from p2pfl.node.disk.store import write_atomic
 from p2pfl.node.jobs.kind_inputs import Request, Values
 from p2pfl.node.jobs.study_columns import answer_folder, declarations
@@ -59,7 +60,11 @@ def _requested_study(request: Request) -> Study:
     """Return the study with the proposer's options. The limits of its data set may make the defaults stricter."""
     limits = request.dataset.limits
     default_min_rows = max(Study.model_fields["min_rows"].default, limits.min_rows)
-    study = study_of({"min_rows": default_min_rows, **request.values, "kind": request.kind})
+    values = {"min_rows": default_min_rows, **request.values, "kind": request.kind}
+    if isinstance(values.get("epsilon"), str):  # `propose --epsilon` gives a text, which may be "none".
+        epsilon = epsilon_from(values["epsilon"])
+        values["epsilon"] = None if epsilon == "none" else epsilon
+    study = study_of(values)
     if study.epsilon is None:
         return study
     noisy_of(study)  # Raises if this study is not offered with noise.

@@ -107,7 +107,8 @@ def person_column(dataset: Dataset) -> str | None:
         heading = f"[datasets.{key_of(dataset.name)}]"
         raise InvalidConfig(
             f"the data set {dataset.name} has no privacy budget, so studies with noise could add up without a limit; "
-            f"in peer.toml, write epsilon = 8.0 under {heading}, and add that heading at the end if it "
+            "if these people have a budget under another data set, choose that one; "
+            f"otherwise, in peer.toml, write epsilon = 8.0 under {heading}, and add that heading at the end if it "
             "is missing; there, also set person to the column that names a person, or to false if nobody has two rows"
         )
     if dataset.limits.person is None:

@@ -159,6 +159,27 @@ def test_a_data_set_says_who_a_person_is(banks, limits, message):
     assert message in refusal(banks["bank-a"].propose, CROSSTAB)
 
 
+def test_a_second_name_without_a_budget_points_to_the_first(banks):
+    banks.add_dataset("bank-a", "exact", "loans.csv")
+    said = refusal(banks["bank-a"].propose, CROSSTAB, dataset="exact")
+    assert "under another data set, choose that one" in said
+    assert not re.search("choose|otherwise", for_people("zh", said))
+
+
+def test_a_study_is_proposed_again_with_another_epsilon(tmp_path):
+    banks = offline_banks(tmp_path)
+    bank = banks["bank-a"]
+    first = bank.propose(CROSSTAB).withdraw()
+    # The command line gives each of these as a text.
+    assert bank.propose(like=first, epsilon="0.5").terms().charter.rho == rho_for(0.5)
+    assert "give a number" in refusal(bank.propose, like=first, epsilon="little")
+    assert "noise" in refusal(bank.propose, like=first, epsilon="none")
+    banks.add_dataset("bank-a", "exact", "loans.csv")
+    with pytest.warns(UserWarning, match="names the same file"):
+        exact = bank.propose(like=first, epsilon="none", dataset="exact")
+    assert exact.terms().charter.study.epsilon is None
+
+
 def test_settings_that_have_changed_since_the_approval_hold_at_the_signature(tmp_path):
     banks = offline_banks(tmp_path)
     job = approved(banks)
