@@ -85,45 +85,49 @@ def sketch_of(rows: Rows, by: str) -> Sketch:
 def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -> int:
     """Return the smallest dangerous difference between two studies, in rows; 0 if there is none.
 
-    In each common column, every group of one study is compared with every group of the other that may share rows with
-    it. A difference is dangerous if it is at least 1 and below `min_rows`, the fewest rows that a result may be about.
+    In each common column, every group of one study is compared with every group of the other. A difference is dangerous
+    if it is at least 1 and below `min_rows`, the fewest rows that a result may be about.
     """
     shared = sorted((one.keys() & other.keys()) - {_ROWS})
     if not shared and is_same_table:  # Without a common column, only the numbers of rows can be compared.
         shared = [_ROWS]
-    may_overlap = _may_overlap(one, other, shared)
-    distances = [distance for name in shared for distance in _distances(one[name], other[name], may_overlap, min_rows)]
+    is_compared = np.ones((len(one[_ROWS]), len(other[_ROWS])), bool)
+    if _have_same_groups(one, other, shared):
+        # Two groups are then the same, or share no row, however alike their counts are: as the arms of a trial.
+        is_compared[1:, 1:] = False
+    distances = [distance for name in shared for distance in _distances(one[name], other[name], is_compared, min_rows)]
     return min((distance for distance in distances if 0 < distance < min_rows), default=0)
 
 
-def _may_overlap(one: Sketch, other: Sketch, shared: Sequence[str]) -> Array:
-    """Return which groups may have rows in common, bool [groups of one, groups of the other].
-
-    The two arms of a trial can have nearly the same counts of a yes/no column, although they share no row.
-    """
-    may_overlap = np.ones((len(one[_ROWS]), len(other[_ROWS])), bool)
-    for name in shared:
-        # If the counts have changed, levels may have been renamed, and two names can then stand for the same rows.
-        is_unchanged = np.array_equal(one[name][0], other[name][0])
-        if is_unchanged and _is_grouped_by(one, name) and _is_grouped_by(other, name):
-            may_overlap[1:, 1:] &= one[name][1:].argmax(1)[:, None] == other[name][1:].argmax(1)
-    return may_overlap
+def _have_same_groups(one: Sketch, other: Sketch, shared: Sequence[str]) -> bool:
+    """Return whether one column divides both studies, into groups with the same counts in all common columns."""
+    if not any(_is_grouped_by(one, name) for name in shared):
+        return False
+    return _counts_of_groups(one, shared) == _counts_of_groups(other, shared)
 
 
 def _is_grouped_by(sketch: Sketch, name: str) -> bool:
-    """Return whether, in each of a study's own groups, all rows fall into one bucket of this column."""
-    return np.array_equal(sketch[name][1:].max(1), sketch[_ROWS][1:].sum(1))
+    """Return whether each group with rows has all of them in one bucket of this column, and has that to itself."""
+    whole, by_group = sketch[name][0], sketch[name][1:]
+    sizes = sketch[_ROWS][1:].sum(1)
+    return np.array_equal(by_group.max(1), sizes) and bool(np.count_nonzero(whole) == np.count_nonzero(sizes))
 
 
-def _distances(first: Array, second: Array, may_overlap: Array, min_rows: int) -> list[int]:
+def _counts_of_groups(sketch: Sketch, names: Sequence[str]) -> set[bytes]:
+    """Return the counts of each group with rows, as a set: two studies may list their levels in different orders."""
+    counts = np.concatenate([sketch[name][1:] for name in (_ROWS, *names)], axis=1, dtype=np.int64)
+    return {group.tobytes() for group in counts if group.any()}
+
+
+def _distances(first: Array, second: Array, is_compared: Array, min_rows: int) -> list[int]:
     """Return a lower bound on the number of differing rows for pairs of groups, from two counts [groups, buckets].
 
-    A pair is left out if it cannot overlap, if a group is empty, or if the sizes alone differ by `min_rows` or more.
+    Of the pairs in `is_compared`, one is left out if a group is empty, or if the sizes differ by `min_rows` or more.
     """
     first_sizes = first.sum(1)[:, None]  # so that `is_near` is [groups of the first, groups of the second]
     second_sizes = second.sum(1)
     is_near = (np.abs(first_sizes - second_sizes) < min_rows) & (first_sizes > 0) & (second_sizes > 0)
-    first_groups, second_groups = np.nonzero(is_near & may_overlap)
+    first_groups, second_groups = np.nonzero(is_near & is_compared)
     change = first[first_groups] - second[second_groups]  # [pairs, buckets]
     only_in_first = change.clip(0).sum(1)
     only_in_second = (-change).clip(0).sum(1)

@@ -109,7 +109,9 @@ def _sums_residuals(study: Study) -> bool:
     """Return whether a sum over products of inputs weighs each row by its residual, from which its outcome follows."""
     if isinstance(study, Cox):
         return bool(study.robust or study.weights)  # Weights that are no integers make the errors robust.
-    return isinstance(study, Regression) and (study.robust or study.family == "gamma")
+    if isinstance(study, Regression):  # The observed information of these families depends on the outcome.
+        return study.robust or study.family in ("gamma", "negative-binomial", "ordinal")
+    return False
 
 
 def _has_curve(study: FormulaStudy) -> bool:

@@ -40,7 +40,8 @@ def verify_request(arguments: dict[str, Any]) -> None:
         is_allowed = _may_repeat(arguments["like"])
     else:
         job = arguments["job"]
-        is_noisy_study = KINDS.get(job["kind"]) == "study" and "epsilon" in job  # Its check reads no row.
+        has_noise = isinstance(job.get("epsilon"), int | float)  # It can also be "none".
+        is_noisy_study = KINDS.get(job["kind"]) == "study" and has_noise  # Its check reads no row.
         is_allowed = is_noisy_study or (job["kind"] != "vertical" and job.keys() <= ALLOWED_KEYS)
     if not is_allowed:
         raise NotAllowed(f"This job matches people, or has a setting that can aim at single rows; {BOTH_ROLES}")

@@ -306,6 +306,8 @@ def test_a_study_with_small_cells_can_show_single_people(terms):
     [
         ({"kind": "regression", "formula": "y ~ a + b", "family": "logistic"}, {"robust": True}),
         ({"kind": "regression", "formula": "y ~ a + b"}, {"family": "gamma"}),
+        ({"kind": "regression", "formula": "y ~ a + b"}, {"family": "negative-binomial"}),
+        ({"kind": "regression", "formula": "y ~ a + b"}, {"family": "ordinal"}),
         ({"kind": "cox", "formula": "Surv(t, y) ~ a + b"}, {"robust": True}),
         ({"kind": "cox", "formula": "Surv(t, y) ~ a + b"}, {"weights": "w"}),
     ],

@@ -221,8 +221,9 @@ def trial_with(arms):
         (TRIAL.iloc[1:], 1),
         (trial_with({0: "b", 101: "a"}), 1),
         (trial_with({0: "b"}).replace({"a": "drug", "b": "placebo"}), 1),
+        (trial_with({100: "a", 102: "a"}).replace({"a": "b", "b": "a"}), 1),
     ],
-    ids=["unchanged", "one has left", "two have changed arms", "renamed, and one has changed arms"],
+    ids=["unchanged", "one has left", "two have changed arms", "renamed", "names exchanged"],
 )
 def test_the_arms_of_a_trial_are_not_taken_for_nearly_the_same_rows(table, distance):
     study = studies.Describe(columns=["y"], by="arm")
@@ -230,11 +231,28 @@ def test_the_arms_of_a_trial_are_not_taken_for_nearly_the_same_rows(table, dista
     assert closest(first, second, 5, is_same_table=True) == distance
 
 
+def test_a_flag_that_is_turned_around_at_the_median_shows_the_middle_row():
+    study = studies.Describe(columns=["y"], by="flag")
+    y = np.arange(201)
+    tables = [pd.DataFrame({"y": y, "flag": np.where(flag, "yes", "no")}) for flag in (y > 100, y < 100)]
+    first, second = (sketch_of(own_rows(study, each), "flag") for each in tables)
+    assert closest(first, second, 5, is_same_table=True) == 1
+
+
+def test_groups_of_two_columns_are_compared_although_their_counts_are_the_same():
+    table = TRIAL.assign(ward=["a"] * 102 + ["b"] * 100, year=2020)
+    first, second = (
+        sketch_of(own_rows(studies.Describe(columns=["y", "year"], by=by), table), by) for by in ("arm", "ward")
+    )
+    assert closest(first, second, 5, is_same_table=True) == 2
+
+
 def test_a_log_rank_test_that_would_show_few_events_is_said_to_be_hidden():
     table = people().assign(arm=["a", "b"] * 200)
     table.loc[(table.arm == "b"), "y"] = [1] + [0] * 199
     answer = answer_of(studies.Survival(time="age", event="y", by="arm"), table)
     assert "The test is hidden: it would give a hidden cell away." in answer.notes
+    assert "The test" not in " ".join(answer_of(studies.Survival(time="age", event="y"), table).notes)
 
 
 def test_the_digest_of_rows_sees_each_cell_but_no_order():

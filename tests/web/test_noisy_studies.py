@@ -89,3 +89,5 @@ def test_a_mere_proposer_may_list_values_only_with_noise():
     verify_request({"job": job | {"epsilon": 1.0}})
     with pytest.raises(Exception, match="can aim at single rows"):
         verify_request({"job": job})
+    with pytest.raises(Exception, match="can aim at single rows"):
+        verify_request({"job": job | {"epsilon": "none"}})

@@ -207,14 +207,14 @@ class Survival(Study):
         self, member: StudyMember, groups: Mapping[str, FollowUp], counts: Mapping[str, Counts]
     ) -> Sums[tuple[list[Table], list[str]]]:
         """Return the table of the log-rank test, if groups can be compared, and notes on it."""
-        # The test sums each group's observed less expected events, which would give a hidden count away.
-        tested = [group for level, group in groups.items() if counts[level].events != HIDDEN_COUNT]
         if len(groups) < 2:
             return [], []
-        if len(tested) < 2:
-            return [], ["The test is hidden: it would give a hidden cell away."]
         if self.weights:
             return [], ["The log-rank test takes no weights; a Cox model with --weights compares the groups."]
+        # The test sums each group's observed less expected events, which would give a hidden count away.
+        tested = [group for level, group in groups.items() if counts[level].events != HIDDEN_COUNT]
+        if len(tested) < 2:
+            return [], ["The test is hidden: it would give a hidden cell away."]
         head = ["test", "statistic", "df", "p"]
         title = "Do the groups differ?"
         try:
