@@ -93,7 +93,8 @@ def closest(one: Sketch, other: Sketch, min_rows: int, *, is_same_table: bool) -
         shared = [_ROWS]
     is_compared = np.ones((len(one[_ROWS]), len(other[_ROWS])), bool)
     if _have_same_groups(one, other, shared):
-        # Two groups are then the same, or share no row, however alike their counts are: as the arms of a trial.
+        # This is taken for a repeat, whose groups share no row, however alike they are: as the arms of a trial.
+        # Sketches cannot tell it from a change that keeps all counts of each group.
         is_compared[1:, 1:] = False
     distances = [distance for name in shared for distance in _distances(one[name], other[name], is_compared, min_rows)]
     return min((distance for distance in distances if 0 < distance < min_rows), default=0)

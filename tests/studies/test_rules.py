@@ -231,6 +231,17 @@ def test_the_arms_of_a_trial_are_not_taken_for_nearly_the_same_rows(table, dista
     assert closest(first, second, 5, is_same_table=True) == distance
 
 
+def test_a_repeat_may_list_its_levels_differently():
+    both = [studies.Describe(columns=["y"], by="arm", levels={"arm": [*arms]}) for arms in ("ab", "cba")]
+    first, second = (sketch_of(own_rows(study, TRIAL), "arm") for study in both)
+    assert closest(first, second, 5, is_same_table=True) == 0
+
+
+def test_a_repeat_still_compares_each_group_with_all_rows():
+    sketch = sketch_of(own_rows(studies.Describe(columns=["y"], by="arm"), TRIAL.iloc[:102]), "arm")
+    assert closest(sketch, sketch, 5, is_same_table=True) == 2
+
+
 def test_a_flag_that_is_turned_around_at_the_median_shows_the_middle_row():
     study = studies.Describe(columns=["y"], by="flag")
     y = np.arange(201)
