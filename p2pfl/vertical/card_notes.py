@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.vertical.card import MAX_NAMED_OTHERS
 from p2pfl.vertical.inputs import Linear
 from p2pfl.vertical.label_limits import BIN_PEOPLE
 from p2pfl.vertical.partner_scores import column_effects
@@ -40,7 +39,7 @@ def notes_on_turned_points(part: Linear, sample: Sample, names: Sequence[str]) -
 
 
 def notes_on_pooled_levels(part: Linear, sample: Sample, names: Sequence[str]) -> list[str]:
-    """Return a note for each category whose line "(all others)" has many rows, of more levels than the card names."""
+    """Return a note for each category in which several levels, with many rows in all, share one line of the card."""
     levels_with_points = defaultdict(list)  # by column
     for input in part.inputs:
         if input.kind == "level":
@@ -50,7 +49,7 @@ def notes_on_pooled_levels(part: Linear, sample: Sample, names: Sequence[str]) -
         cells = sample.x[column, sample.training]
         pooled = cells[~np.isnan(cells) & ~np.isin(cells, levels)]
         pooled_levels = len(np.unique(pooled))
-        if pooled_levels > MAX_NAMED_OTHERS and len(pooled) >= BIN_PEOPLE:
+        if pooled_levels > 1 and len(pooled) >= BIN_PEOPLE:
             notes.append(
                 f"{names[column]!r}: {pooled_levels:,} levels with {len(pooled):,} rows in training share one bin, "
                 "however they differ; its points can be too near the average; "

@@ -97,17 +97,19 @@ def test_the_label_holder_is_told_of_points_against_a_columns_own_evidence():
     assert "evidence" not in " ".join(played["shop"].report.notes)
 
 
-def test_the_owner_of_a_category_is_told_if_many_levels_share_a_bin():
+@pytest.mark.parametrize(("kinds", "rare_rows", "owners"), [(30, 300, ["bank", "shop"]), (3, 120, ["shop"])])
+def test_the_owner_of_a_category_is_told_if_levels_share_a_bin(kinds, rare_rows, owners):
     members = made_up(600, (1, 1))
     levels = ColumnTerms(kind="category", values=tuple(f"g{each}" for each in range(30)), other=True)
     rows = np.arange(600)
-    x = np.array([np.where(rows < 300, 0, rows % 30), rows % 4], float)  # Only g0 of the grades is frequent.
+    grades = np.where(rows < 600 - rare_rows, 0, rows % kinds)  # Only g0 is frequent.
+    x = np.array([grades, rows % 4], float)
     columns = {"grade": levels, "plan": levels}
     members = {name: replace(people, x=x, columns=columns) for name, people in members.items()}
     played = run(terms_of(), members)
-    for name in members:
+    for name in owners:
         (note,) = [each for each in played[name].report.notes if "share one bin" in each]
-        assert note.startswith("'grade': 29 levels with ")
+        assert note.startswith(f"'grade': {kinds - 1} levels with ")
         assert "too near the average" in note
 
 
