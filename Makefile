@@ -8,6 +8,7 @@
 # make fuzz   feed the decoders of what strangers send with nonsense, until stopped or for FUZZ_SECONDS
 # make soak   run the simulated network under drawn faults, until stopped or for SOAK_SECONDS; keep what fails
 # make matrix what befalls members at every stage of a masked round: 1000 cases of four, 200 of eight
+# make fingerprint  a hash of each of some simulated runs; a change that only moves code leaves them equal
 # make docs   the manual as a site with search, in build/site; it needs neither p2pfl nor PyTorch installed
 # make bench  the benchmarks
 # make test-gpu   the tests that need a GPU, and its benchmark; for machines that have one
@@ -21,7 +22,7 @@ STAMP := $(VENV)/.installed
 export PIP_EXTRA_INDEX_URL
 export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
-.PHONY: demo docs docs-packages rehearsal test test-side-by-side test-protocol test-long test-gpu coverage guards check fuzz soak matrix bench venv clean interop-packages table-packages
+.PHONY: demo docs docs-packages rehearsal test test-side-by-side test-protocol test-long test-gpu coverage guards check fingerprint fuzz soak matrix bench venv clean interop-packages table-packages
 .DEFAULT_GOAL := demo
 
 venv: $(STAMP)
@@ -98,6 +99,9 @@ interop-packages:
 	@if command -v npm >/dev/null 2>&1; then \
 	    cd tests/interop && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error || true; \
 	fi
+
+fingerprint: venv
+	@$(BIN)/python tools/fingerprint.py
 
 fuzz: venv
 	$(BIN)/python tests/fuzz.py --seconds $(or $(FUZZ_SECONDS),0)
