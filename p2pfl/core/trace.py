@@ -175,13 +175,14 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The peer waits for other members: at its start, or in a round that has too few of them for a sum.
+    """The peer waits for other members: at its start, while they train, or while too few are there for a sum.
 
     Attributes:
         round: the round.
-        missing: the members who are away.
+        missing: the members who are awaited; empty when a wait has ended before its round has.
         needed: how many members a sum needs; 0 marks the wait at the start.
         seconds: how long this peer waits for them before it ends, or begins without them; 0 for no limit.
+        training: whether they are connected and still train. After `seconds`, the round then goes on without them.
     """
 
     name: ClassVar[str] = "waiting"
@@ -189,6 +190,7 @@ class Waiting:
     missing: tuple[str, ...]
     needed: int
     seconds: float
+    training: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,6 +308,12 @@ def _build(kind: Any, values: Mapping[str, object]) -> Event:
 def waiting_text(waiting: Waiting) -> str:
     """Return the line that tells the operator who is missing, and what happens next."""
     missing = ", ".join(waiting.missing)
+    if not missing:
+        return f"round {waiting.round} goes on"
+    if waiting.training:
+        return (
+            f"round {waiting.round} waits for the local steps of {missing}, for up to {elapsed_text(waiting.seconds)}"
+        )
     is_at_start = not waiting.needed
     if is_at_start:
         return (

@@ -5,7 +5,7 @@ A *charter* is the TOML file that all members sign before they train together.
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from p2pfl.core.settings import Settings
 
@@ -37,6 +37,8 @@ class Deadlines(Settings):
         silence: the time without any message after which a link counts as dead.
         absent: how long a peer waits in a round in which too few members are there for a sum, before it ends. None for
             no limit.
+        training: how long a peer that has trained waits for connected members that still train, and before round 0 for
+            all members to start. With 0 or None, `round` and `start` limit these waits. Only for the topology `groups`.
     """
 
     start: Annotated[float, Field(gt=0, le=86_400)] = 300.0
@@ -44,6 +46,12 @@ class Deadlines(Settings):
     heartbeat: Annotated[float, Field(gt=0, le=3_600)] = 5.0
     silence: Annotated[float, Field(gt=0, le=86_400)] = 20.0
     absent: Annotated[float, Field(gt=0, le=10_000_000)] | None = None
+    training: Annotated[float, Field(ge=0, le=10_000_000)] | None = None
+
+    @field_validator("training")
+    @classmethod
+    def _omit_zero(cls, seconds: float | None) -> float | None:
+        return seconds or None  # Releases before 0.4.0 refuse the key, whatever its value.
 
     @model_validator(mode="after")
     def _check_heartbeat(self) -> "Deadlines":

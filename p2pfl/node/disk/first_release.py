@@ -48,6 +48,8 @@ class Requirement(NamedTuple):
 def oldest_release(charter: BaseCharter) -> Requirement:
     """Return which release the members of a charter need at least."""
     if isinstance(charter, Charter):
+        if charter.deadlines.training is not None:
+            return Requirement("0.4.0", "it has deadlines.training")
         if charter.hides_examples:
             return Requirement("0.3.0", "it has privacy.examples.rate")
         if charter.task.is_tabular_3:
