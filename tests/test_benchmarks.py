@@ -70,7 +70,6 @@ def test_each_benchmark_has_a_tiny_size():
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", TINY)
 def test_a_benchmark_ends_with_its_figures_and_targets(name, tmp_path):

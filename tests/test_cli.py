@@ -788,7 +788,6 @@ def test_an_interrupt_and_the_systems_errors_have_their_codes(
 # In processes of their own
 
 
-@pytest.mark.slow
 def test_help_loads_neither_torch_nor_libp2p(tmp_path: Path) -> None:
     program = """
 import sys, p2pfl.cli
@@ -804,7 +803,6 @@ sys.exit(f"loaded {heavy}" if heavy else 0)
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_process_ends_with_the_same_codes_and_lines(tmp_path: Path, own: Folders) -> None:
     assert process("--version", folder=tmp_path) == Ended(0, f"p2pfl {__version__}\n", "")
     assert process("bogus", folder=tmp_path) == Ended(2, "", "error: No such command 'bogus'; see p2pfl --help\n")
@@ -816,7 +814,6 @@ def test_a_process_ends_with_the_same_codes_and_lines(tmp_path: Path, own: Folde
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_port_in_use_is_told(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     folders = make_folders(tmp_path / "f", OWN_TASK, port)
@@ -828,7 +825,6 @@ def test_a_port_in_use_is_told(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 def test_a_peer_whose_neighbors_do_not_come_fails_with_their_names(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     folders = make_folders(tmp_path / "f", OWN_TASK, port)
@@ -844,7 +840,6 @@ def test_a_peer_whose_neighbors_do_not_come_fails_with_their_names(tmp_path: Pat
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 def test_ctrl_c_while_a_peer_waits_ends_it_in_one_line_at_most(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     folders = make_folders(tmp_path / "f", OWN_TASK, port)

@@ -35,7 +35,7 @@ from p2pfl.report.peer_run import read_history
 
 def with_peers(test):
     """Mark a test that runs a whole demo."""
-    return pytest.mark.alone(pytest.mark.slow(pytest.mark.timeout(300)(test)))
+    return pytest.mark.alone(pytest.mark.timeout(300)(test))
 
 
 class Demo:

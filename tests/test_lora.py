@@ -62,7 +62,6 @@ def verify_gain(tmp_path, task, characters, **settings):
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_four_peers_end_with_a_lower_loss_than_each_alone(tmp_path):
     """Each has only 70 examples, which it learns by heart if it is alone."""
@@ -71,7 +70,6 @@ def test_four_peers_end_with_a_lower_loss_than_each_alone(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_four_peers_fine_tune_a_model_from_the_hub(tmp_path):
     """The same with a pretrained model of 82 million parameters, of which 0.6 million are trained and sent."""

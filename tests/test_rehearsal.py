@@ -19,7 +19,7 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.test_demo import running_in_group
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.long, pytest.mark.timeout(900)]
 
 SCRIPT = Path(__file__).resolve().parent.parent / "examples" / "four-banks" / "rehearsal.py"
 FOUNDERS = ("bank-a", "bank-b", "bank-c", "bank-d")

@@ -97,14 +97,12 @@ def python(program: str, *arguments: str, folder: Path) -> subprocess.CompletedP
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.slow
 def test_commands_that_train_nothing_do_not_load_torch(folder: Path) -> None:
     ended = python(LOADED, " ".join(HEAVY), *WITHOUT_TORCH, *SCORING, *OTHER_USES, folder=folder)
     assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_without_torch_studies_work_and_trainings_say_what_is_missing(folder: Path) -> None:
     program = BLOCKED.format(modules=("torch",)).replace("main(sys.argv[1:])", EACH_COMMAND)
     working = [each.replace("--output model", "--output again") for each in (*STUDIES, *SCORING, *OTHER_USES)]
@@ -115,7 +113,6 @@ def test_without_torch_studies_work_and_trainings_say_what_is_missing(folder: Pa
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_arrow_still_takes_data_frames_after_it_has_started_without_pandas(folder: Path) -> None:
     program = (
         "from p2pfl.models.arrow_start import start_arrow_without_pandas\n"
@@ -130,7 +127,6 @@ def test_arrow_still_takes_data_frames_after_it_has_started_without_pandas(folde
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
     program = BLOCKED.format(modules=REPORTS)
     for command in ("status ant", f"charter check {CHARTER}", f"charter show {CHARTER}"):
@@ -147,7 +143,6 @@ def test_a_member_needs_no_library_for_plots(folder: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["report ant", "demo --rounds 1", "topology ring --peers 4 --plot ring.png"])
 def test_without_the_extra_a_report_says_how_to_install_it(folder: Path, command: str) -> None:
     ended = python(BLOCKED.format(modules=REPORTS), *command.split(), folder=folder)

@@ -46,7 +46,6 @@ def test_sm4_block_by_block(provider: Provider, entry: dict[str, Any]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @both_providers
 def test_sm4_a_million_times(provider: Provider) -> None:
     [entry] = vectors("sm4.json", "million")

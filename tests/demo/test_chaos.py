@@ -174,7 +174,6 @@ def test_turns_of_training_and_averaging_are_no_news() -> None:
 # Real connections and processes
 
 
-@pytest.mark.slow
 def test_a_gate_carries_breaks_and_carries_again() -> None:
     with socket.create_server(("127.0.0.1", 0)) as target:
         route = Route(Endpoint("127.0.0.1", free_ports(1)[0]), Endpoint(*target.getsockname()[:2]))
@@ -197,7 +196,6 @@ def test_a_gate_carries_breaks_and_carries_again() -> None:
                     assert accepted.recv(5) == b"again"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="the system does not tell whose a connection is")
 def test_what_a_peer_dialed_through_anothers_gate_is_cut_with_it() -> None:
     with socket.create_server(("127.0.0.1", 0)) as target:
@@ -221,7 +219,6 @@ def _is_ended(end: socket.socket) -> bool:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_a_frozen_peer_is_unfrozen_and_a_killed_one_starts_where_it_was(tmp_path: Path) -> None:
     data = [{"partition": "dirichlet", "alpha": 0.5, "peers": 4, "seed": 0, "index": index} for index in range(4)]
@@ -266,7 +263,6 @@ class Silent:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(420)
 def test_after_kills_freezes_and_cuts_the_models_are_as_good_as_without(tmp_path: Path) -> None:
     accuracies, views = [], []

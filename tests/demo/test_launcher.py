@@ -60,7 +60,6 @@ def test_equal_ends_are_one_part_of_the_line() -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_whatever_a_task_raises_becomes_a_reason_of_one_line(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     peers = launcher(tmp_path / "run", "raise", "exit", "raise")
@@ -77,7 +76,6 @@ def test_whatever_a_task_raises_becomes_a_reason_of_one_line(tmp_path: Path, cap
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_peers_leave_when_asked(tmp_path: Path) -> None:
     peers = launcher(tmp_path / "run", "train", "train", "train")
@@ -95,7 +93,6 @@ def test_peers_leave_when_asked(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_peers_that_have_only_just_been_started_are_stopped_too(tmp_path: Path) -> None:
     peers = launcher(tmp_path / "run", "train", "train")

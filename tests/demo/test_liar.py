@@ -67,7 +67,6 @@ def test_the_name_of_the_lie_can_be_left_out(given: list[str], value: str, monke
     assert seen == [value]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_real_peers_find_and_exclude_a_liar(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:

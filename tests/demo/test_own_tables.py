@@ -52,7 +52,6 @@ def test_a_table_that_does_not_fit_says_why(german, tmp_path):
         divide_table(german, "ausfall", tmp_path / "data", 3, 0.5, 0)
 
 
-@pytest.mark.slow
 def test_a_demo_takes_a_table_and_its_target(german, tmp_path):
     settings = {"peers": 3, "task": "tabular", "data": str(german)}
     with pytest.raises(InvalidConfig, match="--data FILE and --target COLUMN belong together"):

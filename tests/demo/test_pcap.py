@@ -126,7 +126,6 @@ def test_only_ipv4_is_written() -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("tshark") is None, reason="tshark is not installed")
 def test_tshark_follows_the_streams_and_finds_nothing_wrong(tmp_path: Path) -> None:
     connections = [connection_of(0, [1, 5, 1460, 100_000, 400_000, 7]), connection_of(1, [3000] * 5)]

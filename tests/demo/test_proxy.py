@@ -242,7 +242,6 @@ def test_a_link_that_cannot_be_is_refused(values: dict[str, float]) -> None:
         Link(**values)  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 @trio_test
 async def test_a_proxy_in_a_process_of_its_own_carries_until_the_context_ends() -> None:
     async with trio.open_nursery() as nursery:

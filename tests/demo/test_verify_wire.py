@@ -15,7 +15,7 @@ from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.report.run_folder import open_run
 from tests.demo.test_pcap import parse
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(300)]
 
 ROUNDS = 4
 

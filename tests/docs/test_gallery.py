@@ -24,7 +24,6 @@ def test_each_example_names_a_test_that_exists(heading):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("heading", RUN_HERE)
 def test_an_example_runs_as_typed_and_prints_what_it_shows(heading, tmp_path):

@@ -44,7 +44,6 @@ def follow(folder: Path, *pages: str) -> dict[str, str]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_four_organizations_set_up_a_consortium_and_operate_it(tmp_path: Path) -> None:
     follow(tmp_path, "setup.md", "operate.md")
@@ -53,7 +52,6 @@ def test_four_organizations_set_up_a_consortium_and_operate_it(tmp_path: Path) -
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_four_organizations_run_a_single_training(tmp_path: Path) -> None:
     for name, printed in follow(tmp_path, "one-training.md").items():
@@ -61,7 +59,6 @@ def test_four_organizations_run_a_single_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", ["tutorial.md", "studies.md"])
 def test_the_page_runs_as_typed_and_prints_what_it_shows(page: str, tmp_path: Path) -> None:

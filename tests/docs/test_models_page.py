@@ -32,7 +32,6 @@ def follow(text: str, folder: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_all_examples_of_the_page_run(tmp_path: Path) -> None:
     draw_leaves(tmp_path / "leaves")
@@ -42,7 +41,6 @@ def test_all_examples_of_the_page_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_model_from_the_hub_is_fine_tuned_exported_and_loaded_by_transformers(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")

@@ -10,7 +10,6 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("page", "results"), [("tables.md", ["federation/charter.toml"]), ("use-a-model.md", ["scores.xlsx", "model.onnx"])]

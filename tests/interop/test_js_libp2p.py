@@ -25,7 +25,6 @@ SEED = bytes([77]) * 32
 pytestmark = [
     pytest.mark.interop,
     pytest.mark.alone,
-    pytest.mark.slow,
     pytest.mark.skipif(shutil.which("node") is None, reason="node is not installed"),
     pytest.mark.skipif(
         not (HERE / "node_modules" / "@libp2p" / "circuit-relay-v2").is_dir(),

@@ -300,7 +300,6 @@ def test_a_draft_has_the_rehearsals_algorithm_and_none_that_peers_cannot_bear(
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("algorithm", ["k-gt", "diloco"])
 def test_masked_rounds_of_processes_and_of_the_simulated_network_give_the_same_bits(
@@ -358,7 +357,6 @@ def _spec(prepared: Peer) -> PeerSpec:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_killed_process_goes_on_with_its_algorithms_state(tmp_path: Path) -> None:
     terms = {

@@ -116,7 +116,6 @@ def test_the_example_scenario_names_files_beside_it(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_processes_run_an_algorithm_of_ones_own(tmp_path):
     swept = load(str(EXAMPLES / "scenario.toml"), ["training.rounds=2"])
     one, two = sweep(swept, tmp_path / "one", jobs=1), sweep(swept, tmp_path / "two", jobs=2)

@@ -40,7 +40,6 @@ finally:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs the extra ray")
 def test_two_nodes_share_a_sweep_and_change_no_result(tmp_path):

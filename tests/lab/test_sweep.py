@@ -59,7 +59,6 @@ def test_a_run_that_fails_costs_no_other(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_processes_give_the_same(tmp_path):
     asked = swept(averaging__topology=["ring", "hypercube", "groups"])
     one, two = sweep(asked, tmp_path / "one", jobs=1), sweep(asked, tmp_path / "two", jobs=2)
@@ -69,7 +68,6 @@ def test_processes_give_the_same(tmp_path):
         pd.testing.assert_frame_equal(left.peers, right.peers, check_exact=True)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("default")  # ray's own
 @pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs the extra ray")

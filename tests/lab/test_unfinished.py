@@ -141,7 +141,6 @@ class Telling(Digits):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_ctrl_c_ends_all_processes_of_a_sweep_and_loses_nothing(tmp_path):
     (tmp_path / "telling.py").write_text(TELLING)
     command = [

@@ -24,7 +24,6 @@ class OneLie(Demo):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "settings"),
     [

@@ -33,7 +33,6 @@ class Spawned(p2pfl.Task):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_examples_are_read_by_workers_that_begin_anew(tmp_path):
     (tmp_path / "my scans.py").write_text(WORKERS)
     data = read_data(load_task("my scans.py:Spawned", tmp_path).task, {"context": "spawn"})
@@ -98,7 +97,6 @@ p2pfl.save_task(Other)
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_class_from_a_notebook_runs_in_the_lab_and_is_a_file_for_peers(tmp_path):
     (tmp_path / "cells.py").write_text(CELLS + LAST)
     command = [sys.executable, "-c", NOTEBOOK, "cells.py"]

@@ -108,7 +108,6 @@ for name in sys.argv[2:]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_new_process_goes_on_bit_for_bit(tmp_path):
     expected = {}
     for name in ("sgd", "adam"):

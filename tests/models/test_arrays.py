@@ -194,7 +194,6 @@ assert "torch" not in sys.modules
 """
 
 
-@pytest.mark.slow
 def test_a_script_with_a_personal_head_does_not_import_torch(tmp_path):
     model = {"body": np.zeros(2), "head": {"bias": np.zeros(3)}}
     folder = banks(tmp_path, model, algorithm="partial-sharing", options={"personal": ["head"]})[0]

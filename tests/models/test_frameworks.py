@@ -56,7 +56,6 @@ def output_of(environment, backend, folder, *arguments):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("cases", "environment", "backend"),
@@ -87,7 +86,6 @@ def torch_member(folder):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 # The members with torch hardly train, so they are rightly told that the first average is far away.
 @pytest.mark.filterwarnings("ignore:.*beyond this member's norm bound")
@@ -128,7 +126,6 @@ def has_a_link(folder):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_member_with_another_order_of_classes_is_refused_and_the_others_wait_for_it(tmp_path):
     folders = banks(tmp_path, torch.nn.Linear(1, 1))

@@ -234,7 +234,6 @@ def accuracies(processes):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_three_scripts_train_while_one_is_killed_and_started_again(tmp_path):
     folders = banks(tmp_path, runpy.run_path(str(LOOPS / "plain.py"))["network"](), rounds=10)
@@ -257,7 +256,6 @@ def test_three_scripts_train_while_one_is_killed_and_started_again(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:.*beyond this member's norm bound")  # The script here does not train.
 def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_path):
@@ -288,7 +286,6 @@ def test_lightning_trains_beside_a_script_whose_signals_and_threads_stay(tmp_pat
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_scripts_join_an_approved_job_beside_serve(tmp_path, living):  # noqa: F811
     start, names = nn.Linear(2, 1), ("bank-a", "bank-b", "bank-c")

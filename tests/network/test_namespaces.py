@@ -13,7 +13,7 @@ from p2pfl.demo.local_federation import create_federation
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.network.lab import PEERS, address
 
-pytestmark = [pytest.mark.alone, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.netns, pytest.mark.timeout(300)]
 
 ROUNDS = 35
 POLL_SECONDS = 0.1

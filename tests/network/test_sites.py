@@ -13,7 +13,7 @@ from p2pfl.core.trace import PeerFinished, RoundEnded
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.network.sites import BANKS, ROUNDS
 
-pytestmark = [pytest.mark.alone, pytest.mark.netns, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.alone, pytest.mark.netns, pytest.mark.timeout(600)]
 
 
 def lab(*arguments: str) -> subprocess.Popen[str]:

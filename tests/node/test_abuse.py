@@ -33,7 +33,7 @@ from p2pfl.node.network.transport import LaneKind
 from tests.node.libp2p.libp2p_tools import Node, network, open_sockets, port_of, receive, running
 from tests.trio_tools import trio_test
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow]
+pytestmark = pytest.mark.alone
 
 CHARTER = hashlib.sha256(b"ours").digest()
 CHANNEL = ChannelTerms("aes", CHARTER)

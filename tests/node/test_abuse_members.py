@@ -63,7 +63,7 @@ from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities
 from tests.trio_tools import trio_test
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow]
+pytestmark = pytest.mark.alone
 logger = logging.getLogger(__name__)
 
 MEMBERS = 5

@@ -23,8 +23,6 @@ from tests.memory import run_trio
 from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities
 
-pytestmark = pytest.mark.slow
-
 MEMBERS, ROUNDS, UPLOADER, AGGREGATOR = 4, 2, 1, 3
 SIZE = 80_000
 """Values of the model: each chunk is longer than a record of the encrypted channel."""

@@ -22,8 +22,6 @@ from tests.memory import run_trio
 from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities
 
-pytestmark = pytest.mark.slow
-
 
 class Loopback:
     """Drivers with real transports, each on a port of its own."""

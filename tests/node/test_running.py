@@ -18,7 +18,7 @@ from p2pfl.core.trace import Event, PeerFinished, RoundEnded
 from p2pfl.demo.local_federation import LocalFederation, create_federation, free_ports
 from p2pfl.node.disk.tracefile import TRACE_FILE, TraceReader, read_trace
 
-pytestmark = [pytest.mark.alone, pytest.mark.slow]
+pytestmark = pytest.mark.alone
 
 TASK = """
 import threading

@@ -56,7 +56,6 @@ def test_each_bank_of_the_compose_file_sees_only_its_own_folder() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_the_setup_of_the_compose_file_makes_a_charter_that_is_in_force(tmp_path: Path) -> None:
     path = f"{BIN}{os.pathsep}{os.environ['PATH']}"
     unprivileged = tmp_path / "bin" / "chown"  # the image's user exists only in the image
@@ -127,7 +126,6 @@ def said(*command: str) -> str:
 
 @pytest.mark.alone
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_the_image_is_built_and_the_banks_of_the_compose_file_train_in_it() -> None:
     name = engine()

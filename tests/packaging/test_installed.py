@@ -15,7 +15,7 @@ from p2pfl.node.disk.home import create_home
 from tests.docs.session import follow_page
 from tests.test_cli import COMMANDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).resolve().parents[2]
 HELP = """

@@ -10,7 +10,7 @@ import pytest
 
 from tests.packaging.test_installed import copy_source, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 EXTRAS = ("gm", "notices", "onnx", "page", "paillier", "report", "sql", "stats")
 """The extras for trackers and other frameworks are left out: their users bring a version of their own."""

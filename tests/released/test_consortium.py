@@ -37,7 +37,6 @@ def test_the_stable_names_are_still_listed_and_have_their_parameters():
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_stored_consortium_gives_the_same_answers_and_goes_on(tmp_path):
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -97,7 +96,6 @@ def run_job(mixed, release, proposer, keys):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("proposer", [OLD, "bank-a"])
 def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
@@ -111,7 +109,6 @@ def test_a_peer_of_the_release_trains_with_today_s(mixed, release, proposer):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("proposer", [OLD, "bank-a"])
 def test_a_peer_of_the_release_runs_a_study_with_today_s(mixed, release, proposer):
@@ -120,7 +117,6 @@ def test_a_peer_of_the_release_runs_a_study_with_today_s(mixed, release, propose
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_partner_of_the_release_goes_on_scoring_also_after_a_restart(release, tmp_path):
     tables = write_tables(tmp_path, 400)
@@ -144,7 +140,6 @@ def test_a_partner_of_the_release_goes_on_scoring_also_after_a_restart(release, 
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_neither_release_grows_trees_with_the_other(mixed, release):
     keys = {"kind": "trees", "target": "default", "trees": 2}
@@ -164,7 +159,6 @@ def test_neither_release_grows_trees_with_the_other(mixed, release):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_neither_release_grows_vertical_trees_with_the_other(release, tmp_path):
     table = write_tables(tmp_path, 400)["bank"]

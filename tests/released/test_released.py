@@ -127,7 +127,6 @@ def rounds_of(folder: Path) -> list[int]:
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @each_release
 def test_members_that_the_release_stopped_go_on_where_they_were(
@@ -151,7 +150,6 @@ def test_members_that_the_release_stopped_go_on_where_they_were(
 
 
 @pytest.mark.long_except("1a3f03c-program.py", "1a3f03c-examples/engine.py", "5d62572-program.py")
-@pytest.mark.slow
 @pytest.mark.parametrize(("released", "program"), each("programs"))
 def test_programs_run_unchanged(released: Path, program: str, tmp_path: Path) -> None:
     root = str(HERE.parents[1])

@@ -58,7 +58,6 @@ def excused(verdicts: list[Verdict]) -> list[int]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.alone
 @pytest.mark.parametrize(("members", "seeds"), [(4, 1000), (8, 200)])
@@ -229,8 +228,8 @@ def test_a_vote_too_many_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (0, 1),
         # Together, these three are killed once after each effect; each of them after all effects takes a minute.
-        *(pytest.param(place, 3, marks=pytest.mark.slow) for place in (1, 2, 3)),
-        *(pytest.param(place, 1, marks=[pytest.mark.slow, pytest.mark.long]) for place in (1, 2, 3)),
+        *((place, 3) for place in (1, 2, 3)),
+        *(pytest.param(place, 1, marks=pytest.mark.long) for place in (1, 2, 3)),
     ],
 )
 def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_reveals_twice(
@@ -245,7 +244,6 @@ def test_a_peer_that_is_killed_between_any_two_effects_never_uploads_votes_or_re
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_kills_between_effects_in_a_group_of_eight() -> None:
@@ -280,7 +278,7 @@ def test_whatever_befalls_somebody_while_sums_are_checked(stage: str) -> None:
     [
         (4, 1, 4),
         pytest.param(4, 3, 1, marks=pytest.mark.long),
-        pytest.param(8, 2, 4, marks=[pytest.mark.slow, pytest.mark.long]),  # 2 seconds for each seed and lie
+        pytest.param(8, 2, 4, marks=pytest.mark.long),  # 2 seconds for each seed and lie
     ],
 )
 def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int, protection: int) -> None:
@@ -294,7 +292,7 @@ def test_a_liar_costs_at_most_the_round(lie: str, members: int, seeds: int, prot
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("members", [4, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("members", [4, 8])
 def test_a_falsified_sum_is_found_out(members: int) -> None:
     """An aggregator signs a sum that is off in one value: within the range, its canary whole."""
     for seed in range(3):
@@ -342,7 +340,6 @@ def test_a_forged_advert_costs_its_sender_its_links() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("lasting", "rounds", "least"),

@@ -73,7 +73,6 @@ def test_a_conviction_beside_a_death_can_cost_chunks_but_brings_no_false_value(s
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("members", [4, 8])

@@ -464,7 +464,6 @@ def test_equal_seeds_give_equal_bytes() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_equal_seeds_give_equal_bytes_in_other_processes() -> None:
     code = (
         "import hashlib; from p2pfl.simulation.replay import run_mix; "

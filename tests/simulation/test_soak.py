@@ -109,7 +109,6 @@ def test_no_drawn_fault_breaks_what_is_promised(name: str, seed: int) -> None:
 
 @pytest.mark.alone
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("name", DRAWN)
 def test_no_drawn_fault_of_many_seeds_breaks_what_is_promised(name: str) -> None:
@@ -290,7 +289,6 @@ def test_only_the_same_failure_counts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 def test_soak_runs_on_all_cores_until_its_time_is_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert soak.main(["--seconds", "1", "--seed", "5", "--mix", "none", "--keep", str(tmp_path)]) == 0
     out = capsys.readouterr().out

@@ -141,7 +141,6 @@ def test_every_study_is_a_kind_of_job_and_a_name_in_python():
     assert all(getattr(studies, each.__name__) is each for each in STUDIES.values())
 
 
-@pytest.mark.slow
 def test_a_standing_peer_reads_studies_without_large_libraries():
     large = {"torch", "pandas", "scipy", "pyarrow", "matplotlib"}
     code = f"import sys, p2pfl.node.jobs.study; print({large} & set(sys.modules))"

@@ -13,7 +13,7 @@ from tests.living import BANKS, living  # noqa: F401
 from tests.studies.tables import cancer, shares
 from tests.test_cli import p2pfl  # noqa: F401
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 COLUMNS = ["age", "tgrade", "pnodes", "progrec"]
 EACH = [
     studies.Describe(by="horTh"),

@@ -188,7 +188,6 @@ def assert_xgboost_loads_the_model_of_the_clear(living, job, paths, secrets):  #
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_two_peers_grow_trees(living, files):  # noqa: F811
     study = studies.Trees(target="cens", columns=COLUMNS, trees=15, depth=3, rate=0.2)
@@ -199,7 +198,6 @@ def test_two_peers_grow_trees(living, files):  # noqa: F811
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_four_peers_grow_the_same_trees_if_one_is_killed(living, files):  # noqa: F811
     study = studies.Trees(target="cens", columns=COLUMNS, trees=25, depth=3, rate=0.2, held_out=0.2)

@@ -13,7 +13,7 @@ from p2pfl.commands.term_options import _type_of
 from p2pfl.studies.catalog import STUDIES
 from tests.living import PATIENCE, Living, make_consortium
 
-pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(PATIENCE)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(PATIENCE)]
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "clients" / "r"

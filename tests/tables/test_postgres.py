@@ -22,7 +22,6 @@ DRIVER = next((name for name in ("psycopg", "pg8000") if find_spec(name)), None)
 PROGRAMS = {name: shutil.which(name) for name in ("initdb", "postgres", "psql")}
 MISSING = [name for name, path in PROGRAMS.items() if path is None] + ["a driver (pg8000)"] * (DRIVER is None)
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
 ]
 PASSWORD = 'geh"eim@1/'  # noqa: S105 - of a server that only this test starts

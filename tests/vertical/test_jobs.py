@@ -352,7 +352,6 @@ def test_a_partner_answers_only_the_label_holder_and_within_the_budget(unlinked,
     assert "rule" in (tmp_path / "points.csv").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_demo_ends_with_a_scored_applicant(p2pfl, tmp_path):
@@ -366,7 +365,6 @@ def test_the_demo_ends_with_a_scored_applicant(p2pfl, tmp_path):
     assert "--peers does not apply" in p2pfl("demo", "--vertical", "--peers", 3, code=2)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("ignore:.*scores for each person")

@@ -356,7 +356,6 @@ def test_a_proposal_fixes_the_person_for_all_members(tmp_path):
     assert bank.propose(like=job.id).terms().charter.vertical == job.terms().charter.vertical
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*scores for each person")
 def test_real_peers_validate_out_of_time_and_score_the_chosen_class(tmp_path):

@@ -16,7 +16,7 @@ from p2pfl.vertical.metrics import metrics_of
 from tests.living import Living, make_consortium
 from tests.vertical.test_jobs import write_tables
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 IDS = {"shop": "card", "telco": "user"}
 PEOPLE = 2000
 

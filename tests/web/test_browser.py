@@ -19,7 +19,7 @@ from p2pfl.node.disk.store import is_held
 from p2pfl.web.access import Access
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * PATIENCE)]
+pytestmark = pytest.mark.timeout(2 * PATIENCE)
 
 
 def p2pfl(*words):

@@ -61,7 +61,6 @@ class Demo(GroupPump):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_values_at_the_clip_do_not_spoil_the_model_of_a_default_charter(tmp_path):
     limited = Demo(tmp_path / "limited", 0, peers=4, rounds=40)
     assert limited.charter.training.clip_norm == 0
@@ -71,7 +70,6 @@ def test_values_at_the_clip_do_not_spoil_the_model_of_a_default_charter(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"topology": "ring", "masks": False}, {"topology": "hypercube"}, {"peers": 4, "task": "tabular"}],
@@ -82,7 +80,6 @@ def test_honest_averages_stay_as_they_are(tmp_path, settings):
 
 
 @pytest.mark.long_except("{'topology': 'ring', 'masks': False}")
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"topology": "ring", "masks": False}, {"topology": "hypercube"}], ids=str)
 def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
     node = Demo(tmp_path / "run", 0, rounds=4, **settings).nodes[0]
@@ -90,12 +87,10 @@ def test_fixed_graphs_have_the_limit_too(tmp_path, settings):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_a_far_neighbor_does_not_spoil_the_model_while_it_settles(tmp_path):
     assert Demo(tmp_path / "run", 25, rounds=30, topology="ring", masks=False).metrics()["accuracy"] > 0.75
 
 
-@pytest.mark.slow
 def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypatch):
     usual = demo_terms._training
     monkeypatch.setattr(demo_terms, "_training", lambda settings: usual(settings) | {"algorithm": "k-gt"})
@@ -103,7 +98,6 @@ def test_the_steps_that_an_algorithm_averages_are_limited_too(tmp_path, monkeypa
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("lies_from", [np.inf, 2])
 @pytest.mark.parametrize(
     "settings", [{}, {"masks": False}, {"bits": 16}, {"bits": 8}, {"parts": 2}, {"task": "tabular"}], ids=str

@@ -164,7 +164,6 @@ def test_no_leaf_takes_its_mask_off_before_the_center_has_committed_to_its_uploa
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", ["hush", "obstruct"])
 def test_centers_get_around_a_leaf_that_hinders_the_check(lie):
     late = outcomes(run(replace(STAR, seed=1, rounds=50), lie)[0])[30:50]
@@ -204,7 +203,6 @@ def test_members_with_different_bases_end_with_a_median_of_them(apart, monkeypat
     assert {peer.adopted[-1][1].tobytes() for peer in honest} == {last.tobytes()}
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("lie", LIES)
 @pytest.mark.parametrize("case", [PLAIN, STAR, END], ids=["plain", "star", "end"])

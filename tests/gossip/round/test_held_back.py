@@ -140,7 +140,6 @@ def miss_a_round(liar, sent):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("tell", [stay_for_the_rest, miss_a_round])
 def test_a_few_wait_for_members_that_are_held_in_the_round_before(monkeypatch, tell):
     monkeypatch.setattr(case_plans, "Deadlines", lambda **given: Deadlines(**{**given, "round": 20.0}))

@@ -103,7 +103,6 @@ class Weighed(GroupPump):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("change_clip", [None, 64.0])
 def test_while_a_peer_averages_it_holds_at_most_three_vectors(
     change_clip: float | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

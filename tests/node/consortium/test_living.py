@@ -12,8 +12,6 @@ import pytest
 
 from tests.living import living  # noqa: F401
 
-pytestmark = pytest.mark.slow
-
 MEMBERS = ("bank-a", "bank-b", "bank-c")
 
 

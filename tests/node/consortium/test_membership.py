@@ -114,7 +114,6 @@ def test_a_proposal_that_a_change_of_the_charter_has_ended_says_so(banks):
     assert (job.state, job.view().status()) == ("lapsed", "the consortium's charter has changed before it began")
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_contacts_reach_the_others_and_a_member_that_was_removed_while_away_is_told(tmp_path, p2pfl):
@@ -133,7 +132,6 @@ def test_contacts_reach_the_others_and_a_member_that_was_removed_while_away_is_t
             assert "this member has been removed" in p2pfl("jobs", folders["bank-c"])
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_training_begins_without_a_member_that_has_failed_and_keeps_its_rows_held_out(tmp_path, p2pfl):

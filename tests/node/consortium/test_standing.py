@@ -23,7 +23,7 @@ from tests.living import BANKS, Living, free_ports, make_consortium
 from tests.node.libp2p.test_websocket import ConnectProxy
 from tests.released.test_released import RELEASES, each_release, stopped  # noqa: F401
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 STUDY = {"kind": "describe", "columns": ["age"]}
 

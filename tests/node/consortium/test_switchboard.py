@@ -17,8 +17,6 @@ from p2pfl.node.network.site import Site
 from p2pfl.node.network.transport import LaneKind
 from tests.trio_tools import trio_test
 
-pytestmark = pytest.mark.slow
-
 
 def job_of(banks, name, *members):
     charter = banks["bank-a"].file.charter

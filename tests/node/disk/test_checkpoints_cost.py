@@ -80,7 +80,6 @@ def measure(folder: Path, parameters: int) -> dict[str, float]:
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 def test_a_checkpoint_takes_no_memory_to_speak_of(tmp_path: Path) -> None:
     parameters = 5_000_000
     store = opened(tmp_path, parameters).checkpoints
@@ -105,7 +104,6 @@ def test_a_checkpoint_takes_no_memory_to_speak_of(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 def test_a_thread_beside_is_not_kept_waiting(tmp_path: Path) -> None:
     """What is hashed and written at a time lets others run; a second would be far above what a loaded machine shows."""
     figures = measure(tmp_path, 5_000_000)

@@ -398,7 +398,6 @@ def one_incarnation(folder: Path, lines: int) -> tuple[int, int]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_kill_9_thirty_times(tmp_path: Path) -> None:
     draw = random.Random(7)  # noqa: S311 - no secret
     at: list[Record] = []

@@ -48,8 +48,6 @@ from p2pfl.tables.draft import draft_table
 from tests.lab.other_device import OtherDevice
 from tests.node.homes import NAMES
 
-pytestmark = pytest.mark.slow
-
 CHECKS = (
     *("settings", "versions", "extras", "keys", "crypto", "charter", "signatures", "disk", "port", "announce"),
     *("data", "training", "reach", "link", "clock", "firewall"),

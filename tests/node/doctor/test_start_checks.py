@@ -17,8 +17,6 @@ from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 from tests.node.homes import Folders, make_folders
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def _made(tmp_path_factory: pytest.TempPathFactory) -> Folders:

@@ -100,7 +100,6 @@ class Souring(Digits):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_log_status_report_and_export_say_that_the_model_is_an_earlier_average(tmp_path):
     (tmp_path / "souring.py").write_text(SOURING)

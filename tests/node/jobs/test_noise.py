@@ -108,7 +108,6 @@ run_peer(Peer.prepare(open_home(home)))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_real_peer_that_is_killed_keeps_its_count_and_pays_for_every_step(tmp_path):

@@ -60,8 +60,6 @@ from tests.node.libp2p.libp2p_tools import (
 )
 from tests.trio_tools import trio_test
 
-pytestmark = pytest.mark.slow
-
 GONE = (StreamEOF, NetStreamReset)
 """How stock shows a reset: the first where nothing was buffered, the second where something was."""
 

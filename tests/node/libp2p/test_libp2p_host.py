@@ -31,8 +31,6 @@ from tests.node.libp2p.libp2p_tools import (
 )
 from tests.trio_tools import Names, trio_test
 
-pytestmark = pytest.mark.slow
-
 
 @trio_test
 async def test_a_lane_carries_bytes_in_order_and_ends_cleanly() -> None:

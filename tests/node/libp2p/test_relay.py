@@ -28,8 +28,6 @@ from tests.node.test_driver import AddOne, nowhere
 from tests.node.test_loopback import Loopback
 from tests.trio_tools import trio_test
 
-pytestmark = pytest.mark.slow
-
 CHANNEL = ChannelTerms("aes", bytes(32))
 
 

@@ -2,7 +2,6 @@
 
 from collections import deque
 
-import pytest
 import trio
 from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF
@@ -90,7 +89,6 @@ async def seconds(sender: YamuxConnection, receiver: YamuxConnection) -> float:
     return trio.current_time() - began
 
 
-@pytest.mark.slow
 @virtual
 async def test_a_relay_takes_little_of_the_speed_of_a_long_link() -> None:
     near, far = connected(ROUND_TRIP / 2)

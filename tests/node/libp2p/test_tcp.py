@@ -217,7 +217,6 @@ async def connected() -> AsyncIterator[tuple[SocketConnection, SocketConnection]
             transport.abort_all()
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems wake the reader for each packet")
 @pytest.mark.parametrize("ends", [False, True])
 @trio_test
@@ -236,7 +235,6 @@ async def test_a_reader_sleeps_until_a_record_is_complete_or_the_connection_ends
         assert await reader.receive_into(view) == (0 if ends else 1)
 
 
-@pytest.mark.slow
 @trio_test
 async def test_a_record_larger_than_the_buffer_of_the_socket_arrives() -> None:
     data = bytes(range(256)) * 4096

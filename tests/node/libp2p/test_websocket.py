@@ -25,8 +25,6 @@ from tests.certificates import self_signed
 from tests.node.libp2p.libp2p_tools import LOOPBACK, Node, port_of, receive
 from tests.trio_tools import Names, trio_test
 
-pytestmark = pytest.mark.slow
-
 CHANNEL = ChannelTerms("aes", bytes(32))
 DATA = bytes(range(256)) * 12_000
 WS, WSS = f"{LOOPBACK}/ws", f"{LOOPBACK}/tls/ws"

@@ -48,7 +48,6 @@ def test_what_is_told_is_where_the_peer_can_be_reached() -> None:
 
 
 @pytest.mark.alone
-@pytest.mark.slow
 @needs_multicast
 @trio_test
 async def test_members_are_found_and_strangers_are_not_heard() -> None:
@@ -74,7 +73,6 @@ async def test_members_are_found_and_strangers_are_not_heard() -> None:
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.slow
 @needs_multicast
 @trio_test
 async def test_peers_whose_addresses_are_all_wrong_are_linked_over_the_lan() -> None:

@@ -372,7 +372,6 @@ def test_drivers_go_around_dead_neighbors() -> None:
     assert consensus_distance(final) <= running.charter.averaging.tolerance
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["larger-id-restarts", "smaller-id-restarts"])
 def test_over_real_sockets_too_a_peer_on_the_same_port_is_linked_within_seconds(order: tuple[int, int]) -> None:
     steady, restarted = order
@@ -407,7 +406,6 @@ def on_loopback() -> tuple[dict[PeerId, Sequence[str]], list[Libp2pTransport]]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("newer", "older", "common"),
     [(Versions(4, 5), Versions(4, 4), 4), (Versions(4, 5), Versions(3, 5), 5), (SPOKEN, SPOKEN, SPOKEN.highest)],
@@ -444,7 +442,6 @@ def test_real_peers_of_two_releases_talk_in_the_highest_version_in_common(
     assert sent == [common, common]
 
 
-@pytest.mark.slow
 def test_real_peers_without_a_version_in_common_name_both_in_one_line_at_both_ends() -> None:
     addresses, transports = on_loopback()
 

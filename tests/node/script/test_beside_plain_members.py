@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from tests.living import free_ports
 from tests.models.test_join import LOOPS, banks
 
-pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 SAVING = """
 import os, runpy, sys, torch, p2pfl

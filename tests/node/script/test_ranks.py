@@ -189,7 +189,6 @@ def train_with_and_without_a_restart(rank, way):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["replicas", "shards", "replicas of shards"])
 def test_after_a_restart_each_rank_goes_on_bit_for_bit(tmp_path, way):
@@ -215,7 +214,6 @@ def fail_while_the_others_wait_for_gradients(rank, how):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("how", "reason"), [("raises", "rank 1 has failed: MemoryError: no room"), ("killed", "a rank was killed")]
@@ -247,7 +245,6 @@ def join_apart(rank):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_rank_can_still_join_by_itself(tmp_path):
     verify_success(run_ranks(tmp_path, 2, join_apart))

@@ -280,7 +280,6 @@ def on_ranks(rank, path, library):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
 def test_a_trainer_on_two_ranks_goes_on_after_a_restart(tmp_path, library):
@@ -305,7 +304,6 @@ def fail_in_hugging_face(rank, path):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_all_ranks_of_hugging_face_learn_why_one_has_failed(tmp_path):
     pytest.importorskip("transformers")

@@ -10,7 +10,7 @@ from p2pfl.node.consortium.budget_report import dataset_budgets
 from tests.living import Living, make_consortium
 from tests.studies.noisy.banks import EACH, NAMES, with_budgets
 
-pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 STALL = """
 import pathlib
 from p2pfl.gossip.study.machine import StudyMachine
