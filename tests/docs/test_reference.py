@@ -1,5 +1,6 @@
 """The generated pages of docs/reference are up to date, and explain every setting."""
 
+import ast
 import importlib
 import inspect
 import re
@@ -7,7 +8,7 @@ from operator import attrgetter
 
 import pytest
 
-from tests.docs.python_reference import NOT_IMPORTED, STABLE, entry
+from tests.docs.python_reference import NOT_IMPORTED, STABLE, definition, entry
 from tests.docs.reference import FOLDER, PAGES, page, settings
 
 
@@ -26,6 +27,18 @@ def test_what_a_package_exports_is_listed_as_stable(name):
     exported = {each: getattr(module, each) for each in module.__all__}
     callables = {each for each, value in exported.items() if inspect.isclass(value) or inspect.isfunction(value)}
     assert callables <= set(STABLE[name]), "add it to stable_names.toml, or remove it from __all__"
+
+
+@pytest.mark.parametrize("module", STABLE)
+def test_each_stable_name_has_a_docstring(module):
+    for name in STABLE[module]:
+        if name in NOT_IMPORTED:
+            source = definition(NOT_IMPORTED[name], name)
+        else:
+            value = attrgetter(name)(importlib.import_module(module))
+            value = value.fget if isinstance(value, property) else value
+            source = definition(value.__module__, value.__qualname__)
+        assert ast.get_docstring(source), name  # Not `__doc__`, which a dataclass makes up.
 
 
 @pytest.mark.parametrize("module", STABLE)
