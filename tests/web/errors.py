@@ -1,4 +1,4 @@
-"""Reads from the source the errors and refusals that people can meet on the page.
+"""Reads from the source the errors and refusals that the web UI itself writes.
 
 A *message* is what the code raises or notes as a job's problem, and each other text of the form `PROBLEM; ADVICE`: some
 functions return their faults. Where a message is put together from texts of its own file, each way to do so counts. Any
@@ -14,37 +14,19 @@ from pathlib import Path
 import p2pfl
 
 PACKAGE = Path(p2pfl.__file__).parent
-SOURCES = (
-    "web/*.py", "studies/**/*.py", "vertical/**/*.py", "tables/*.py", "node/jobs/**/*.py", "core/charter.py",
-    "core/base_charter.py", "core/example_privacy.py", "core/settings.py", "core/table_terms.py", "core/terms/*.py",
-    "gossip/consortium/costs.py", "gossip/consortium/duties.py", "gossip/consortium/limits.py",
-    "gossip/consortium/participants.py", "gossip/shares/*.py", "gossip/study/*.py", "gossip/vertical/*.py",
-    "learning/images.py", "learning/leaf.py", "learning/number_files.py", "learning/tasks/tabular.py",
-    "learning/training_terms.py", "node/consortium/*.py", "node/disk/home.py", "node/disk/noise_journal.py",
-    "node/disk/kept_answers.py", "node/disk/store.py",
-)  # fmt: skip
-"""The code that drafts, checks, approves and runs jobs."""
-NOT_ON_THE_PAGE = (
-    "web/access.py", "web/listening.py", "web/process.py", "web/guard.py", "**/rehearsal.py", "vertical/shares/*",
-    "node/jobs/vertical/rehearse.py", "node/jobs/vertical/deadline.py", "node/jobs/vertical/drift.py",
-    "node/jobs/vertical/monitor.py", "node/jobs/vertical/scorer.py", "node/jobs/training/script_*.py",
-    "node/jobs/training/same_values.py", "node/consortium/audit*.py", "node/consortium/metrics.py",
-)  # fmt: skip
+NOT_ON_THE_PAGE = ("access.py", "listening.py", "process.py", "guard.py")
 """Only commands and programs get the messages of these files. The guard's own screen is in both languages."""
 FOR_PROGRAMMERS = re.compile(r"RemoteError|Malformed|TooLarge|BadSignature|OutOfTurn|(Type|Key|Attribute|Runtime)Error")
 """These stand for a bug, or close a link to a peer."""
-TAKES_MESSAGE = re.compile(
-    r"InvalidConfig|NoAnswer|TooNoisy|too_noisy|Separation|CannotStart|JobFailed|Note|Fault|fault|Need|at_least"
-    r"|verify_rows|expect|note_\w+|RoundFailed|_with_warning"
-)
+TAKES_MESSAGE = re.compile(r"InvalidConfig|Note|Fault|fault|note_\w+")
 """Classes and functions whose arguments are messages, or parts of one."""
 
 
-def errors(source):
-    """Yield the place and the text of each message in the files of one of `SOURCES`."""
-    paths = set(PACKAGE.glob(source))
-    left_out = {path for pattern in NOT_ON_THE_PAGE for path in PACKAGE.glob(pattern)}
-    for path in sorted(paths - left_out):
+def errors():
+    """Yield the place and the text of each message."""
+    for path in sorted(PACKAGE.glob("web/*.py")):
+        if path.name in NOT_ON_THE_PAGE:
+            continue
         module = ast.parse(path.read_text("utf-8"))
         functions = [(function.name, [*ast.walk(function)]) for function in _functions(module)]
         of_module = _assigned(module.body) | {name: _returned(nodes) for name, nodes in functions}

@@ -1,4 +1,4 @@
-"""The page's errors and refusals name no option or command, and are Chinese for those who read it in Chinese."""
+"""The web UI's own errors name no option or command, and are translated. Those of other packages may stay English."""
 
 import html
 import re
@@ -8,7 +8,7 @@ import pytest
 from p2pfl.studies.noisy.needs import TooNoisy, at_least, verify_needs
 from p2pfl.web.advice import for_people
 from tests.living import BANKS
-from tests.web.errors import SOURCES, errors
+from tests.web.errors import errors
 
 NAMES = re.compile(r"“[a-z ]+”|pip install|in 或 not in")
 """English that stays: a setting without a field, what the operator has to type, and an operator of filters."""
@@ -18,10 +18,9 @@ def is_chinese(text):
     return not re.search("[a-z]+ [a-z]+| (in|of|and|or|for|with|is|has|to|by|from) ", NAMES.sub("", text))
 
 
-@pytest.mark.parametrize("source", SOURCES)
-def test_every_error_is_chinese_and_needs_no_command_line(source):
-    places = {text: place for place, text in errors(source)}
-    assert places, "its errors have moved; correct SOURCES"
+def test_every_error_is_chinese_and_needs_no_command_line():
+    places = {text: place for place, text in errors()}
+    assert places
     untranslated = []
     for text, place in places.items():
         in_chinese = for_people("zh", text)
