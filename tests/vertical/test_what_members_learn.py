@@ -1,4 +1,4 @@
-"""Cells of the manual's table of what each member learns. `tests/docs/test_vertical_table.py` lists the tests of all.
+"""Cells of the manual's table of what each member learns.
 
 What a member learns is what is opened to it, the small messages that it gets in the clear, and what it keeps. That all
 other messages look uniform is tested in `test_trees.py`.
