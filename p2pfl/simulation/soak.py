@@ -49,8 +49,13 @@ PATIENCE = 400.0
 """Virtual seconds after the last fault within which a run has to finish: several times the slowest seen."""
 BATCH = 8
 """Runs that a process makes before it reports."""
-GROUPS = (4, 8)
-"""The sizes of groups that `soak` takes in turn: two groups, and one of the size that new charters have."""
+NETWORKS: tuple[dict[str, Any], ...] = (
+    *({"group": 4}, {"group": 8}) * 4,
+    {"protection": 1},
+    {"protection": 1, "masked": False},
+    {"protection": 1, "topology": "torus", "peers": 12},
+)
+"""Fields of `Case` that `soak` takes in turn: mostly those of new charters, then those of the first release."""
 REGRESSIONS = Path("tests/simulation/regressions")
 
 
@@ -153,7 +158,7 @@ def soak(seconds: float, folder: Path, say: Callable[[str], None], *, seed: int,
             while time.monotonic() < ends:
                 while len(running) < 2 * (os.cpu_count() or 1):
                     seeds = range(seed, seed + seeds_per_batch)
-                    cases = [Case(each, mix, group=GROUPS[each % len(GROUPS)]) for each in seeds for mix in mixes]
+                    cases = [Case(each, mix, **NETWORKS[each % len(NETWORKS)]) for each in seeds for mix in mixes]
                     seed = seeds.stop
                     running.add(pool.submit(run_cases, cases))
                 finished, running = wait(running, return_when=FIRST_COMPLETED)

@@ -87,10 +87,10 @@ DRAWN = {
     "exponential graph": Drawn(40_000, 0, 20, "hostile", {"topology": "exponential", "peers": 13}),
     "ring": Drawn(40_000, 1, 15, network={"topology": "ring"}),
     "protection 3": Drawn(40, 1, 50, "hostile", {"protection": 3, "peers": 5, "group": 5}),
-    "first release": Drawn(20_000, 1, 100, network=FIRST_RELEASE),
-    "first release, without masks": Drawn(0, 1, 300, network=FIRST_RELEASE | {"masked": False}),
-    "first release, worse than any TCP": Drawn(0, 1, 100, "hostile", FIRST_RELEASE | {"masked": False}),
-    "first release, torus": Drawn(40_000, 0, 25, network=FIRST_RELEASE | {"topology": "torus", "peers": 12}),
+    "first release": Drawn(20_000, 1, 10, network=FIRST_RELEASE),
+    "first release, without masks": Drawn(0, 1, 30, network=FIRST_RELEASE | {"masked": False}),
+    "first release, worse than any TCP": Drawn(0, 1, 10, "hostile", FIRST_RELEASE | {"masked": False}),
+    "first release, torus": Drawn(40_000, 0, 3, network=FIRST_RELEASE | {"topology": "torus", "peers": 12}),
 }
 
 
