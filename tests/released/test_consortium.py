@@ -5,7 +5,6 @@ import inspect
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from operator import attrgetter
@@ -16,11 +15,11 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from tests.docs.python_reference import STABLE
 from tests.living import Living, make_consortium
+from tests.released.checkouts import checkout, python
 from tests.vertical.test_jobs import write_tables
 
 COMMIT = "e08661f"
 RELEASED = Path(__file__).parent / COMMIT
-ROOT = Path(__file__).resolve().parents[2]
 BANKS = ("bank-a", "bank-b", "bank-c")
 OLD = "bank-c"
 """The member that has not upgraded."""
@@ -49,26 +48,7 @@ def test_the_stored_consortium_gives_the_same_answers_and_goes_on(tmp_path):
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
-    """Return an environment in which Python imports the release, taken from git's history."""
-    git, source = shutil.which("git"), tmp_path_factory.mktemp("release")
-    archive = source / "source.tar"
-    command = [git, "archive", "--output", archive, COMMIT, "p2pfl"]
-    if git is None or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode:
-        pytest.skip(f"this needs git, and a clone that has the commit {COMMIT}")
-    shutil.unpack_archive(archive, source, filter="data")
-    # A peer reads its release from the metadata of its installation.
-    (source / "p2pfl_mesh-0.2.0.dist-info").mkdir()
-    (source / "p2pfl_mesh-0.2.0.dist-info" / "METADATA").write_text("Name: p2pfl-mesh\nVersion: 0.2.0\n")
-    # Without a safe path, `python -m` would take the package in the working folder.
-    environment = {**os.environ, "PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
-    assert python(environment, "-c", "import p2pfl; print(p2pfl.__file__)").startswith(str(source))
-    return environment
-
-
-def python(environment, *words):
-    ended = subprocess.run([sys.executable, *words], env=environment, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
+    return checkout(COMMIT, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture(scope="module")
