@@ -155,6 +155,26 @@ class RoundEnded:
     audit: str = ""
 
 
+class Bounding(StrEnum):
+    """What a norm bound did."""
+
+    UPDATE = "update"
+    """This peer's update was scaled down to `training.clip_norm`."""
+    AVERAGE = "average"
+    """An average was beyond a bound, and this peer adopted only a part of its step."""
+    EXCEEDED = "exceeded"
+    """An average was beyond the bound that this peer measured from itself, and was adopted unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bounded:
+    """A norm bound was reached in a round. This depends on the peer's data without noise, so it is never sent."""
+
+    name: ClassVar[str] = "bounded"
+    round: int
+    how: Bounding
+
+
 @dataclass(frozen=True, slots=True)
 class Evaluated:
     """The model's metrics on the held-out data after `rounds` rounds; 0 is the initial model."""
@@ -227,6 +247,7 @@ Event = (
     | MemberChanged
     | MemberConvicted
     | RoundEnded
+    | Bounded
     | Evaluated
     | Refused
     | Waiting
@@ -242,6 +263,7 @@ _EVENTS: Mapping[str, type[Event]] = {
         MemberChanged,
         MemberConvicted,
         RoundEnded,
+        Bounded,
         Evaluated,
         Refused,
         Waiting,
@@ -302,6 +324,8 @@ def _build(kind: Any, values: Mapping[str, object]) -> Event:
     # JSON has neither tuples nor enums, so both are restored here.
     arguments = {key: tuple(value) if isinstance(value, list) else value for key, value in values.items()}
     event: Event = kind(**arguments)
+    if isinstance(event, Bounded):
+        return replace(event, how=Bounding(event.how))
     return replace(event, state=State(event.state)) if isinstance(event, StateChanged) else event
 
 
