@@ -27,7 +27,7 @@ import pandas as pd
 from scipy.special import expit
 from sklearn.metrics import roc_auc_score
 
-from p2pfl.core.study import Array, NoAnswer
+from p2pfl.mpc.study import Array, NoAnswer
 from p2pfl.studies import Correlation, Describe, Regression
 from p2pfl.studies.algebra import whitening_basis
 from p2pfl.studies.answer import Answer

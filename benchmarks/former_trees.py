@@ -13,7 +13,7 @@ from scipy.special import expit, logit
 from p2pfl.crypto.draws import Array
 from p2pfl.studies.boosting.bins import Binned, cuts_of
 from p2pfl.studies.boosting.splits import UNIT, Rules, Split, best_split, weight
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 
 BINS, CUTS_OF_A_COLUMN = 63, 7
 DEPTH, RATE, PATIENCE = 4, 0.1, 20

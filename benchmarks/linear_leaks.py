@@ -37,11 +37,11 @@ from vertical_leaks import (
 )
 
 from p2pfl.crypto.draws import Array
-from p2pfl.vertical import partner_regression
 from p2pfl.vertical.inputs import matrix_of
-from p2pfl.vertical.people import People
-from p2pfl.vertical.regression import own_inputs
-from p2pfl.vertical.sample import Role, Sample, roles_of, sample_of
+from p2pfl.vertical.linear import partner_regression
+from p2pfl.vertical.linear.regression import own_inputs
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.sample import Role, Sample, roles_of, sample_of
 from p2pfl.vertical.terms import MAX_IDS, VerticalTerms
 from p2pfl.vertical.training import learn
 

@@ -14,8 +14,8 @@ import numpy as np
 from scipy.special import ndtr
 
 from p2pfl.core.privacy import rho_for
-from p2pfl.core.study import Array
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.study import Array
 from p2pfl.studies import Crosstab
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.gate import Gate

@@ -35,11 +35,11 @@ from statsmodels.discrete.discrete_model import Logit
 from statsmodels.duration.survfunc import SurvfuncRight
 
 from p2pfl.core.privacy import rho_for
-from p2pfl.core.study import Array, NoAnswer
 from p2pfl.crypto.suite import suite
-from p2pfl.studies.additive import Part
+from p2pfl.mpc.study import Array, NoAnswer
 from p2pfl.studies.answer import MODEL_FILE, Answer
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.models.additive import Part
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.noisy.gate import NOISE, Gate
 from p2pfl.studies.rehearsal import rehearse_rows

@@ -27,7 +27,7 @@ from statsmodels.miscmodels.ordinal_model import OrderedModel
 from threadpoolctl import threadpool_limits
 
 from p2pfl import studies
-from p2pfl.node.jobs.study import save_answer
+from p2pfl.studies.job.kind import save_answer
 from p2pfl.studies.rehearsal import rehearse_rows
 from p2pfl.studies.rows import Column, category
 from p2pfl.studies.study import Study

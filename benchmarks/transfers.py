@@ -18,13 +18,13 @@ import numpy as np
 from calibration import report
 
 from p2pfl import studies
-from p2pfl.crypto.shares.engine import Engine
-from p2pfl.crypto.shares.gates import roles_among
-from p2pfl.crypto.shares.post import Exchanges, Post
-from p2pfl.crypto.shares.streams import Pair
-from p2pfl.crypto.shares.transfers import Transfers
-from p2pfl.crypto.shares.transfers.sizes import SIZES
 from p2pfl.crypto.suite import SUITES, suite
+from p2pfl.mpc.shares.engine import Engine
+from p2pfl.mpc.shares.gates import roles_among
+from p2pfl.mpc.shares.post import Exchanges, Post
+from p2pfl.mpc.shares.streams import Pair
+from p2pfl.mpc.shares.transfers import Transfers
+from p2pfl.mpc.shares.transfers.sizes import SIZES
 from p2pfl.studies.rehearsal import rehearsal_members
 from p2pfl.studies.rows import Column, category
 

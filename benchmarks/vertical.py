@@ -32,14 +32,15 @@ from scipy.special import expit
 from vertical_tree import made_up
 
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical import partner_regression, regression, trees
+from p2pfl.vertical import trees
+from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import members as joint_trees
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.vertical.linear import partner_regression, regression
 from p2pfl.vertical.models import joint_margins
-from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.sample import Sample, sample_of
+from p2pfl.vertical.rows.people import People, read_people
+from p2pfl.vertical.rows.sample import Sample, sample_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
 ROOT = Path(__file__).resolve().parents[1]

@@ -27,9 +27,9 @@ from vertical_leaks import after_matching, members_of, tables_named
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical.people import People
 from p2pfl.vertical.rehearsal import rehearse
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.shares.information import _LOG_FRACTION, _MANTISSA_BITS, rounded
 from p2pfl.vertical.terms import MAX_IDS, MIN_CLASS_PEOPLE, MIN_COUNTED_IDS, VerticalTerms
 from p2pfl.vertical.value import value_columns

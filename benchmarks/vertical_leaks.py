@@ -32,11 +32,11 @@ from sklearn.metrics import roc_auc_score
 
 from p2pfl.crypto.draws import Array
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.vertical.script import Script
+from p2pfl.mpc.runtime.script import Script
 from p2pfl.vertical.joint_trees import turn
-from p2pfl.vertical.people import People, read_people
 from p2pfl.vertical.rehearsal import rehearse, run_scripts, sides_of
-from p2pfl.vertical.sample import Sample, sample_of
+from p2pfl.vertical.rows.people import People, read_people
+from p2pfl.vertical.rows.sample import Sample, sample_of
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 from p2pfl.vertical.training import Learned

@@ -20,11 +20,11 @@ from scipy.special import expit
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical import partner_regression, regression
-from p2pfl.vertical.metrics import metrics_of
-from p2pfl.vertical.people import People, read_people
+from p2pfl.vertical.evaluation.metrics import metrics_of
+from p2pfl.vertical.linear import partner_regression, regression
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.people import People, read_people
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 
 PEOPLE, RARE_PEOPLE = 1000, 20

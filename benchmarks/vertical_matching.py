@@ -15,9 +15,9 @@ import numpy as np
 from p2pfl.crypto.suite import suite
 from p2pfl.demo.consortium import found_consortium, serving
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers
-from p2pfl.vertical.people import People
+from p2pfl.vertical.job.curve_workers import CurveWorkers
 from p2pfl.vertical.rehearsal import rehearse
+from p2pfl.vertical.rows.people import People
 from p2pfl.vertical.terms import VerticalTerms
 
 Figures = dict[str, float]

@@ -23,10 +23,10 @@ from vertical_matching import RSS_BYTES
 from p2pfl.crypto.draws import Array
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.joint_trees.thinning import MAX_ROWS
-from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.models import Model, Part
+from p2pfl.vertical.rows.ids import uniform_hashes
 from p2pfl.vertical.tree_models import LEAF_FRACTION
 
 HELD_OUT = 0.1

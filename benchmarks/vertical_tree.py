@@ -19,11 +19,11 @@ from scipy.special import expit
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.vertical.script import Write
+from p2pfl.mpc.runtime.script import Write
 from p2pfl.vertical import trees
-from p2pfl.vertical.people import People
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.terms import MAX_IDS, VerticalTerms
 
 TREES, COLUMNS = 30, 30

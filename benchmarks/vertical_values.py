@@ -21,10 +21,10 @@ from scipy.stats import spearmanr
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.vertical.script import Script, Write
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.vertical.people import People, levels_of, read_people
+from p2pfl.mpc.runtime.script import Script, Write
+from p2pfl.vertical.job.rehearse import rehearse_files
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
+from p2pfl.vertical.rows.people import People, levels_of, read_people
 from p2pfl.vertical.terms import MAX_IDS, Choices, VerticalTerms
 from p2pfl.vertical.value import value_columns
 from p2pfl.vertical.value_inputs import bins_of

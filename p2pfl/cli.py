@@ -10,6 +10,8 @@ import typer
 from typer.core import TyperGroup, TyperOption
 
 from p2pfl import __version__
+from p2pfl.commands.addons.study import study_app
+from p2pfl.commands.addons.vertical import vertical_app
 from p2pfl.commands.answering import answering_app
 from p2pfl.commands.changing import changing_app
 from p2pfl.commands.charter import charter_app
@@ -33,10 +35,8 @@ from p2pfl.commands.results import results_app
 from p2pfl.commands.scoring import scoring_app
 from p2pfl.commands.service import service_app
 from p2pfl.commands.signing import signing_app
-from p2pfl.commands.study import study_app
 from p2pfl.commands.suites import suites_app
 from p2pfl.commands.topology import topology_app
-from p2pfl.commands.vertical import vertical_app
 from p2pfl.core.errors import P2pflError
 from p2pfl.core.extras import OPTIONAL_PACKAGES, missing_extra
 

@@ -49,7 +49,7 @@ def contributions(
     folder, job_id = _folder_and_job(words or [])
     job = Consortium(folder).job(job_id)
     if output is not None:
-        from p2pfl.report.contribution_audit import write_evidence
+        from p2pfl.studies.job.contribution_audit import write_evidence
 
         write_evidence(job, output)
     if as_json:
@@ -73,7 +73,7 @@ def _folder_and_job(words: list[str]) -> tuple[str, str]:
 
 def _check(folder: Path, *, as_json: bool) -> None:
     """As an auditor, compute a member's value again from the folder that `--output` wrote, and print the result."""
-    from p2pfl.report.contribution_audit import check_evidence
+    from p2pfl.studies.job.contribution_audit import check_evidence
 
     evidence = check_evidence(folder)
     if as_json:

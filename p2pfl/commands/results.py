@@ -169,10 +169,10 @@ def predict(
     Columns of a table that the charter does not name, such as ids, come first. A row that the charter refuses has no
     label; the column `problem` says why.
     """
+    from p2pfl.models.deadline import Deadline
     from p2pfl.models.opening import open_model
     from p2pfl.models.predictions import PredictOptions
     from p2pfl.node.disk.table_files import as_csv, verify_output, write_table
-    from p2pfl.node.jobs.vertical.deadline import Deadline
 
     if (data is None) == (not applicant):
         raise InvalidConfig("name either a file to score, or one row with --applicant COLUMN=VALUE for each column")

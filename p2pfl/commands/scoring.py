@@ -19,7 +19,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.text import printable
 
 if TYPE_CHECKING:
-    from p2pfl.node.jobs.vertical.drift import Drift
+    from p2pfl.vertical.job.drift import Drift
 
 scoring_app = typer.Typer()
 
@@ -96,7 +96,7 @@ def monitor(
     It prints each column's population stability index (PSI). Nothing is sent.
     """
     from p2pfl.node.consortium.client import Consortium
-    from p2pfl.node.jobs.vertical.drift import accept_table, drift_of
+    from p2pfl.vertical.job.drift import accept_table, drift_of
 
     handle = Consortium(folder).job(job)
     if handle.kind != "vertical":
@@ -114,7 +114,7 @@ def monitor(
 
 
 def _show_drift(drift: "Drift") -> None:
-    from p2pfl.vertical.monitoring import MIN_ROWS
+    from p2pfl.vertical.inference.monitoring import MIN_ROWS
 
     say(printable(f"{drift.rows:,} {drift.source}, against the training:"))
     for each in drift.columns:

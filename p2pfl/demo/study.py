@@ -21,11 +21,11 @@ from p2pfl.core.text import quoted
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.models.quality import measure
-from p2pfl.models.study_model import StudyModel
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.disk.table_files import write_table
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, number_text
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.job.model import StudyModel
+from p2pfl.studies.models.fitted import read_fitted
 
 BANKS = {"bank-a": 300, "bank-b": 450, "bank-c": 600, "bank-d": 900}
 """The number of loans of each bank."""

@@ -3,10 +3,10 @@
 Begin with `opening.py`. Its `open_model` is the only place that tells models apart:
 
     the model of              is a                                     in
-    a study                   `TableModel`                             study_model.py
+    a study                   `TableModel`                             studies/job/model.py
     a training on a table     `TableModel`                             network_model.py
     any other training        `Model` that asks its task               task_model.py
-    a vertical job            `Model` that asks the partners           vertical_model.py
+    a vertical job            `Model` that asks the partners           vertical/job/model.py
 
 What can be done with a `TableModel` (table_model.py) is written once, in numpy: predictions.py, quality.py,
 importance.py, cutoffs.py and reasons.py. Only the models of trainings load torch.

@@ -33,10 +33,10 @@ def open_model(run: Path, job: "JobHandle | None", member: str | None = None, *,
         option = "--member" if member else "--finetuned"
         raise InvalidConfig(f"{option} applies only to a training, and this is a {kind}; leave it out")
     if job is not None and kind == "vertical job":
-        from p2pfl.models.vertical_model import VerticalModel
+        from p2pfl.vertical.job.model import VerticalModel
 
         return VerticalModel(job.finished())
-    from p2pfl.models.study_model import StudyModel
+    from p2pfl.studies.job.model import StudyModel
 
     start_arrow_without_pandas()
     return TableModelAdapter(StudyModel.load(run) if job is None else StudyModel.of_job(job.finished()))

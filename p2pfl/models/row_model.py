@@ -18,16 +18,16 @@ import numpy as np
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.cutoffs import choose_cutoff
+from p2pfl.models.deadline import Deadline
 from p2pfl.models.model import Model, TableModelAdapter
 from p2pfl.models.predictions import Predictions, PredictOptions, predict_file
 from p2pfl.models.table_model import TableModel
-from p2pfl.models.vertical_model import VerticalModel
 from p2pfl.node.disk.table_files import Column
-from p2pfl.node.jobs.vertical.deadline import Deadline
-from p2pfl.node.jobs.vertical.scorer import Scorer
 from p2pfl.tables.expressions import sources_of
 from p2pfl.tables.given_rows import GIVEN_ROWS, Records, decimal_points
 from p2pfl.tables.read_options import ReadOptions
+from p2pfl.vertical.job.model import VerticalModel
+from p2pfl.vertical.job.scorer import Scorer
 
 Row = Mapping[str, str | None]
 """Cells by column, as a file would have them. None is a missing value."""

@@ -7,7 +7,7 @@ import math
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 
 ROUNDING = 1e-14
 """A relative difference below this counts as a rounding error. It is about 45 times the precision of float64."""

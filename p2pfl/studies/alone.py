@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from p2pfl.core.study import Result, StudyMember, Sums
+from p2pfl.mpc.study import Result, StudyMember, Sums
 
 
 def only(member: StudyMember) -> StudyMember:

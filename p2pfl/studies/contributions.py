@@ -12,8 +12,8 @@ member's data. Instead each member trains a model alone, and all score theirs on
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import small_cells
+from p2pfl.mpc.small_cells import small_cells
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 
 ROWS, SEED = 4000, 0
 """The number of made-up rows, and their random seed. Auditors draw them again, so neither may change."""

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import has_rows, small_cells
+from p2pfl.mpc.small_cells import has_rows, small_cells
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, SumRequest, Sums
 from p2pfl.studies.sums import joined, split_like, sums_by
 
 HIDDEN_COUNT = -1

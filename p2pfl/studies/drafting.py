@@ -20,11 +20,11 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
 from p2pfl.core.table_terms import LONGEST_TEXT, ColumnTerms
+from p2pfl.mpc.study import Array
 from p2pfl.studies.column_names import MAX_LEVELS
-from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema, listing, united
+from p2pfl.studies.models.fitted import Fitted
 from p2pfl.studies.rows import NUMBER, OTHER, first_few, numeral
 from p2pfl.studies.study import Study
 from p2pfl.tables.columns import Columns

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfl.studies.fitted import Fitted
 from p2pfl.studies.levels import Schema
+from p2pfl.studies.models.fitted import Fitted
 from p2pfl.studies.propensity import propensity_columns, used_columns
 from p2pfl.studies.rows import Column, Rows
 from p2pfl.studies.study import Study

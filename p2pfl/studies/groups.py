@@ -2,7 +2,7 @@
 
 `Study.run` first removes what would disclose single rows, with `without_rare_levels` and `without_rare_numbers`. Then
 `answer_by_group` runs the study in each group, and merges the answers. A level is *small* if so few rows have it that a
-member, after subtracting its own, would learn about a few persons (`crypto/small_cells.py`). Functions that return
+member, after subtracting its own, would learn about a few persons (`mpc/small_cells.py`). Functions that return
 `Sums` are generators: each `yield from` computes masked sums with the other members.
 """
 
@@ -12,8 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows, small_cells
+from p2pfl.mpc.small_cells import has_rows, small_cells
+from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS, few_rows_differ, small_cells_of
 from p2pfl.studies.rows import Column, Rows, count, take

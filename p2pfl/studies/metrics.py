@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table, table_of_columns, table_of_figures
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS, any_member_has, class_counts, merged_groups
 from p2pfl.studies.plots import Plot, Series

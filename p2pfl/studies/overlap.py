@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.rows import Column, Rows, bits_of, category, count, mixed
 from p2pfl.tables.matching import folded
 

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows, small_cells
+from p2pfl.mpc.small_cells import has_rows, small_cells
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.disclosure import counts_shown
 from p2pfl.studies.quantiles import quantile_cuts, values_at
 from p2pfl.studies.sums import add_up, sums_by, total_of

@@ -13,11 +13,11 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import Additive
+from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import ANSWER_FILE, Answer, Cell
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
-from p2pfl.studies.fitted import Fitted, load_fitted
+from p2pfl.studies.models.additive import Additive
+from p2pfl.studies.models.fitted import Fitted, load_fitted
 from p2pfl.studies.rows import Column, Rows, count
 
 SCORE, STABILIZED = "propensity", "ATE.stabilized"

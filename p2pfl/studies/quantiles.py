@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, SumRequest, Sums
-from p2pfl.crypto.small_cells import has_rows, large_cells
+from p2pfl.mpc.small_cells import has_rows, large_cells
+from p2pfl.mpc.study import Array, StudyMember, SumRequest, Sums
 from p2pfl.studies.boosting.bins import cut_ranks, cuts_from
 from p2pfl.studies.disclosure import filled_cells_of, in_order, without_extremes
 from p2pfl.studies.sums import add_up, joined, split_like

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, StudyMember, SumRequest
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import Circuit, Gate, Open
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.shares.gates import Circuit, Gate, Open
+from p2pfl.mpc.study import Array, StudyMember, SumRequest
 from p2pfl.studies.answer import Answer, Table
-from p2pfl.studies.fitted import Fitted
+from p2pfl.studies.models.fitted import Fitted
 from p2pfl.studies.propensity import load_propensity_model
 from p2pfl.studies.rows import OTHER, Rows, first_few
 from p2pfl.studies.study import Study

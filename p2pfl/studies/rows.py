@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import Array
 
 OTHER = "(other)"
 """The last level of each category, for values that the study does not list."""

@@ -22,14 +22,14 @@ from pydantic import Field, ValidationError, model_validator
 from p2pfl.core.config import MAX_COLLUDERS
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import Settings
-from p2pfl.core.study import MAX_MEMBERS, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.core.text import printable
+from p2pfl.mpc.study import MAX_MEMBERS, StudyMember, Sums
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.column_names import MAX_COLUMNS, Levels, MaybeName, Name, Names, Needs, Usable
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, fewest_members
-from p2pfl.studies.filter_rules import verify_enough_members, verify_enough_rows
-from p2pfl.studies.filters import columns_in, matches, parse_filter
+from p2pfl.studies.expressions.filter_rules import verify_enough_members, verify_enough_rows
+from p2pfl.studies.expressions.filters import columns_in, matches, parse_filter
 from p2pfl.studies.groups import answer_by_group, large_groups, without_rare_levels, without_rare_numbers
 from p2pfl.studies.propensity import PROPENSITY_COLUMNS, with_stabilized_weights
 from p2pfl.studies.rows import Rows, count, take, verify_size
@@ -57,7 +57,7 @@ class Study(Settings):
         kind: its name in commands, proposals and policies.
         reveals: what every member learns from it, for the proposal.
         compares_groups: whether `compute` handles `by` itself. Otherwise it runs once for each group.
-        on_shares: whether `compute` works on secret shares (`crypto/shares/gates.py`), so that nobody sees its
+        on_shares: whether `compute` works on secret shares (`mpc/shares/gates.py`), so that nobody sees its
             intermediate totals. Such a study opens only the few sums that `reveals` names, so two members may run it.
     """
 

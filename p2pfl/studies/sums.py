@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.core.study import Array, SumRequest, Sums
+from p2pfl.mpc.study import Array, SumRequest, Sums
 
 
 def joined(parts: Sequence[Array], kind: type = np.int64) -> Array:

@@ -27,11 +27,11 @@ from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.settings import Settings
 from p2pfl.core.text import counted
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script
+from p2pfl.mpc.runtime.script import Script
 from p2pfl.vertical.inputs import MAX_INPUTS
 from p2pfl.vertical.newton import blocks, gram, with_ones
 from p2pfl.vertical.products import UNIT
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.side import Side, receive_message, send_message
 
 PEOPLE_FOR_A_SUM = 20

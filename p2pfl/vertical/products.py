@@ -23,8 +23,8 @@ from typing import Any
 import numpy as np
 
 from p2pfl.crypto.draws import Array, drawn
-from p2pfl.crypto.homomorphic import paillier, ring_lwe
-from p2pfl.gossip.vertical.script import Read, Script, Work, Write, computed
+from p2pfl.mpc.runtime.script import Read, Script, Work, Write, computed
+from p2pfl.vertical.crypto.homomorphic import paillier, ring_lwe
 from p2pfl.vertical.side import Side, receive_array, send_array
 
 UNIT = 32

@@ -17,16 +17,16 @@ from dataclasses import dataclass, field
 
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Read, Script, Write, computed
-from p2pfl.vertical import matching
-from p2pfl.vertical.common_sample import MIN_PEOPLE
+from p2pfl.mpc.runtime.script import Read, Script, Write, computed
+from p2pfl.vertical.alignment import matching
+from p2pfl.vertical.alignment.common_sample import MIN_PEOPLE
+from p2pfl.vertical.alignment.overlap_notes import small_overlap_advice, small_overlap_text, unmatched_notes
+from p2pfl.vertical.evaluation.validation import KnownRows
 from p2pfl.vertical.models import Model, Part
-from p2pfl.vertical.overlap_notes import small_overlap_advice, small_overlap_text, unmatched_notes
-from p2pfl.vertical.people import People
 from p2pfl.vertical.report import Report
+from p2pfl.vertical.rows.people import People
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.training import Learned, learn
-from p2pfl.vertical.validation import KnownRows
 from p2pfl.vertical.value import value_columns
 
 SMALL_OVERLAP_DIVISOR = 10

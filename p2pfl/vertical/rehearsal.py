@@ -12,12 +12,12 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.core.errors import P2pflError
-from p2pfl.crypto.curve_products import Multiplier, products
 from p2pfl.crypto.draws import Entropy
 from p2pfl.crypto.suite import Suite
-from p2pfl.gossip.vertical.script import Progress, Read, Script, Step, Work, Write
-from p2pfl.vertical.people import People
+from p2pfl.mpc.runtime.script import Progress, Read, Script, Step, Work, Write
+from p2pfl.vertical.crypto.curve_products import Multiplier, products
 from p2pfl.vertical.protocol import Outcome, script
+from p2pfl.vertical.rows.people import People
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
 

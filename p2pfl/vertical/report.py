@@ -11,7 +11,7 @@ from typing import Literal
 
 from p2pfl.core.settings import Settings
 from p2pfl.core.text import printable
-from p2pfl.vertical.metrics import Metrics
+from p2pfl.vertical.evaluation.metrics import Metrics
 from p2pfl.vertical.terms import Action
 
 _NAMES = {"auc": "AUC", "ks": "KS", "log_loss": "log loss", "r2": "R²", "rmse": "RMSE"}

@@ -17,10 +17,10 @@ from pydantic import ValidationError
 
 from p2pfl.core.errors import Malformed
 from p2pfl.core.settings import Settings
-from p2pfl.crypto.curve_products import Multiplier, products
 from p2pfl.crypto.draws import Array, Entropy
 from p2pfl.crypto.suite import Suite
-from p2pfl.gossip.vertical.script import Read, Script, Write
+from p2pfl.mpc.runtime.script import Read, Script, Write
+from p2pfl.vertical.crypto.curve_products import Multiplier, products
 from p2pfl.vertical.terms import VerticalTerms
 
 MAX_MESSAGE = 1 << 18

@@ -2,7 +2,7 @@
 
 In a *vertical* job, members have different columns about the same people, whom they match by id. The *holder* is the
 member that has the target, and the others are its *partners*. The sentences state what the protocols leak; they are not
-computed from data. `p2pfl.node.jobs.vertical.job` calls `title` and `lines`.
+computed from data. `p2pfl.vertical.job.kind` calls `title` and `lines`.
 
 A job has one *action*: `count` or `match` the common people, `value` the partners' columns, `train` a joint model, or
 `transfer` what the target teaches into a model for each partner. The last three read columns, and so `has_target`.

@@ -23,27 +23,28 @@ from pydantic import Field
 from p2pfl.core.settings import Settings
 from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, computed
-from p2pfl.vertical import partner_regression, regression, transfer, trees
-from p2pfl.vertical.card_notes import notes_on_pooled_gaps, notes_on_pooled_levels, notes_on_turned_points
-from p2pfl.vertical.common_sample import Common, agree_on_sample
+from p2pfl.mpc.runtime.script import Script, computed
+from p2pfl.vertical import trees
+from p2pfl.vertical.alignment.common_sample import Common, agree_on_sample
+from p2pfl.vertical.evaluation.measuring import measure
+from p2pfl.vertical.evaluation.validation import KnownRows
+from p2pfl.vertical.inference.scoring import fits_into_table
 from p2pfl.vertical.inputs import Linear, neutral_for_unseen
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.joint_trees.credit import rivals_of
 from p2pfl.vertical.joint_trees.thinning import thinned
 from p2pfl.vertical.label_limits import RARE_FOR_A_SUM, rarer_count
-from p2pfl.vertical.measuring import measure
+from p2pfl.vertical.linear import partner_regression, regression, transfer
+from p2pfl.vertical.linear.card_notes import notes_on_pooled_gaps, notes_on_pooled_levels, notes_on_turned_points
+from p2pfl.vertical.linear.monotone import monotone
+from p2pfl.vertical.linear.start import targets_of, with_fitted_constant
 from p2pfl.vertical.models import Model, Part
-from p2pfl.vertical.monotone import monotone
-from p2pfl.vertical.people import MAX_COLUMNS, People
-from p2pfl.vertical.sample import Sample, sample_of
-from p2pfl.vertical.scoring import fits_into_table
+from p2pfl.vertical.rows.people import MAX_COLUMNS, People
+from p2pfl.vertical.rows.sample import Sample, sample_of
 from p2pfl.vertical.side import Side, receive_message, send_message
-from p2pfl.vertical.start import targets_of, with_fitted_constant
 from p2pfl.vertical.term_types import Text
 from p2pfl.vertical.tree_models import SharedTrees, Trees
-from p2pfl.vertical.validation import KnownRows
 
 MAX_NAME = 60
 """The characters to which a partner cuts its columns' names, so that `MAX_COLUMNS` names fit into one message."""

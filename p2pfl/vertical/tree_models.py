@@ -21,8 +21,8 @@ from pydantic import Field, model_validator
 
 from p2pfl.core.settings import Settings
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.homomorphic.entries import ENTRY_BITS
 from p2pfl.studies.boosting.forest import Forest
+from p2pfl.vertical.crypto.homomorphic.entries import ENTRY_BITS
 
 LEAF_FRACTION = 18
 """The value of a shared leaf is a signed fixed-point number of 32 bits, of which this many are behind the point."""

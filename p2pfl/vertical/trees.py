@@ -11,13 +11,13 @@ each column's number of levels if it is a category, and 0 if it is a number.
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, Work, computed
+from p2pfl.mpc.runtime.script import Script, Work, computed
 from p2pfl.studies.boosting.bins import Binned, cuts_of
 from p2pfl.studies.boosting.forest import Forest
 from p2pfl.studies.boosting.nodes import Node
 from p2pfl.studies.boosting.splits import UNIT, Rules, best_split, weight
 from p2pfl.vertical.newton import predictions_of
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.side import Side
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import Trees

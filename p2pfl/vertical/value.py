@@ -21,14 +21,14 @@ from p2pfl.core.errors import Malformed
 from p2pfl.core.settings import Settings
 from p2pfl.core.text import printable
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, computed
+from p2pfl.mpc.runtime.script import Script, computed
 from p2pfl.tables.faults import listed
-from p2pfl.vertical.common_sample import agree_on_sample
+from p2pfl.vertical.alignment.common_sample import agree_on_sample
 from p2pfl.vertical.inputs import MAX_CUTS
 from p2pfl.vertical.label_limits import BIN_PEOPLE
-from p2pfl.vertical.people import MAX_COLUMNS, People
 from p2pfl.vertical.report import ColumnValue
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.people import MAX_COLUMNS, People
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.shares.information import information_values, rounded
 from p2pfl.vertical.shares.session import start_session
 from p2pfl.vertical.side import Side, receive_message, send_message

@@ -18,7 +18,7 @@ from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import MAX_CUTS, inputs_of
 from p2pfl.vertical.label_limits import BIN_PEOPLE
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.terms import MIN_CLASS_PEOPLE
 
 

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from p2pfl.crypto.homomorphic.entries import ENTRY_BITS, ERROR_BITS, EntryReader, encrypt_entries, owner_shares
-from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N
 from p2pfl.crypto.suite import suite
+from p2pfl.vertical.crypto.homomorphic.entries import ENTRY_BITS, ERROR_BITS, EntryReader, encrypt_entries, owner_shares
+from p2pfl.vertical.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N
 
 AES, SALT, SIZE = suite("aes"), bytes(32), 3 * N + 5
 PLACES = np.array([0, 1, N - 1, N, 2 * N + 77, SIZE - 1])

@@ -6,10 +6,10 @@ import pytest
 import scipy.sparse
 
 from p2pfl.core.errors import Malformed
-from p2pfl.crypto.homomorphic import paillier, polynomials
-from p2pfl.crypto.homomorphic.noise import FLOOD_TERMS, FLOOD_UNITS, Noise
-from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
 from p2pfl.crypto.suite import suite
+from p2pfl.vertical.crypto.homomorphic import paillier, polynomials
+from p2pfl.vertical.crypto.homomorphic.noise import FLOOD_TERMS, FLOOD_UNITS, Noise
+from p2pfl.vertical.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
 
 SALT = bytes(32)
 

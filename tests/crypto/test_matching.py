@@ -6,10 +6,10 @@ import pytest
 from coincurve import PrivateKey
 
 from p2pfl.core.errors import Malformed, RoundFailed
-from p2pfl.crypto.matching import Key, names
 from p2pfl.crypto.sm2 import curve
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import read_table, shares_of_zero, write_table
+from p2pfl.vertical.crypto.matching import Key, names
+from p2pfl.vertical.crypto.tag_table import read_table, shares_of_zero, write_table
 
 IDS = [b"%d" % each for each in range(8)]
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from p2pfl.core.study import SumRequest
+from p2pfl.mpc.study import SumRequest
 from p2pfl.studies.boosting.hidden_splits import Winners
 
 LOG_OF_SUM = np.rint(16 * np.log2(1 + 2 ** -((np.arange(16) + 0.4) / 4))).astype(int)

@@ -13,9 +13,9 @@ from p2pfl.core.config import Policy
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.policies import absent_columns
 from p2pfl.node.consortium.policy_terms import _against_terms
-from p2pfl.node.jobs.study import KIND, save_answer
-from p2pfl.node.jobs.study_rows import prepared_rows
-from p2pfl.studies.filters import matches, parse_filter
+from p2pfl.studies.expressions.filters import matches, parse_filter
+from p2pfl.studies.job.kind import KIND, save_answer
+from p2pfl.studies.job.rows import prepared_rows
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 from tests.studies.tables import answer_of, cancer, members_of, shares

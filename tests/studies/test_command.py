@@ -143,5 +143,5 @@ def test_every_study_is_a_kind_of_job_and_a_name_in_python():
 
 def test_a_standing_peer_reads_studies_without_large_libraries():
     large = {"torch", "pandas", "scipy", "pyarrow", "matplotlib"}
-    code = f"import sys, p2pfl.node.jobs.study; print({large} & set(sys.modules))"
+    code = f"import sys, p2pfl.studies.job.kind; print({large} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"

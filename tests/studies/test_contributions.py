@@ -14,7 +14,7 @@ from p2pfl.core.contribution_terms import settle
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.ledger import End
 from p2pfl.core.settings import validate
-from p2pfl.core.study import NoAnswer
+from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.jobs.kind_inputs import EarlierJob

@@ -7,9 +7,9 @@ import pandas as pd
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.models.study_model import StudyModel
 from p2pfl.studies import Mixed, NoAnswer, Regression
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.job.model import StudyModel
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.tables.table import read_table
 from tests.studies.tables import _file, answer_of, cancer, members_of, shares, survey
 

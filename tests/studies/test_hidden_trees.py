@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from p2pfl import studies
-from p2pfl.core.study import SumRequest
-from p2pfl.crypto.shares.bits import unpack
-from p2pfl.crypto.shares.circuits import open_bits
-from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import Open, roles_among
+from p2pfl.mpc.shares.bits import unpack
+from p2pfl.mpc.shares.circuits import open_bits
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.shares.gates import Open, roles_among
+from p2pfl.mpc.study import SumRequest
 from p2pfl.studies.boosting import comparisons, growth
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.candidates import Candidates

@@ -8,13 +8,13 @@ import pytest
 
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.small_cells import large_cells
 from p2pfl.models.predictions import predict_file
-from p2pfl.models.study_model import StudyModel
+from p2pfl.mpc.small_cells import large_cells
 from p2pfl.studies import HIDDEN, Answer, NoAnswer
-from p2pfl.studies.binning import _range_label
 from p2pfl.studies.boosting.bins import cuts_of, slots_of
+from p2pfl.studies.job.model import StudyModel
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
+from p2pfl.studies.scorecards.binning import _range_label
 from tests.studies.tables import answer_of, cancer, shares, totals_of
 
 

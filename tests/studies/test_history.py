@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from p2pfl import studies
-from p2pfl.node.jobs.study_history import LOST_FILE, ROWS_FILE, SKETCH_FILE, missing_records
+from p2pfl.studies.job.history import LOST_FILE, ROWS_FILE, SKETCH_FILE, missing_records
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
 

@@ -8,7 +8,7 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.errors import P2pflError
 from p2pfl.node.consortium.client import Consortium
-from p2pfl.node.jobs.study import save_answer
+from p2pfl.studies.job.kind import save_answer
 from tests.living import BANKS, living  # noqa: F401
 from tests.studies.tables import cancer, shares
 from tests.test_cli import p2pfl  # noqa: F401

@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies import HIDDEN, Answer, MetaAnalysis, NoAnswer
-from p2pfl.studies.random_effects import reml_tau_squared
+from p2pfl.studies.fitting.random_effects import reml_tau_squared
 from p2pfl.studies.verdict import judge_study
 from tests.studies.tables import answer_of, cancer, shares, totals_of
 

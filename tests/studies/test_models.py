@@ -11,7 +11,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 from p2pfl import studies
-from p2pfl.node.jobs.study import save_answer
+from p2pfl.studies.job.kind import save_answer
 from tests.studies.tables import answer_of, members_of, survey
 from tests.test_cli import p2pfl  # noqa: F401
 

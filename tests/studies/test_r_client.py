@@ -9,7 +9,7 @@ from typing import get_origin
 
 import pytest
 
-from p2pfl.commands.term_options import _type_of
+from p2pfl.commands.addons.term_options import _type_of
 from p2pfl.studies.catalog import STUDIES
 from tests.living import PATIENCE, Living, make_consortium
 

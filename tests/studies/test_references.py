@@ -9,7 +9,7 @@ from scipy import stats
 from sklearn import metrics
 
 from p2pfl import studies
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.models.fitted import read_fitted
 from tests.studies.tables import _file, answer_of, cancer, members_of, shares, survey
 
 close = np.testing.assert_allclose

@@ -12,9 +12,9 @@ from numpy.testing import assert_allclose
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies import NoAnswer, Regression
-from p2pfl.studies.fitted import read_fitted
-from p2pfl.studies.formula import parse_formula, reads_as_in_0_2, term_name
+from p2pfl.studies.expressions.formula import parse_formula, reads_as_in_0_2, term_name
 from p2pfl.studies.levels import united
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
 from tests.studies.tables import answer_of, cancer, members_of, shares, totals_of
 from tests.studies.test_rules import people

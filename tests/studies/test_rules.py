@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.study import SumRequest
-from p2pfl.crypto.small_cells import small_cells
+from p2pfl.mpc.small_cells import small_cells
+from p2pfl.mpc.study import SumRequest
 from p2pfl.studies import HIDDEN, NoAnswer
 from p2pfl.studies.disclosure import merged_groups
 from p2pfl.studies.overlap import closest, digest_of, sketch_of

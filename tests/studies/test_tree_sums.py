@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl import studies
-from p2pfl.core.study import SumRequest
-from p2pfl.crypto.shares.clear import run_in_clear
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.study import SumRequest
 from p2pfl.studies import NoAnswer
 from p2pfl.studies.rehearsal import rehearsal_members
 from tests.studies.tables import answer_of, members_of, shares, survey

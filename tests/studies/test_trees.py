@@ -13,7 +13,7 @@ from sklearn.metrics import log_loss, root_mean_squared_error
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies.boosting import bins, growth
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.rows import held_out
 from tests.studies.plain_splits import plain_best_splits
 from tests.studies.tables import answer_of, members_of, shares, survey

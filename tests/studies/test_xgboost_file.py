@@ -9,9 +9,9 @@ import xgboost
 
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.vertical.result import _xgboost_file
 from p2pfl.studies.boosting.xgboost_file import feature_names
-from p2pfl.studies.fitted import load_fitted, read_fitted
+from p2pfl.studies.models.fitted import load_fitted, read_fitted
+from p2pfl.vertical.job.result import _xgboost_file
 from p2pfl.vertical.models import Model
 from p2pfl.vertical.tree_models import Trees
 from tests.studies.tables import answer_of, members_of

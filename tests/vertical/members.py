@@ -9,11 +9,11 @@ from scipy.special import expit
 
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.vertical.script import Write
-from p2pfl.vertical.people import People
+from p2pfl.mpc.runtime.script import Write
 from p2pfl.vertical.protocol import script
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.terms import Choices, VerticalTerms
 
 NUMBER = ColumnTerms(kind="number", low=-9.0, high=9.0, outside="clip", missing="zero")

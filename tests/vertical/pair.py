@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from p2pfl.crypto.shares.clear import run_in_clear
 from p2pfl.crypto.suite import suite as suite_named
+from p2pfl.mpc.shares.clear import run_in_clear
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 from p2pfl.vertical.shares.session import Session, start_session

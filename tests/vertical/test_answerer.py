@@ -9,14 +9,14 @@ import trio
 import trio.testing
 
 from p2pfl.core.errors import TransportError
-from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import table_cells
-from p2pfl.node.jobs.vertical.answerer import Answerer, lookups_today
-from p2pfl.node.jobs.vertical.lookups import Data, Fetch, Open, Ready, receive, send
-from p2pfl.node.jobs.vertical.stored_table import StoredTable
+from p2pfl.vertical.crypto.matching import Key
+from p2pfl.vertical.crypto.tag_table import table_cells
+from p2pfl.vertical.inference.scoring import ScoringTable
+from p2pfl.vertical.job.answerer import Answerer, lookups_today
+from p2pfl.vertical.job.lookups import Data, Fetch, Open, Ready, receive, send
+from p2pfl.vertical.job.stored_table import StoredTable
 from p2pfl.vertical.models import Part
-from p2pfl.vertical.scoring import ScoringTable
 from tests.trio_tools import trio_test
 from tests.vertical.trained_pair import Pipe
 

@@ -4,10 +4,10 @@ import sys
 import pytest
 
 from p2pfl.core.errors import Malformed
-from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
-from p2pfl.node.jobs.vertical import curve_workers
-from p2pfl.node.jobs.vertical.curve_workers import CurveWorkers, allowed_cores
+from p2pfl.vertical.crypto.matching import Key
+from p2pfl.vertical.job import curve_workers
+from p2pfl.vertical.job.curve_workers import CurveWorkers, allowed_cores
 
 IDS = [b"%d" % each for each in range(7)]
 

@@ -10,12 +10,12 @@ from pydantic import ValidationError
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.suite import suite
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
-from p2pfl.vertical.matching import Size
-from p2pfl.vertical.overlap_notes import small_overlap_advice, unmatched_notes
-from p2pfl.vertical.people import People
+from p2pfl.vertical.alignment.matching import Size
+from p2pfl.vertical.alignment.overlap_notes import small_overlap_advice, unmatched_notes
+from p2pfl.vertical.inference.scoring import score
 from p2pfl.vertical.rehearsal import sides_of
-from p2pfl.vertical.scoring import score
-from p2pfl.vertical.table_ids import damage_in, row_ids, table_ids
+from p2pfl.vertical.rows.people import People
+from p2pfl.vertical.rows.table_ids import damage_in, row_ids, table_ids
 from tests.vertical.members import made_up, run, terms_of
 
 PHONES = [f"100{each:08}" for each in np.random.default_rng(0).choice(10**8, 500, replace=False)]

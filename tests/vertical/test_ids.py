@@ -7,9 +7,9 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.compact_list import compact_texts
 from p2pfl.tables.missing import ALL_MISSING
-from p2pfl.vertical.ids import ALREADY_CLEAN, checked, joined, simplified
-from p2pfl.vertical.people import read_people
-from p2pfl.vertical.table_ids import table_ids
+from p2pfl.vertical.rows.ids import ALREADY_CLEAN, checked, joined, simplified
+from p2pfl.vertical.rows.people import read_people
+from p2pfl.vertical.rows.table_ids import table_ids
 from p2pfl.vertical.terms import Choices
 from tests.vertical.members import terms_of, write_csv
 

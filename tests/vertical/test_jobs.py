@@ -16,20 +16,20 @@ from scipy.special import expit
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import table_cells
 from p2pfl.models.opening import open_model
 from p2pfl.node.consortium.client import JobEnded
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.jobs import machine_job
 from p2pfl.node.jobs.kind_inputs import EarlierJob
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.node.jobs.vertical.score_limits import STEPS, _count_steps, before_scores
-from p2pfl.vertical import scoring
-from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.vertical.crypto.tag_table import table_cells
+from p2pfl.vertical.evaluation.metrics import metrics_of
+from p2pfl.vertical.inference import scoring
+from p2pfl.vertical.job.rehearse import rehearse_files
+from p2pfl.vertical.job.score_limits import STEPS, _count_steps, before_scores
 from p2pfl.vertical.protocol import script
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
+from p2pfl.vertical.rows.ids import uniform_hashes
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
 from tests.vertical.members import made_up, terms_of, write_csv

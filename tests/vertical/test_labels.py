@@ -5,9 +5,9 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
 from p2pfl.tables.read_options import NO_OPTIONS, with_answers
-from p2pfl.vertical.people import read_people
+from p2pfl.vertical.job.rehearse import rehearse_files
+from p2pfl.vertical.rows.people import read_people
 from p2pfl.vertical.terms import Choices, VerticalTerms
 from tests.vertical.members import terms_of, write_csv
 

@@ -12,11 +12,11 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.vertical.answerer import lookups_today
-from p2pfl.node.jobs.vertical.drift import accept_table, drift_of
-from p2pfl.node.jobs.vertical.monitor import Monitor
 from p2pfl.node.upkeep.cleaning import _still_scores
-from p2pfl.vertical.monitoring import reference_of, rows_in, stability
+from p2pfl.vertical.inference.monitoring import reference_of, rows_in, stability
+from p2pfl.vertical.job.answerer import lookups_today
+from p2pfl.vertical.job.drift import accept_table, drift_of
+from p2pfl.vertical.job.monitor import Monitor
 from tests.vertical.trained_pair import PEOPLE, Pair
 
 MISFIT = "shop refuses: its table no longer fits the model; the output of its peer says why"

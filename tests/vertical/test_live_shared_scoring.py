@@ -11,15 +11,15 @@ import trio.testing
 
 from p2pfl.core.errors import InvalidConfig, StreamReset
 from p2pfl.crypto.curves import POINT_BYTES
-from p2pfl.crypto.matching import Key
-from p2pfl.models.vertical_model import VerticalModel
-from p2pfl.node.jobs.vertical.answerer import lookups_today
-from p2pfl.node.jobs.vertical.deadline import Deadline
-from p2pfl.node.jobs.vertical.drift import drift_of
-from p2pfl.node.jobs.vertical.files import load_held_out, load_model
-from p2pfl.node.jobs.vertical.sessions import Sessions
-from p2pfl.vertical import shared_scoring
-from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.models.deadline import Deadline
+from p2pfl.vertical.crypto.matching import Key
+from p2pfl.vertical.inference import shared_scoring
+from p2pfl.vertical.job.answerer import lookups_today
+from p2pfl.vertical.job.drift import drift_of
+from p2pfl.vertical.job.files import load_held_out, load_model
+from p2pfl.vertical.job.model import VerticalModel
+from p2pfl.vertical.job.sessions import Sessions
+from p2pfl.vertical.rows.ids import uniform_hashes
 from tests.vertical.trained_pair import PEOPLE, Pair, Pipe
 
 pytestmark = pytest.mark.long

@@ -7,8 +7,8 @@ import pytest
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import read_table
-from p2pfl.vertical import curve_matching, matching
+from p2pfl.vertical.alignment import curve_matching, matching
+from p2pfl.vertical.crypto.tag_table import read_table
 from p2pfl.vertical.rehearsal import sides_of
 from tests.vertical.members import NAMES, made_up, people_of, play, run, terms_of
 
@@ -58,7 +58,7 @@ def test_the_label_holder_sees_no_overlap_with_a_single_partner(monkeypatch):
         seen.append(read(cells, tags))
         return seen[-1]
 
-    monkeypatch.setattr("p2pfl.vertical.curve_matching.read_table", watched)
+    monkeypatch.setattr("p2pfl.vertical.alignment.curve_matching.read_table", watched)
     found = run(terms_of("match"), members_of(range(200), range(100), range(100, 200)))
     assert found["bank"].report.common == 0
     for values in seen[-2:]:  # What it reads at each partner, which has half of its ids.

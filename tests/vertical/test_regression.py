@@ -8,10 +8,11 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.metrics import log_loss, roc_auc_score
 
 from p2pfl.core.errors import Malformed, RoundFailed
-from p2pfl.crypto.homomorphic import ring_lwe
-from p2pfl.vertical import label_limits, partner_regression, regression, transfer
+from p2pfl.vertical import label_limits
+from p2pfl.vertical.crypto.homomorphic import ring_lwe
+from p2pfl.vertical.evaluation.metrics import gain, metrics_of
 from p2pfl.vertical.inputs import inputs_of, matrix_of
-from p2pfl.vertical.metrics import gain, metrics_of
+from p2pfl.vertical.linear import partner_regression, regression, transfer
 from p2pfl.vertical.models import joint_margins
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 

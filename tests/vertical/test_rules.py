@@ -10,17 +10,18 @@ from sklearn.metrics import log_loss, r2_score, roc_auc_score
 
 from p2pfl.core.errors import InvalidConfig, Malformed, RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical import label_limits, regression, trees
-from p2pfl.vertical.ids import joined
+from p2pfl.vertical import label_limits, trees
+from p2pfl.vertical.evaluation.interval import gain_interval
+from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.inputs import inputs_of
-from p2pfl.vertical.interval import gain_interval
 from p2pfl.vertical.joint_trees import members as joint_trees
 from p2pfl.vertical.label_limits import rarer_count
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.vertical.linear import regression
 from p2pfl.vertical.models import joint_margins
-from p2pfl.vertical.persons import persons_of, with_person
 from p2pfl.vertical.rehearsal import run_scripts, sides_of
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.ids import joined
+from p2pfl.vertical.rows.persons import persons_of, with_person
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of, write_csv

@@ -12,16 +12,16 @@ from scipy.special import expit
 from sklearn.metrics import roc_auc_score
 from typer.testing import CliRunner
 
-from p2pfl.commands.vertical import vertical_app
+from p2pfl.commands.addons.vertical import vertical_app
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.models.probabilities import bands
 from p2pfl.models.quality_text import render_importances, render_quality
-from p2pfl.models.vertical_model import VerticalModel
-from p2pfl.node.jobs.vertical.files import HELD_OUT
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.vertical.card import card_alone, card_of
-from p2pfl.vertical.reasons import reasons_of
+from p2pfl.vertical.inference.reasons import reasons_of
+from p2pfl.vertical.job.files import HELD_OUT
+from p2pfl.vertical.job.model import VerticalModel
+from p2pfl.vertical.job.rehearse import rehearse_files
+from p2pfl.vertical.linear.card import card_alone, card_of
 from p2pfl.vertical.scale import Scale
 from p2pfl.vertical.terms import Choices
 from tests.vertical.members import consenting, made_up, people_of, run, terms_of, write_csv

@@ -6,13 +6,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.crypto.matching import Key
 from p2pfl.crypto.suite import suite
-from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.vertical.crypto.matching import Key
+from p2pfl.vertical.evaluation.metrics import metrics_of
+from p2pfl.vertical.inference.scoring import answers_in, score, scoring_table
 from p2pfl.vertical.models import Model, Part
 from p2pfl.vertical.points import points_of
-from p2pfl.vertical.scoring import answers_in, score, scoring_table
+from p2pfl.vertical.rows.ids import uniform_hashes
 from tests.vertical.members import consenting, made_up, people_of, run, terms_of
 
 AES = suite("aes")

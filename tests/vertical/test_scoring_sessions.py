@@ -9,12 +9,12 @@ import trio
 import trio.testing
 
 from p2pfl.core.errors import Malformed, TransportError
-from p2pfl.crypto.shares import engine
-from p2pfl.crypto.shares.circuits import open_words
-from p2pfl.crypto.shares.gates import Scale, Send, result_of
 from p2pfl.crypto.suite import suite
-from p2pfl.node.jobs.vertical.lookups import PIECE
-from p2pfl.node.jobs.vertical.sessions import MAX_IDLE, Sessions
+from p2pfl.mpc.shares import engine
+from p2pfl.mpc.shares.circuits import open_words
+from p2pfl.mpc.shares.gates import Scale, Send, result_of
+from p2pfl.vertical.job.lookups import PIECE
+from p2pfl.vertical.job.sessions import MAX_IDLE, Sessions
 from tests.trio_tools import trio_test
 from tests.vertical.trained_pair import Pipe
 

@@ -4,18 +4,18 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import InvalidConfig, Malformed
-from p2pfl.crypto.homomorphic.entries import EntryReader
-from p2pfl.crypto.matching import Key
-from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import Open, form_of
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import read_table
-from p2pfl.vertical import scoring, shared_scoring
-from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.shares.gates import Open, form_of
+from p2pfl.vertical.crypto.homomorphic.entries import EntryReader
+from p2pfl.vertical.crypto.matching import Key
+from p2pfl.vertical.crypto.tag_table import read_table
+from p2pfl.vertical.evaluation.metrics import metrics_of
+from p2pfl.vertical.inference import scoring, shared_scoring
+from p2pfl.vertical.inference.scoring import TOGETHER, Answers, score, scoring_table
+from p2pfl.vertical.inference.shared_scoring import holder_sums, partner_sums
 from p2pfl.vertical.models import Part
-from p2pfl.vertical.scoring import TOGETHER, Answers, score, scoring_table
-from p2pfl.vertical.shared_scoring import holder_sums, partner_sums
+from p2pfl.vertical.rows.ids import uniform_hashes
 from tests.vertical.members import made_up, people_of, run, terms_of
 from tests.vertical.pair import run_pair
 from tests.vertical.shared_leaves import made_up_turns, sums_in_clear

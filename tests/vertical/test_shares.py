@@ -6,10 +6,10 @@ from scipy.special import expit
 from scipy.stats import chisquare
 
 from p2pfl.core.errors import RoundFailed
-from p2pfl.crypto.shares import engine
-from p2pfl.crypto.shares.bits import numbers
-from p2pfl.crypto.shares.gates import Send, together
-from p2pfl.gossip.vertical.script import Write
+from p2pfl.mpc.runtime.script import Write
+from p2pfl.mpc.shares import engine
+from p2pfl.mpc.shares.bits import numbers
+from p2pfl.mpc.shares.gates import Send, together
 from p2pfl.vertical.rehearsal import run_scripts
 from p2pfl.vertical.shares import curves
 from p2pfl.vertical.shares.choice import choose, choose_shares

@@ -10,12 +10,13 @@ import pytest
 
 from p2pfl.core.errors import InvalidConfig, Malformed, RoundFailed
 from p2pfl.core.settings import validate
-from p2pfl.crypto import cuckoo
 from p2pfl.crypto.suite import suite
-from p2pfl.crypto.tag_table import cells_of
-from p2pfl.crypto.transfer_tags import Coding, Matrix
-from p2pfl.gossip.vertical.script import Read, Write
-from p2pfl.vertical import matching, summary, transfer_matching
+from p2pfl.mpc.runtime.script import Read, Write
+from p2pfl.vertical import summary
+from p2pfl.vertical.alignment import matching, transfer_matching
+from p2pfl.vertical.crypto import cuckoo
+from p2pfl.vertical.crypto.tag_table import cells_of
+from p2pfl.vertical.crypto.transfer_tags import Coding, Matrix
 from p2pfl.vertical.rehearsal import sides_of
 from p2pfl.vertical.terms import VerticalTerms, usual_tags
 from p2pfl.vertical.verdict import judge_vertical

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.studies.boosting.forest import Forest
-from p2pfl.vertical import scoring
+from p2pfl.vertical.inference import scoring
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees import losses, questions, thinning, turn
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
@@ -17,7 +17,7 @@ from p2pfl.vertical.joint_trees.losses import GRADIENT, Derivatives, derivatives
 from p2pfl.vertical.joint_trees.scores import best_question
 from p2pfl.vertical.joint_trees.steps import MAX_STEP, STEP_FRACTION, STEPS, leaves_of
 from p2pfl.vertical.joint_trees.targets import MAX_RESIDUAL, Targets
-from p2pfl.vertical.sample import MAX_SAMPLE
+from p2pfl.vertical.rows.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import LEAF_FRACTION
 from p2pfl.vertical.trees import OwnTrees

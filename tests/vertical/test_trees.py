@@ -10,7 +10,7 @@ from scipy.special import expit
 
 from p2pfl.core.errors import Malformed, RoundFailed
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.crypto.shares.engine import Engine
+from p2pfl.mpc.shares.engine import Engine
 from p2pfl.vertical import trees
 from p2pfl.vertical.joint_trees import losses, questions, turn
 from p2pfl.vertical.joint_trees import members as joint_trees

@@ -10,9 +10,9 @@ from p2pfl.commands.text.ledger import audit_lines
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder
-from p2pfl.node.jobs.vertical.score_limits import STARTS
-from p2pfl.vertical.ids import uniform_hashes
-from p2pfl.vertical.metrics import metrics_of
+from p2pfl.vertical.evaluation.metrics import metrics_of
+from p2pfl.vertical.job.score_limits import STARTS
+from p2pfl.vertical.rows.ids import uniform_hashes
 from tests.living import Living, make_consortium
 from tests.vertical.test_jobs import write_tables
 

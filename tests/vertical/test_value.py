@@ -12,12 +12,12 @@ from scipy.special import expit
 
 from p2pfl.core.errors import InvalidConfig, Malformed, RoundFailed
 from p2pfl.crypto.suite import suite
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
-from p2pfl.studies.evidence import information_value
+from p2pfl.studies.scorecards.evidence import information_value
 from p2pfl.vertical import summary, value
+from p2pfl.vertical.job.rehearse import rehearse_files
 from p2pfl.vertical.rehearsal import sides_of
 from p2pfl.vertical.report import ColumnValue, Report
-from p2pfl.vertical.sample import sample_of
+from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.shares.information import STEPS, information_values, rounded
 from p2pfl.vertical.terms import Choices, with_picked_columns
 from p2pfl.vertical.value import value_columns

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from p2pfl.vertical.ids import uniform_hashes
+from p2pfl.vertical.rows.ids import uniform_hashes
 from p2pfl.vertical.side import LENGTH_BYTES
 from p2pfl.vertical.tree_models import Trees
 from tests.vertical.members import Run, consenting, made_up, people_of, run, terms_of

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from p2pfl.node.consortium.job_objects import own_job
-from p2pfl.node.jobs.vertical.rehearse import rehearse_files
+from p2pfl.vertical.job.rehearse import rehearse_files
 from tests.living import Living, make_consortium
 from tests.vertical.members import write_csv
 

@@ -75,7 +75,7 @@ def test_a_session_outlives_the_pages_process_but_not_the_peer(browser, tmp_path
 
 @pytest.mark.long
 def test_the_demo_shows_what_each_member_contributed_and_an_auditor_checks_it(browser, tmp_path):
-    from p2pfl.report.contribution_audit import check_evidence
+    from p2pfl.studies.job.contribution_audit import check_evidence
 
     command = [sys.executable, "-m", "p2pfl", "demo", "--page", "--run", tmp_path / "demo"]
     with ExitStack() as stack:

@@ -21,7 +21,7 @@ def job(tmp_path, monkeypatch):
     banks = offline_banks(tmp_path)
     random = np.random.default_rng(0)
     answer = answer_of(STUDIES["describe"], people(3000, random), random)
-    monkeypatch.setattr("p2pfl.node.jobs.study.agreed_answer", lambda _: answer)
+    monkeypatch.setattr("p2pfl.studies.job.kind.agreed_answer", lambda _: answer)
     finished = banks.run(approved(banks, EACH["describe"])).finished()
     keep_used_data(finished.folder, finished.dataset.data)
     return finished

@@ -59,7 +59,7 @@ def test_an_approver_reads_the_verdict_and_then_what_is_spent(banks):
 def test_a_regressions_result_names_its_limits_in_chinese(banks, monkeypatch):
     random = np.random.default_rng(0)
     answer = answer_of(STUDIES["regression"], people(3000, random), random)
-    monkeypatch.setattr("p2pfl.node.jobs.study.agreed_answer", lambda _: answer)
+    monkeypatch.setattr("p2pfl.studies.job.kind.agreed_answer", lambda _: answer)
     job = banks.run(approved(banks, EACH["regression"]))
     shown = Browser(banks.folders["bank-a"]).enter().ask(f"zh/jobs/{job.id}").text
     assert re.search(r"<h3>系数.只针对以下范围内的行.age in \[", shown)

@@ -1,1 +1,1 @@
-"""What runs in a job's process, with one file for each kind of job."""
+"""The interface of all kinds of job (`kind.py`), and the training job. The add-ons implement the other kinds."""

@@ -227,14 +227,14 @@ class Kind(ABC, Generic[AnyCharter]):
         )
 
 
-KINDS = {
-    "training": "training.job",
-    "vertical": "vertical.job",
-    **dict.fromkeys(("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox"), "study"),
-    **dict.fromkeys(("mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees"), "study"),
-}
-"""The names in proposals and policies, each with the file in this folder whose `KIND` implements it.
+_STUDIES = (
+    "describe", "crosstab", "compare", "correlation", "regression", "survival", "cox",
+    "mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees",
+)  # fmt: skip
+KINDS = {"training": "training.job", "vertical": "vertical.job", **dict.fromkeys(_STUDIES, "study")}
+"""The names in proposals and policies, each with the file whose `KIND` implements it.
 That file is imported only when a job needs it."""
+_ADD_ONS = {"vertical.job": "p2pfl.vertical.job.kind", "study": "p2pfl.studies.job.kind"}
 
 
 def kind_named(name: str) -> Kind[Any]:
@@ -245,7 +245,7 @@ def kind_named(name: str) -> Kind[Any]:
     """
     if name not in KINDS:
         raise InvalidConfig(f"kind: {name!r} is not known to this release; the kinds are {', '.join(KINDS)}")
-    kind: Kind[Any] = import_module(f"p2pfl.node.jobs.{KINDS[name]}").KIND
+    kind: Kind[Any] = import_module(_ADD_ONS.get(KINDS[name], f"p2pfl.node.jobs.{KINDS[name]}")).KIND
     return kind
 
 

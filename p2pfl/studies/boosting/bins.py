@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 
 MAX_BINS = 255
 """The most bins or levels of a column. The last value of a byte is left for missing values."""

@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from p2pfl.core.study import Array
-from p2pfl.crypto.shares.bits import unpack
-from p2pfl.crypto.shares.circuits import negative, open_bits, pool
-from p2pfl.crypto.shares.gates import Circuit, Roles
+from p2pfl.mpc.shares.bits import unpack
+from p2pfl.mpc.shares.circuits import negative, open_bits, pool
+from p2pfl.mpc.shares.gates import Circuit, Roles
+from p2pfl.mpc.study import Array
 
 MOST_AT_ONCE = 1 << 16
 """Comparisons that share their rounds. More would need too many transfers in memory."""

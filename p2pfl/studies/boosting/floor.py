@@ -14,11 +14,11 @@ A `Circuit` is a generator that all members run together. Its shared bits are pa
 
 import numpy as np
 
-from p2pfl.core.study import Array
-from p2pfl.crypto.shares.binary import all_of
-from p2pfl.crypto.shares.bits import unpack
-from p2pfl.crypto.shares.circuits import negative, open_bits, pool, public
-from p2pfl.crypto.shares.gates import Circuit, Roles
+from p2pfl.mpc.shares.binary import all_of
+from p2pfl.mpc.shares.bits import unpack
+from p2pfl.mpc.shares.circuits import negative, open_bits, pool, public
+from p2pfl.mpc.shares.gates import Circuit, Roles
+from p2pfl.mpc.study import Array
 from p2pfl.studies.boosting.splits import UNIT
 
 ROWS_PER_HESSIAN = 8

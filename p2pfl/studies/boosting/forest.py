@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.boosting.nodes import Node, outputs, paths
 from p2pfl.studies.boosting.xgboost_trees import is_tree, read_tree, written_tree
 

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember
-from p2pfl.crypto.shares.gates import Circuit, Roles
+from p2pfl.mpc.shares.gates import Circuit, Roles
+from p2pfl.mpc.study import Array, StudyMember
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.candidates import NO_SPLIT, Candidate, Candidates
 from p2pfl.studies.boosting.floor import counted_rows

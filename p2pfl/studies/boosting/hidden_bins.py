@@ -16,8 +16,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array
-from p2pfl.crypto.shares.gates import Circuit, Roles, together
+from p2pfl.mpc.shares.gates import Circuit, Roles, together
+from p2pfl.mpc.study import Array
 from p2pfl.studies.boosting.bins import Binned
 from p2pfl.studies.boosting.comparisons import is_below
 

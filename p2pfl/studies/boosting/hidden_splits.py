@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
-from p2pfl.crypto.shares.binary import MANTISSA, add, all_of, best, choose, logarithm, lookup, widened
-from p2pfl.crypto.shares.bits import numbers, pack, planes, unpack
-from p2pfl.crypto.shares.circuits import bits_of, open_bits, pool
-from p2pfl.crypto.shares.gates import Circuit, Roles, together
+from p2pfl.mpc.shares.binary import MANTISSA, add, all_of, best, choose, logarithm, lookup, widened
+from p2pfl.mpc.shares.bits import numbers, pack, planes, unpack
+from p2pfl.mpc.shares.circuits import bits_of, open_bits, pool
+from p2pfl.mpc.shares.gates import Circuit, Roles, together
+from p2pfl.mpc.study import Array
 from p2pfl.studies.boosting.candidates import NO_SPLIT
 from p2pfl.studies.boosting.floor import both_pass_floor
 

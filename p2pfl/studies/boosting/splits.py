@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.boosting.bins import Layout
 
 UNIT = 2**20

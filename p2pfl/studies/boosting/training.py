@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember
-from p2pfl.crypto.shares.gates import Circuit, Roles
+from p2pfl.mpc.shares.gates import Circuit, Roles
+from p2pfl.mpc.study import Array, StudyMember
 from p2pfl.studies.boosting.candidates import Candidates
 from p2pfl.studies.boosting.comparisons import is_below, rough_total
 from p2pfl.studies.boosting.floor import has_room

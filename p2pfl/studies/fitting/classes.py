@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of

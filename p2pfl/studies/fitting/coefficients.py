@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.answer import Answer, Table, table_of_columns
 from p2pfl.studies.distributions import chi_squared_p, critical_value, f_p, two_sided_p

@@ -15,8 +15,8 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.studies.additive import Additive, Part, Term
+from p2pfl.mpc.study import Array, StudyMember, Sums
+from p2pfl.studies.expressions.formula import Factor, Formula, term_name
 from p2pfl.studies.fitting.factor_parts import (
     Indicators,
     Products,
@@ -33,7 +33,7 @@ from p2pfl.studies.fitting.small_levels import (
     verify_levels,
 )
 from p2pfl.studies.fitting.splines import Basis, basis_of
-from p2pfl.studies.formula import Factor, Formula, term_name
+from p2pfl.studies.models.additive import Additive, Part, Term
 from p2pfl.studies.rows import Rows, count
 
 

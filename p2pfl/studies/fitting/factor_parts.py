@@ -13,9 +13,9 @@ from functools import reduce
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
-from p2pfl.studies.additive import ENDLESS, Part
-from p2pfl.studies.formula import Factor
+from p2pfl.mpc.study import Array
+from p2pfl.studies.expressions.formula import Factor
+from p2pfl.studies.models.additive import ENDLESS, Part
 from p2pfl.studies.rows import Rows, verify_rows
 
 Indicators = dict[str, Part]

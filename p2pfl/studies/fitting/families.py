@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 
 LARGEST_EXPONENT = 50
 """Exponents are capped here, so that `exp` stays small enough to be summed. The fit halves a step that goes so far."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.distributions import chi_squared_p, f_p
 from p2pfl.studies.fitting.families import GAMMA, LINEAR, POISSON, Family
 from p2pfl.studies.fitting.whitening import Weights

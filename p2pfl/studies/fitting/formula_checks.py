@@ -10,8 +10,8 @@ import math
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.studies.expressions.formula import Factor, Formula, SplineTerms, term_name
 from p2pfl.studies.fitting.factor_parts import values_of
-from p2pfl.studies.formula import Factor, Formula, SplineTerms, term_name
 from p2pfl.studies.rows import Rows, verify_size
 
 MAX_WIDTH = 500

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.answer import Answer, table_of_figures
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of

@@ -10,7 +10,7 @@ rows together, and `residual_df` that number less the estimated coefficients.
 import math
 from typing import NamedTuple
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.fitting.families import LINEAR, RowLikelihoods
 from p2pfl.studies.fitting.glm_likelihood import Likelihood

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows
+from p2pfl.mpc.small_cells import has_rows
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import ROUNDING
 from p2pfl.studies.fitting.families import LINEAR, Family, RowLikelihoods
 from p2pfl.studies.fitting.own_intercept import own_intercept

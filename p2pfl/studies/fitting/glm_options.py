@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.fitting.whitening import Weights
 
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of

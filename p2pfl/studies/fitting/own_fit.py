@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.alone import only, run_alone
 from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.fitting.factor_parts import Products

@@ -9,7 +9,7 @@ import math
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.fitting.families import Family
 
 MAX_STEPS = 200

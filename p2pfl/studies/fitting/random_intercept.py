@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.sums import add_up
 

@@ -20,8 +20,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows, small_cells
+from p2pfl.mpc.small_cells import has_rows, small_cells
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.disclosure import any_member_has, few_rows_differ, fewest_members, is_small_count, without_extremes
 from p2pfl.studies.sums import total_of
 

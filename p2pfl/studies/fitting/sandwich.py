@@ -5,7 +5,7 @@ A cluster lies within one member.
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.sums import total_of

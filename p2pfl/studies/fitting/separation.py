@@ -10,10 +10,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
+from p2pfl.studies.expressions.formula import Factor
 from p2pfl.studies.fitting.coefficients import INTERCEPT
 from p2pfl.studies.fitting.design import Design
-from p2pfl.studies.formula import Factor
 
 NEGLIGIBLE_CHANGE = 0.1
 """A smaller change of a coefficient in a step of Newton's method counts as 0; see `separating_levels`."""

@@ -18,9 +18,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import small_cells
+from p2pfl.mpc.small_cells import small_cells
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.disclosure import filled_cells_of, small_cells_of
+from p2pfl.studies.expressions.formula import Factor, Formula, term_name
+from p2pfl.studies.expressions.tokens import column_text
 from p2pfl.studies.fitting.factor_parts import (
     Indicators,
     Products,
@@ -30,9 +32,7 @@ from p2pfl.studies.fitting.factor_parts import (
     products_of,
     rows_in,
 )
-from p2pfl.studies.formula import Factor, Formula, term_name
 from p2pfl.studies.rows import Rows, first_few
-from p2pfl.studies.tokens import column_text
 
 RARE_BELOW = 2
 """A small level is rare if each member has fewer than `RARE_BELOW` * `min_rows` rows with it. Our choice."""

@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import ENDLESS, Part, Spline
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS, counts_shown
-from p2pfl.studies.formula import Factor, SplineTerms
+from p2pfl.studies.expressions.formula import Factor, SplineTerms
+from p2pfl.studies.models.additive import ENDLESS, Part, Spline
 from p2pfl.studies.quantiles import values_at
 from p2pfl.studies.rows import SMALLEST
 

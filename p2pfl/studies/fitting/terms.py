@@ -17,8 +17,10 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.column_names import Name, Needs, Positive, Usable
+from p2pfl.studies.expressions.formula import Formula, parse_formula, term_name
+from p2pfl.studies.expressions.tokens import column_text, with_token_replaced
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.design import Design, design_of
 from p2pfl.studies.fitting.factor_parts import level_indicators, values_of
@@ -27,11 +29,9 @@ from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.separation import separating_levels
 from p2pfl.studies.fitting.small_levels import how_to_leave_out
 from p2pfl.studies.fitting.whitening import Weights
-from p2pfl.studies.formula import Formula, parse_formula, term_name
 from p2pfl.studies.rows import Column, Rows, count, verify_rows
 from p2pfl.studies.study import Study
 from p2pfl.studies.sums import add_up
-from p2pfl.studies.tokens import column_text, with_token_replaced
 
 MAX_OFFSET = 50
 """The largest offset in an exponent. exp(50) is 5e21, and so within the sizes that a sum takes; see `verify_size`."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import ROUNDING, times, whitening_basis
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.sums import add_up, total_of

@@ -12,7 +12,7 @@ from typing import Annotated
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.column_names import Name, Names, Needs
 from p2pfl.studies.disclosure import few_rows_differ

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple, Self
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden, shown
 from p2pfl.studies.column_names import Name, Names, Needs, Usable, only_numbers
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, few_rows_differ

@@ -12,8 +12,8 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import Answer, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Usable, only_numbers
 from p2pfl.studies.fitting.formula_checks import MAX_WIDTH

@@ -16,13 +16,14 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.answer import Answer, table_of_figures
 from p2pfl.studies.column_names import Needs
 from p2pfl.studies.disclosure import any_member_has
 from p2pfl.studies.distributions import chi_squared_p
+from p2pfl.studies.expressions.formula import reads_as_in_0_2
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.coefficients import Coefficients, covariance_of
 from p2pfl.studies.fitting.design import Design
@@ -30,7 +31,6 @@ from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.sandwich import sandwich
 from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome, Weights
-from p2pfl.studies.formula import reads_as_in_0_2
 from p2pfl.studies.rows import Column, Rows, count, verify_rows
 from p2pfl.studies.sums import total_of
 from p2pfl.studies.time_to_event.cox_fit import (

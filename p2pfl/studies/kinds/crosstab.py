@@ -19,8 +19,8 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table, shown, table_of_figures
 from p2pfl.studies.column_names import Names, Needs
 from p2pfl.studies.disclosure import HIDDEN_COUNT, LOWER_MIN_ROWS, counts_shown, small_cells_of

@@ -17,18 +17,13 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import StudyMember, SumRequest, Sums
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import StudyMember, SumRequest, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table, has_hidden
 from p2pfl.studies.column_names import Name, Names, Needs
-from p2pfl.studies.column_summaries import Key, Rare, find_rare, summarize
-from p2pfl.studies.differences import differences_table
-from p2pfl.studies.disclosure import LOWER_MIN_ROWS
-from p2pfl.studies.fitting.rules import verify_weights
-from p2pfl.studies.fitting.terms import verify_own_weights
-from p2pfl.studies.rows import Rows, count
-from p2pfl.studies.study import Study
-from p2pfl.studies.table_one import (
+from p2pfl.studies.descriptive.column_summaries import Key, Rare, find_rare, summarize
+from p2pfl.studies.descriptive.differences import differences_table
+from p2pfl.studies.descriptive.table_one import (
     ALL,
     QUARTILES,
     NumberSummary,
@@ -37,6 +32,11 @@ from p2pfl.studies.table_one import (
     percent,
     table_one,
 )
+from p2pfl.studies.disclosure import LOWER_MIN_ROWS
+from p2pfl.studies.fitting.rules import verify_weights
+from p2pfl.studies.fitting.terms import verify_own_weights
+from p2pfl.studies.rows import Rows, count
+from p2pfl.studies.study import Study
 
 Share = Annotated[float, Field(gt=0, lt=1)]
 

@@ -14,11 +14,11 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import Answer
 from p2pfl.studies.column_names import MaybeName, Names, Needs, Positive, Usable
-from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.metrics import binary_metrics, multiclass_metrics, number_metrics
+from p2pfl.studies.models.fitted import load_fitted
 from p2pfl.studies.rows import Column, Rows, count, held_out, take
 from p2pfl.studies.study import WITHOUT_MEMBER, Prepared, Study
 

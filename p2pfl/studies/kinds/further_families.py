@@ -25,12 +25,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import Part, Term
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, table_of_figures
-from p2pfl.studies.class_model import ClassModel
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown
-from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.classes import ClassFit, fit_multinomial, fit_ordinal, name_in_class
 from p2pfl.studies.fitting.coefficients import Coefficients
@@ -41,6 +38,9 @@ from p2pfl.studies.fitting.negative_binomial import fit_negative_binomial
 from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.fitting.whitening import Outcome, whitened
+from p2pfl.studies.models.additive import Part, Term
+from p2pfl.studies.models.class_model import ClassModel
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.rows import Column, Rows, category, first_few, numeral
 from p2pfl.studies.sums import total_of
 

@@ -14,15 +14,15 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import StudyMember, Sums
-from p2pfl.studies.additive import Finite
+from p2pfl.mpc.study import StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Cell, Table
-from p2pfl.studies.binning import Binning, binnings_of
 from p2pfl.studies.column_names import MAX_COLUMNS, Name, Names, Needs, Positive
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
-from p2pfl.studies.evidence import DIGITS
+from p2pfl.studies.models.additive import Finite
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import Rows
+from p2pfl.studies.scorecards.binning import Binning, binnings_of
+from p2pfl.studies.scorecards.evidence import DIGITS
 from p2pfl.studies.study import Study
 
 Cuts = Annotated[tuple[Finite, ...], Field(min_length=1, max_length=100, strict=False)]

@@ -15,18 +15,24 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import Part
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.alone import run_alone
 from p2pfl.studies.answer import HIDDEN, Answer, Table, table_of_columns
 from p2pfl.studies.column_names import Names, Needs, Positive, Usable
 from p2pfl.studies.distributions import chi_squared_p, critical_value, two_sided_p
 from p2pfl.studies.fitting.own_fit import own_fit
+from p2pfl.studies.fitting.random_effects import (
+    SAFE_OTHERS,
+    Heterogeneity,
+    heterogeneity,
+    reml_tau_squared,
+    weighted_mean,
+)
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.kinds.cox import Cox
 from p2pfl.studies.kinds.regression import Regression
+from p2pfl.studies.models.additive import Part
 from p2pfl.studies.plots import Plot, Series
-from p2pfl.studies.random_effects import SAFE_OTHERS, Heterogeneity, heterogeneity, reml_tau_squared, weighted_mean
 from p2pfl.studies.rows import Rows
 from p2pfl.studies.study import Study
 from p2pfl.studies.sums import add_up, total_of

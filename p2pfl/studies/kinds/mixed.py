@@ -16,19 +16,19 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.alone import only, run_alone
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table, table_of_figures
 from p2pfl.studies.column_names import Needs
 from p2pfl.studies.disclosure import any_member_has, is_small_count
-from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients, covariance_of
 from p2pfl.studies.fitting.design import Design, design_of
 from p2pfl.studies.fitting.factor_parts import part_of, values_of
 from p2pfl.studies.fitting.random_intercept import Clusters, Profile, fit_random_intercept
 from p2pfl.studies.fitting.terms import FormulaStudy
 from p2pfl.studies.fitting.whitening import Outcome, Whitened, rows_and_means, to_coefficients_of, whitened
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.rows import Rows, count, verify_size
 from p2pfl.studies.sums import total_of
 

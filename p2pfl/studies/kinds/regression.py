@@ -18,12 +18,11 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, StudyMember, Sums
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.studies.additive import Additive, Part, Term
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.column_names import Needs
-from p2pfl.studies.fitted import Fitted, about
+from p2pfl.studies.expressions.formula import reads_as_in_0_2
 from p2pfl.studies.fitting import rules
 from p2pfl.studies.fitting.design import Design
 from p2pfl.studies.fitting.factor_parts import part_of, values_of
@@ -34,8 +33,9 @@ from p2pfl.studies.fitting.newton import Separation
 from p2pfl.studies.fitting.own_intercept import has_finite_intercept
 from p2pfl.studies.fitting.terms import WeightedStudy
 from p2pfl.studies.fitting.whitening import Outcome
-from p2pfl.studies.formula import reads_as_in_0_2
 from p2pfl.studies.kinds.further_families import FURTHER_FAMILIES, WITH_CLASSES, further_answer, verify_classes
+from p2pfl.studies.models.additive import Additive, Part, Term
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.rows import Rows, verify_rows, verify_size
 from p2pfl.studies.sums import total_of
 

@@ -16,19 +16,19 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.studies.additive import Additive, Part, Term
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.binning import Binning
 from p2pfl.studies.disclosure import LOWER_MIN_ROWS
-from p2pfl.studies.evidence import DIGITS
-from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.families import LOGISTIC
 from p2pfl.studies.fitting.formula_checks import MAX_WIDTH
 from p2pfl.studies.fitting.glm import fit_glm
 from p2pfl.studies.fitting.whitening import Outcome
 from p2pfl.studies.kinds.iv import InformationValue
+from p2pfl.studies.models.additive import Additive, Part, Term
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.rows import Rows, count
+from p2pfl.studies.scorecards.binning import Binning
+from p2pfl.studies.scorecards.evidence import DIGITS
 
 
 class Scorecard(InformationValue):

@@ -15,7 +15,7 @@ import numpy as np
 from pydantic import BeforeValidator, Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Answer, Table
 from p2pfl.studies.column_names import Levels, Name, Needs, Positive
 from p2pfl.studies.disclosure import HIDDEN_COUNT, counts_shown, is_small_count

@@ -12,9 +12,8 @@ import numpy as np
 from pydantic import Field
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer, StudyMember
-from p2pfl.crypto.shares.gates import Circuit, roles_among
-from p2pfl.studies.additive import Part
+from p2pfl.mpc.shares.gates import Circuit, roles_among
+from p2pfl.mpc.study import NoAnswer, StudyMember
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
 from p2pfl.studies.boosting.bins import MAX_BINS
 from p2pfl.studies.boosting.forest import Forest
@@ -22,7 +21,8 @@ from p2pfl.studies.boosting.growth import GrowthRules
 from p2pfl.studies.boosting.objective import Objective, pooled_objective
 from p2pfl.studies.boosting.training import Examples, Trained, TrainingTerms, train
 from p2pfl.studies.column_names import MaybeName, Name, Names, Needs
-from p2pfl.studies.fitted import Fitted, about
+from p2pfl.studies.models.additive import Part
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import EVENTS, Column, Rows, count, held_out, verify_rows
 from p2pfl.studies.study import Study

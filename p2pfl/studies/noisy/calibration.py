@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Table, table_of_columns
 from p2pfl.studies.metrics import DECILES
 from p2pfl.studies.noisy.errors import Estimate

@@ -5,7 +5,7 @@ What is wrong with a column's terms raises `InvalidConfig` also without any rows
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.survey import Cells
 from p2pfl.studies.rows import Column, Rows, count

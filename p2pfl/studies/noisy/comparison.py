@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from p2pfl.studies.answer import MODEL_FILE, Answer, Cell, Table
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.descriptive.table_one import ALL
 from p2pfl.studies.fitting.coefficients import INTERCEPT
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.table_one import ALL
 
 
 class _Figure(NamedTuple):

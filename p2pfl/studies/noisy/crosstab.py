@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer, Table, table_of_figures
 from p2pfl.studies.distributions import chi_squared_p
 from p2pfl.studies.kinds.crosstab import MAX_CELLS, Crosstab

@@ -19,9 +19,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer, Cell, Table
-from p2pfl.studies.column_summaries import Key
+from p2pfl.studies.descriptive.column_summaries import Key
+from p2pfl.studies.descriptive.table_one import ALL, CategorySummary, LevelSummary, NumberSummary, Summary, percent
 from p2pfl.studies.kinds.describe import Describe
 from p2pfl.studies.noisy.cells import groups_of
 from p2pfl.studies.noisy.describe_groups import Groups, large_groups
@@ -40,7 +41,6 @@ from p2pfl.studies.noisy.survey import (
     survey,
 )
 from p2pfl.studies.rows import OTHER, Column, Rows
-from p2pfl.studies.table_one import ALL, CategorySummary, LevelSummary, NumberSummary, Summary, percent
 
 SURVEY_SHARE = 0.12
 """The share of the privacy budget for the survey."""

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
+from p2pfl.studies.descriptive.table_one import ALL
 from p2pfl.studies.noisy.cells import groups_of
 from p2pfl.studies.noisy.needs import at_least
 from p2pfl.studies.noisy.survey import Cells, Survey
 from p2pfl.studies.rows import Rows
-from p2pfl.studies.table_one import ALL
 
 LEAST_GROUP = 10
 """A group must have so many times as many rows as the standard deviation of the noise in its count."""

@@ -17,12 +17,12 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer, table_of_figures
 from p2pfl.studies.boosting.forest import Forest
-from p2pfl.studies.fitted import load_fitted
 from p2pfl.studies.kinds.evaluate import Evaluate
 from p2pfl.studies.levels import Schema
+from p2pfl.studies.models.fitted import load_fitted
 from p2pfl.studies.noisy.calibration import Calibration, calibration_of
 from p2pfl.studies.noisy.cells import labels_of, numbers_of
 from p2pfl.studies.noisy.errors import Estimate, count_note, estimate_of, intervals_table

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
 from p2pfl.core.table_terms import ColumnTerms
+from p2pfl.mpc.study import Array
 from p2pfl.studies.levels import Schema, listing
 from p2pfl.studies.noisy.catalog import noisy_of
 from p2pfl.studies.rows import NUMBER, Column, Rows

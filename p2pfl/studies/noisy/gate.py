@@ -29,9 +29,9 @@ import numpy as np
 from p2pfl.core.canonical import canonical
 from p2pfl.core.errors import RoundFailed
 from p2pfl.core.privacy import honest_members
-from p2pfl.core.study import MAX_SUM_BYTES, Array, NoAnswer, SumRequest, Sums
 from p2pfl.crypto.masking.gaussian import Gaussian
 from p2pfl.crypto.suite import Suite
+from p2pfl.mpc.study import MAX_SUM_BYTES, Array, NoAnswer, SumRequest, Sums
 
 NOISE = 2**24
 """The deviation of the noise that a member adds to each word."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer
+from p2pfl.mpc.study import Array, NoAnswer
 from p2pfl.studies.answer import Table
 from p2pfl.studies.distributions import f_p
 from p2pfl.studies.noisy.errors import DRAWS, Estimate, estimate_of, redrawn

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
-from p2pfl.studies.column_summaries import Key
+from p2pfl.mpc.study import Array, Sums
+from p2pfl.studies.descriptive.column_summaries import Key
 from p2pfl.studies.noisy.describe_groups import Groups
 from p2pfl.studies.noisy.errors import STANDS_OUT, Estimate
 from p2pfl.studies.noisy.gate import Gate

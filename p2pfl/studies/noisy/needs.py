@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pfl.core.privacy import epsilon_of, rho_for
-from p2pfl.core.study import NoAnswer
 from p2pfl.core.verdict import SAFE_DELTA
+from p2pfl.mpc.study import NoAnswer
 
 MAX_EPSILON = 10
 LIST_TEXT = "text counts as missing in a column without --levels, so list the values of each category"

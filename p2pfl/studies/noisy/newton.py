@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.slope import (

@@ -19,13 +19,13 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array, Sums
-from p2pfl.studies.additive import Part
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, table_of_figures
-from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.regression import Regression
 from p2pfl.studies.levels import Schema
+from p2pfl.studies.models.additive import Part
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.noisy.advice import advice_on_failed_fit, advice_on_lost_rows
 from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import STANDS_OUT

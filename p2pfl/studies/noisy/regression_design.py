@@ -15,12 +15,12 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import Array
-from p2pfl.studies.additive import Additive, Part, Term
+from p2pfl.mpc.study import Array
+from p2pfl.studies.expressions.formula import Factor
 from p2pfl.studies.fitting.design import reference_note
 from p2pfl.studies.fitting.factor_parts import Indicators, level_indicators, part_of
 from p2pfl.studies.fitting.splines import LEAST_GAP, basis_at
-from p2pfl.studies.formula import Factor
+from p2pfl.studies.models.additive import Additive, Part, Term
 from p2pfl.studies.noisy.advice import notes_on_long_tails
 from p2pfl.studies.noisy.errors import STANDS_OUT
 from p2pfl.studies.noisy.survey import Cells, Survey

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.survey import Survey, rounded

@@ -16,9 +16,9 @@ import numpy as np
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.privacy import rho_for
-from p2pfl.core.study import Array
-from p2pfl.crypto.shares.clear import run_in_clear
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.study import Array
 from p2pfl.studies.answer import Answer, Table
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Table
 from p2pfl.studies.noisy.errors import Estimate, estimate_of, rising
 from p2pfl.studies.noisy.gate import Gate

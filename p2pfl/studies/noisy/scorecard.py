@@ -20,14 +20,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
-from p2pfl.studies.additive import ENDLESS, Additive, Part
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.binning import WEAK, Binning
-from p2pfl.studies.fitted import Fitted, about
 from p2pfl.studies.fitting.coefficients import INTERCEPT, Coefficients
 from p2pfl.studies.kinds.scorecard import Scorecard
 from p2pfl.studies.levels import Schema
+from p2pfl.studies.models.additive import ENDLESS, Additive, Part
+from p2pfl.studies.models.fitted import Fitted, about
 from p2pfl.studies.noisy.cells import labels_of, no_rows
 from p2pfl.studies.noisy.errors import count_note
 from p2pfl.studies.noisy.gate import Gate
@@ -38,6 +37,7 @@ from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.noisy.survey import Cells, Histogram, Survey, noisy_counts, survey
 from p2pfl.studies.plots import Plot, Series
 from p2pfl.studies.rows import Column, Rows
+from p2pfl.studies.scorecards.binning import WEAK, Binning
 
 SURVEY_SHARE = 0.1
 """The share of the budget for the survey's first count."""

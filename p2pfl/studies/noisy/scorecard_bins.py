@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
-from p2pfl.studies.binning import Bin, Binning, label_and_indicator, last_filled
-from p2pfl.studies.evidence import DIGITS, monotone_groups
+from p2pfl.mpc.study import Array
 from p2pfl.studies.noisy.errors import STANDS_OUT, estimate_of
 from p2pfl.studies.rows import Column
+from p2pfl.studies.scorecards.binning import Bin, Binning, label_and_indicator, last_filled
+from p2pfl.studies.scorecards.evidence import DIGITS, monotone_groups
 from p2pfl.studies.sums import sums_by
 
 _OTHERS, _EVENTS = 0, 1

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.algebra import times
 from p2pfl.studies.noisy.gate import Gate
 

@@ -16,9 +16,9 @@ from typing import ClassVar, Generic, TypeVar
 import numpy as np
 
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer
-from p2pfl.studies.filters import matches, parse_filter
+from p2pfl.studies.expressions.filters import matches, parse_filter
 from p2pfl.studies.levels import Schema
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.rows import Column, Rows

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import Need, verify_needs
 

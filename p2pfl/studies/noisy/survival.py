@@ -14,7 +14,7 @@ import math
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.answer import Answer, Cell, Table
 from p2pfl.studies.kinds.survival import Survival
 from p2pfl.studies.levels import Schema

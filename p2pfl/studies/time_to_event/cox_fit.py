@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import small_cells
+from p2pfl.mpc.small_cells import small_cells
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import times, whitening_basis
 from p2pfl.studies.disclosure import few_rows_differ, is_small_count
 from p2pfl.studies.fitting.newton import Maximum, maximum_of

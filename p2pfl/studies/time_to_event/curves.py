@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, Sums
+from p2pfl.mpc.study import Array, Sums
 from p2pfl.studies.distributions import critical_value
 from p2pfl.studies.sums import total_of
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp

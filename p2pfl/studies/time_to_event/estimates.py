@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Cell, shown
 from p2pfl.studies.disclosure import counts_shown
 from p2pfl.studies.time_to_event.curves import Curve, incidence_curve, survival_curve

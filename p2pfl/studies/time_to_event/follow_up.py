@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.rows import Rows, count, verify_rows
 
 CENSORED = 0

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.crypto.small_cells import small_cells
+from p2pfl.mpc.small_cells import small_cells
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.time_to_event.follow_up import FollowUp
 from p2pfl.studies.time_to_event.intervals import cell_counts
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.disclosure import merged_groups
 from p2pfl.studies.fitting.rules import LEAST_WEIGHT
 from p2pfl.studies.quantiles import values_at

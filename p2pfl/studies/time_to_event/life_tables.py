@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows
+from p2pfl.mpc.small_cells import has_rows
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.quantiles import order_statistics
 from p2pfl.studies.sums import total_of
 from p2pfl.studies.time_to_event.follow_up import CENSORED, COMPETING, EVENT, FollowUp

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from p2pfl.core.study import Array, StudyMember, Sums
+from p2pfl.mpc.study import Array, StudyMember, Sums
 from p2pfl.studies.answer import HIDDEN, Cell
 from p2pfl.studies.quantiles import Searched, values_at
 from p2pfl.studies.sums import add_up, total_of

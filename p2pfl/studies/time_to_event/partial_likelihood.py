@@ -22,7 +22,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.time_to_event.follow_up import EVENT, FollowUp
 
 LOWEST_EXPONENT = -600

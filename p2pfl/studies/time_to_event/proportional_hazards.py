@@ -18,8 +18,8 @@ from typing import Literal
 
 import numpy as np
 
-from p2pfl.core.study import Array, NoAnswer, StudyMember, Sums
-from p2pfl.crypto.small_cells import has_rows
+from p2pfl.mpc.small_cells import has_rows
+from p2pfl.mpc.study import Array, NoAnswer, StudyMember, Sums
 from p2pfl.studies.algebra import whitening_basis
 from p2pfl.studies.answer import Table
 from p2pfl.studies.disclosure import any_member_has, few_rows_differ

@@ -8,7 +8,7 @@ A figure that could point to single people appears as `HIDDEN`.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from p2pfl.core.study import Array
+from p2pfl.mpc.study import Array
 from p2pfl.studies.answer import HIDDEN, Cell, Table, shown
 from p2pfl.studies.time_to_event.curves import Curve
 from p2pfl.studies.time_to_event.estimates import CELLS_AT_A_TIME, Estimate

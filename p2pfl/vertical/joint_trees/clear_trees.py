@@ -11,14 +11,14 @@ chosen by the rules of `scores.py` and `steps.py`.
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, Work
+from p2pfl.mpc.runtime.script import Script, Work
 from p2pfl.vertical.joint_trees.columns import sums_to_end_of_run
 from p2pfl.vertical.joint_trees.questions import best_candidates, factors_of
 from p2pfl.vertical.joint_trees.steps import MAX_STEP, PENALTY
 from p2pfl.vertical.joint_trees.targets import Targets
 from p2pfl.vertical.label_limits import OWN_BIN_ROWS
 from p2pfl.vertical.newton import predictions_of
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import Question, Trees
 

@@ -18,9 +18,9 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit, together
+from p2pfl.mpc.shares.gates import Circuit, together
 from p2pfl.vertical.joint_trees.questions import Candidates, factors_of
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.shares.duplicates import Duplicates
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 from p2pfl.vertical.shares.sums import HintedMatrix, hinted_matrix

@@ -20,12 +20,12 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, computed
+from p2pfl.mpc.runtime.script import Script, computed
+from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees.clear_trees import ClearTrees
-from p2pfl.vertical.metrics import metrics_of
 from p2pfl.vertical.newton import predictions_of
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import Trees
 from p2pfl.vertical.trees import OwnTrees, constant_model

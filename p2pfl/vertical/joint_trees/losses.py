@@ -21,8 +21,8 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import circuits
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares import circuits
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.joint_trees.targets import MAX_RESIDUAL, MAX_START, Targets
 from p2pfl.vertical.shares.comparisons import clipped
 from p2pfl.vertical.shares.curves import MAX_MARGIN, log_loss, relative_weights, sigmoid

@@ -1,7 +1,7 @@
 """Trains boosted trees in a vertical job: `lead` is the label holder's side, and `follow` a partner's.
 
 The *label holder* has the column to predict, and its *partners* have further columns about the same people. Both sides
-are *scripts*: generators that yield what to send, receive and compute (`gossip/vertical/script.py`). The trees are
+are *scripts*: generators that yield what to send, receive and compute (`mpc/runtime/script.py`). The trees are
 grown on secret shares between two members at a time. Their candidate splits are called *questions*. A *run* is a list
 of related questions, such as the rising cuts of one column. Members tell each other only their `run_lengths`.
 
@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.gossip.vertical.script import Script, computed
+from p2pfl.mpc.runtime.script import Script, computed
 from p2pfl.vertical.joint import Joint
 from p2pfl.vertical.joint_trees.opened import OpenTurn, distinct_questions, open_model, see_turn, show_turn
 from p2pfl.vertical.joint_trees.plan import Offer, Plan, verify_plan
@@ -27,7 +27,7 @@ from p2pfl.vertical.joint_trees.questions import MAX_CUTS, Candidates, best_cand
 from p2pfl.vertical.joint_trees.targets import Targets
 from p2pfl.vertical.joint_trees.turn import Grown, Inputs, take_turn
 from p2pfl.vertical.label_limits import BIN_PEOPLE, OWN_BIN_ROWS
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.shares.session import start_session
 from p2pfl.vertical.side import Side, receive_array, receive_message, send_array, send_message
 from p2pfl.vertical.terms import MAX_OPEN_CUTS

@@ -17,7 +17,7 @@ from p2pfl.core.settings import Settings
 from p2pfl.vertical.joint_trees.columns import Sizes
 from p2pfl.vertical.joint_trees.losses import MAX_ROWS
 from p2pfl.vertical.joint_trees.questions import MAX_CUTS, MAX_QUESTIONS
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.terms import VerticalTerms
 
 

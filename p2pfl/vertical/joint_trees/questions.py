@@ -17,7 +17,7 @@ import scipy.sparse
 from p2pfl.core.errors import RoundFailed
 from p2pfl.crypto.draws import Array
 from p2pfl.vertical.inputs import inputs_of
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.tree_models import Question
 
 MAX_CUTS = 31

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.errors import Malformed
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit, together
+from p2pfl.mpc.shares.gates import Circuit, together
 from p2pfl.vertical.joint_trees.columns import Columns
 from p2pfl.vertical.joint_trees.losses import GRADIENT, HESSIAN, Derivatives
 from p2pfl.vertical.joint_trees.questions import FACTOR_BITS

@@ -11,7 +11,7 @@ and that yields where they exchange messages. `party` is this member's side of i
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.joint_trees.losses import GRADIENT, HESSIAN, Derivatives
 from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.quotients import stair

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 
 MAX_START = 30
 """Log odds of the start are clipped to this size, far inside the range of the sigmoid."""

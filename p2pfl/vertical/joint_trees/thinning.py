@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.vertical.joint_trees.losses import MAX_ROWS
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 
 
 def thinned(sample: Sample, seed: int) -> Sample:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.joint_trees.columns import Answers, Columns
 from p2pfl.vertical.joint_trees.losses import Derivatives
 from p2pfl.vertical.joint_trees.scores import best_question

@@ -15,15 +15,15 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
-from p2pfl.gossip.vertical.script import Script
+from p2pfl.mpc.runtime.script import Script
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.joint_trees.columns import Columns, Sizes, columns_of
 from p2pfl.vertical.joint_trees.losses import derivatives_at, held_out_loss
 from p2pfl.vertical.joint_trees.questions import Candidates
 from p2pfl.vertical.joint_trees.steps import MAX_STEP
 from p2pfl.vertical.joint_trees.targets import Targets
 from p2pfl.vertical.joint_trees.tree import Tree, grown_tree
-from p2pfl.vertical.sample import Sample
+from p2pfl.vertical.rows.sample import Sample
 from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.openings import open_numbers, open_words
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party

@@ -1,6 +1,6 @@
 """Computing on secret shares between the label holder and one partner. Nobody outside the project has audited it.
 
-docs/design/vertical-shares.md specifies it. All operations are circuits of the engine in `p2pfl/crypto/shares/`, whose
+docs/design/vertical-shares.md specifies it. All operations are circuits of the engine in `p2pfl/mpc/shares/`, whose
 `gates.py` says what shares, gates and circuits are. Read the files in this order:
 
 * `party`: the two members, and what each has beside its shares.

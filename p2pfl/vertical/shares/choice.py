@@ -18,7 +18,7 @@ import math
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit, Send, Transfer, result_of
+from p2pfl.mpc.shares.gates import Circuit, Send, Transfer, result_of
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 from p2pfl.vertical.shares.words import low_bits
 

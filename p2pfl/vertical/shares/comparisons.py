@@ -9,7 +9,7 @@ a word where a flag is 1, and else 0. The gates of `binary` take flags that `pac
 
 Where a function takes a `width`, only so many low bits of the words count, and the values must fit into them.
 
-`crypto/shares` has comparisons for any number of members. With just two, each knows one of the two terms of a sum in
+`mpc/shares` has comparisons for any number of members. With just two, each knows one of the two terms of a sum in
 the clear. That makes these take 1.5 oblivious transfers for a bit, in place of 4.
 """
 
@@ -18,9 +18,9 @@ import math
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import binary
-from p2pfl.crypto.shares.bits import pack, unpack
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares import binary
+from p2pfl.mpc.shares.bits import pack, unpack
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.choice import choose
 from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import select

@@ -26,7 +26,7 @@ import numpy as np
 from scipy.special import expit
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.choice import choose_shares
 from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import shift, widen

@@ -29,7 +29,7 @@ the rows times the logarithm of the repeats.
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.party import HOLDER, Party
 from p2pfl.vertical.shares.words import times
 

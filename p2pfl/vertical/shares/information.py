@@ -22,9 +22,9 @@ import math
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import binary, circuits
-from p2pfl.crypto.shares.bits import unpack
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares import binary, circuits
+from p2pfl.mpc.shares.bits import unpack
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.openings import open_numbers
 from p2pfl.vertical.shares.party import PARTNER, Party

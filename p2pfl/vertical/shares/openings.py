@@ -7,9 +7,9 @@ learns the value and nothing else.
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import circuits
-from p2pfl.crypto.shares.bits import numbers, pack, unpack
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares import circuits
+from p2pfl.mpc.shares.bits import numbers, pack, unpack
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.party import HOLDER
 
 

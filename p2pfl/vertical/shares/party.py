@@ -15,8 +15,8 @@ from numpy.typing import ArrayLike, DTypeLike
 
 from p2pfl.core.canonical import canonical
 from p2pfl.crypto.draws import Array, Entropy, drawn
-from p2pfl.crypto.shares.gates import Roles
 from p2pfl.crypto.suite import Suite
+from p2pfl.mpc.shares.gates import Roles
 
 HOLDER, PARTNER = 0, 1
 """The places of the label holder and of the partner."""

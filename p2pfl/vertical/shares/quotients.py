@@ -7,7 +7,7 @@ a bit (`comparisons.py`). `party.public` gives shares of a known value, so xor w
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares.gates import Circuit
+from p2pfl.mpc.shares.gates import Circuit
 from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import low_bits

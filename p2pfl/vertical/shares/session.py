@@ -1,6 +1,6 @@
 """Runs computations on secret shares between the label holder and one partner of a vertical job.
 
-Two kinds of generators meet here. A *script* (`gossip/vertical/script.py`) is a member's side of the whole job, and
+Two kinds of generators meet here. A *script* (`mpc/runtime/script.py`) is a member's side of the whole job, and
 yields steps such as sending bytes. A *circuit* is a computation on shares, and yields *gates*, which the `Engine`
 carries out with the other member. A `Session` lets a script run circuits:
 
@@ -15,10 +15,10 @@ every secret anew.
 from typing import NamedTuple
 
 from p2pfl.core.canonical import canonical
-from p2pfl.crypto.shares.engine import Engine
-from p2pfl.crypto.shares.gates import Circuit, Open, Result, in_rounds, together
-from p2pfl.gossip.shares.script import run_circuit
-from p2pfl.gossip.vertical.script import Script, Work
+from p2pfl.mpc.runtime.script import Script, Work
+from p2pfl.mpc.runtime.shares_script import run_circuit
+from p2pfl.mpc.shares.engine import Engine
+from p2pfl.mpc.shares.gates import Circuit, Open, Result, in_rounds, together
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party, roles_at
 from p2pfl.vertical.side import Side
 

@@ -5,7 +5,8 @@ result is in shares again. The member that has M is its *owner*. The two members
 1. Functions that communicate are generators (`Circuit`), which both members run in step. Both yield the same `Send`;
 the receiver passes an empty array of the shape that it expects.
 
-The encryption is that of `crypto/homomorphic/ring_lwe.py`, whose polynomials have N coefficients. The steps are:
+The encryption is that of `vertical/crypto/homomorphic/ring_lwe.py`, whose polynomials have N coefficients. The steps
+are:
 
 1. Once, the owner sends the *hint* H: M times public polynomials, hidden by noise, and rounded to 32 bits.
 2. For each vector, the other member draws a new secret s, and sends a *query*: its share of v, encrypted under s.
@@ -26,8 +27,8 @@ import numpy as np
 import scipy.sparse
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
-from p2pfl.crypto.shares.gates import Circuit, Send, result_of
+from p2pfl.mpc.shares.gates import Circuit, Send, result_of
+from p2pfl.vertical.crypto.homomorphic.ring_lwe import KEY_WORDS, MatrixHolder, N, VectorHolder
 from p2pfl.vertical.shares.party import Party
 
 _FIXED_VARIANCE = 400

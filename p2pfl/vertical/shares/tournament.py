@@ -13,9 +13,9 @@ import itertools
 import numpy as np
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import binary
-from p2pfl.crypto.shares.bits import pack, unpack
-from p2pfl.crypto.shares.gates import Circuit, together
+from p2pfl.mpc.shares import binary
+from p2pfl.mpc.shares.bits import pack, unpack
+from p2pfl.mpc.shares.gates import Circuit, together
 from p2pfl.vertical.shares.comparisons import is_negative
 from p2pfl.vertical.shares.party import Party
 from p2pfl.vertical.shares.words import select

@@ -18,9 +18,9 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from p2pfl.crypto.draws import Array
-from p2pfl.crypto.shares import circuits
-from p2pfl.crypto.shares.bits import pack
-from p2pfl.crypto.shares.gates import Circuit, Pool, Scale, result_of
+from p2pfl.mpc.shares import circuits
+from p2pfl.mpc.shares.bits import pack
+from p2pfl.mpc.shares.gates import Circuit, Pool, Scale, result_of
 from p2pfl.vertical.shares.party import HOLDER, PARTNER, Party
 
 

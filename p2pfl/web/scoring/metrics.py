@@ -5,8 +5,8 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
 
-from p2pfl.node.jobs.vertical.monitor import Monitor
-from p2pfl.vertical.monitoring import MIN_ROWS, rows_in
+from p2pfl.vertical.inference.monitoring import MIN_ROWS, rows_in
+from p2pfl.vertical.job.monitor import Monitor
 
 PSI_DAYS = 7
 """The PSI is that of the rows of so many days, with today."""

@@ -19,8 +19,8 @@ from hypercorn.config import Config
 from hypercorn.trio import serve
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.node.jobs.vertical.asker import Asker
-from p2pfl.node.jobs.vertical.deadline import Deadline
+from p2pfl.models.deadline import Deadline
+from p2pfl.vertical.job.asker import Asker
 from p2pfl.web.scoring.service import Service
 
 IDLE_SECONDS = 75

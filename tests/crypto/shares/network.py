@@ -4,9 +4,9 @@ from collections import defaultdict, deque
 
 import numpy as np
 
-from p2pfl.crypto.shares.engine import Engine
-from p2pfl.crypto.shares.gates import roles_among
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares.engine import Engine
+from p2pfl.mpc.shares.gates import roles_among
 
 
 def run_exchanges(protocols, see=lambda sender, receiver, message: None):

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import OutOfTurn
-from p2pfl.core.study import SumRequest
-from p2pfl.crypto.shares import binary, circuits
-from p2pfl.crypto.shares.bits import numbers, unpack
-from p2pfl.crypto.shares.clear import run_in_clear
-from p2pfl.crypto.shares.gates import And, Pool, Roles, Scale, Transfer, result_of, together
+from p2pfl.mpc.shares import binary, circuits
+from p2pfl.mpc.shares.bits import numbers, unpack
+from p2pfl.mpc.shares.clear import run_in_clear
+from p2pfl.mpc.shares.gates import And, Pool, Roles, Scale, Transfer, result_of, together
+from p2pfl.mpc.study import SumRequest
 from tests.crypto.shares.network import run_with_roles
 
 

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import Malformed
-from p2pfl.core.study import SumRequest
-from p2pfl.crypto.shares import circuits
-from p2pfl.crypto.shares.gates import And, Open, Pool, Roles, Scale, Transfer, result_of
-from p2pfl.crypto.shares.streams import Pair, Stream
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares import circuits
+from p2pfl.mpc.shares.gates import And, Open, Pool, Roles, Scale, Transfer, result_of
+from p2pfl.mpc.shares.streams import Pair, Stream
+from p2pfl.mpc.study import SumRequest
 from tests.crypto.shares.network import engines_for, run_exchanges, run_with_roles
 
 SIZE = 4096

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from p2pfl.crypto.shares.streams import Pair
-from p2pfl.crypto.shares.transfers import Transfers, protocol
-from p2pfl.crypto.shares.transfers.sizes import Sizes
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares.streams import Pair
+from p2pfl.mpc.shares.transfers import Transfers, protocol
+from p2pfl.mpc.shares.transfers.sizes import Sizes
 from tests.crypto.shares.network import run_exchanges
 
 SMALL = Sizes(trees=150, height=9)

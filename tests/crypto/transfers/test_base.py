@@ -5,8 +5,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from p2pfl.core.errors import Malformed
 from p2pfl.crypto.curves import curve_of
-from p2pfl.crypto.shares.streams import Stream
-from p2pfl.crypto.shares.transfers.base import BaseChooser, answer_to
+from p2pfl.mpc.shares.streams import Stream
+from p2pfl.mpc.shares.transfers.base import BaseChooser, answer_to
 from tests.crypto.transfers.pairs import suite_named
 
 SALT = bytes(32)

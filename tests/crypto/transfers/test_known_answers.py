@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from p2pfl.crypto.shares.streams import Stream
-from p2pfl.crypto.shares.transfers.blocks import HALF, clear_lowest_bits, with_lowest_bits_set
-from p2pfl.crypto.shares.transfers.pads import Pads
-from p2pfl.crypto.shares.transfers.sides import HashKeys, Offerer
-from p2pfl.crypto.shares.transfers.sizes import SIZES, Sizes
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares.streams import Stream
+from p2pfl.mpc.shares.transfers.blocks import HALF, clear_lowest_bits, with_lowest_bits_set
+from p2pfl.mpc.shares.transfers.pads import Pads
+from p2pfl.mpc.shares.transfers.sides import HashKeys, Offerer
+from p2pfl.mpc.shares.transfers.sizes import SIZES, Sizes
 from tests.crypto.transfers import plain, wrong_builds
 
 EARLIER_SIZES = Sizes(trees=850, height=10)

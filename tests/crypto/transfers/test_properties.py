@@ -8,14 +8,14 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from p2pfl.crypto.curves import POINT_BYTES
-from p2pfl.crypto.shares.streams import Stream
-from p2pfl.crypto.shares.transfers import hashing, protocol
-from p2pfl.crypto.shares.transfers.base import BASE_TRANSFERS
-from p2pfl.crypto.shares.transfers.blocks import HALF, HIGH, clear_lowest_bits, flags_of, with_lowest_bits_set
-from p2pfl.crypto.shares.transfers.outputs import public_places
-from p2pfl.crypto.shares.transfers.sizes import GROUP_TREES
-from p2pfl.crypto.shares.transfers.trees import chooser_leaves, offerer_trees
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.shares.streams import Stream
+from p2pfl.mpc.shares.transfers import hashing, protocol
+from p2pfl.mpc.shares.transfers.base import BASE_TRANSFERS
+from p2pfl.mpc.shares.transfers.blocks import HALF, HIGH, clear_lowest_bits, flags_of, with_lowest_bits_set
+from p2pfl.mpc.shares.transfers.outputs import public_places
+from p2pfl.mpc.shares.transfers.sizes import GROUP_TREES
+from p2pfl.mpc.shares.transfers.trees import chooser_leaves, offerer_trees
 from tests.crypto.transfers import wrong_builds
 from tests.crypto.transfers.pairs import refill, started_members, use_small_batches
 

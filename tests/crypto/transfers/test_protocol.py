@@ -2,9 +2,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.errors import OutOfTurn
-from p2pfl.crypto.shares.gates import And, Scale, Transfer
-from p2pfl.crypto.shares.transfers import Transfers
-from p2pfl.crypto.shares.transfers.blocks import flags_of
+from p2pfl.mpc.shares.gates import And, Scale, Transfer
+from p2pfl.mpc.shares.transfers import Transfers
+from p2pfl.mpc.shares.transfers.blocks import flags_of
 from tests.crypto.shares.network import run_exchanges, run_on_shares
 from tests.crypto.transfers import plain
 from tests.crypto.transfers.pairs import SMALL, new_members, refill, started_members, use_small_batches

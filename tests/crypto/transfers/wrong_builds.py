@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from p2pfl.crypto.shares.streams import Stream
-from p2pfl.crypto.shares.transfers import base, hashing, protocol, sides, trees
+from p2pfl.mpc.shares.streams import Stream
+from p2pfl.mpc.shares.transfers import base, hashing, protocol, sides, trees
 
 
 def no_sigma(patch):

@@ -5,12 +5,12 @@ from functools import partial
 
 from p2pfl.core.ids import PeerId
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.shares.machine import SharesMachine
-from p2pfl.gossip.study.party import Party
 from p2pfl.simulation.chance import stream
 from p2pfl.simulation.faults import Schedule
 from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
+from p2pfl.studies.protocol.party import Party
+from p2pfl.studies.protocol.shares_machine import SharesMachine
 
 
 def network(study, members=4, faults=(), seed=0, colluders=1, wrap=lambda place, machine: machine, **more):

@@ -8,13 +8,13 @@ import pytest
 from p2pfl.core import machine as m
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.core.ids import PeerId
-from p2pfl.core.study import SumRequest
 from p2pfl.core.wire import JobMessage
-from p2pfl.crypto.shares import circuits, streams
-from p2pfl.crypto.shares.gates import roles_among
-from p2pfl.gossip.shares.machine import AGREED
-from p2pfl.gossip.vertical.messages import STATUS, State, Status
+from p2pfl.mpc.runtime.messages import STATUS, State, Status
+from p2pfl.mpc.shares import circuits, streams
+from p2pfl.mpc.shares.gates import roles_among
+from p2pfl.mpc.study import SumRequest
 from p2pfl.simulation.faults import Crash, Cut
+from p2pfl.studies.protocol.shares_machine import AGREED
 from tests.gossip.shares.network import network
 
 

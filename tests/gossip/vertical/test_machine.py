@@ -8,10 +8,10 @@ from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import BulkOffered, Disconnect, LinkUp, Received, RefuseBulk, Started
 from p2pfl.core.wire import JobMessage
 from p2pfl.crypto.suite import suite
-from p2pfl.gossip.vertical import stream
-from p2pfl.gossip.vertical.machine import ScriptMachine
-from p2pfl.gossip.vertical.messages import DATA, STATUS
-from p2pfl.gossip.vertical.script import Read, Work, Write, computed
+from p2pfl.mpc.runtime import stream
+from p2pfl.mpc.runtime.machine import ScriptMachine
+from p2pfl.mpc.runtime.messages import DATA, STATUS
+from p2pfl.mpc.runtime.script import Read, Work, Write, computed
 from p2pfl.simulation.faults import Crash, Cut, Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec
 from p2pfl.vertical.protocol import script

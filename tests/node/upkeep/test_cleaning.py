@@ -14,12 +14,13 @@ from p2pfl.core.ledger import End
 from p2pfl.gossip.consortium.limits import DAY
 from p2pfl.node.consortium import decisions
 from p2pfl.node.disk.store import exclusive, is_held
-from p2pfl.node.jobs import study, study_history
-from p2pfl.node.jobs.vertical import answerer, files, score_limits, stored_table
 from p2pfl.node.upkeep import caretaker, cleaning
 from p2pfl.node.upkeep.caretaker import Caretaker
 from p2pfl.node.upkeep.cleaning import MARK_FILE, all_leftovers, remove
 from p2pfl.node.upkeep.retention import mark_expiring
+from p2pfl.studies.job import history as study_history
+from p2pfl.studies.job import kind as study
+from p2pfl.vertical.job import answerer, files, score_limits, stored_table
 from tests.living import BANKS, Living, make_consortium
 from tests.studies.test_history import checked, finished_study
 from tests.vertical.test_jobs import write_tables

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from p2pfl import studies
 from p2pfl.node.consortium.job_objects import job_in_force
-from p2pfl.node.jobs.study_noise import noisy_sums
+from p2pfl.studies.job.noise import noisy_sums
 from p2pfl.studies.rehearsal import rehearsal_members
 from tests.living import make_consortium
 from tests.node.consortium.offline import Offline

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from p2pfl.studies.answer import MODEL_FILE
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.noisy.gate import Gate
 from p2pfl.studies.noisy.needs import TooNoisy
 from tests.studies.noisy.people import COEFFICIENTS, DEATH_RATE, STUDIES, answer_of, people, rows_of

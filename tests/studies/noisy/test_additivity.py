@@ -6,7 +6,7 @@ The noise is off, and the totals are scripted, as a cheater could send them.
 import numpy as np
 import pytest
 
-from p2pfl.core.study import NoAnswer
+from p2pfl.mpc.study import NoAnswer
 from p2pfl.studies import Evaluate, Regression, Scorecard, Survival
 from p2pfl.studies.answer import MODEL_FILE
 from p2pfl.studies.noisy.files import draft_noisy, read_strictly

@@ -19,10 +19,10 @@ from p2pfl.node.consortium.dataset_names import names_of
 from p2pfl.node.consortium.ledger_file import MARKER_FILE
 from p2pfl.node.consortium.policies import apply_policies
 from p2pfl.node.disk.dataset import Dataset, DatasetLimits
-from p2pfl.node.jobs import study_noise
-from p2pfl.node.jobs.study_noise import person_column
 from p2pfl.node.upkeep import cleaning
 from p2pfl.studies import Cox, Describe
+from p2pfl.studies.job import noise as study_noise
+from p2pfl.studies.job.noise import person_column
 from p2pfl.web.advice import for_people
 from tests.living import BANKS
 from tests.node.consortium.test_membership import put_in_force

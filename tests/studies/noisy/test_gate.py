@@ -8,8 +8,8 @@ import pytest
 
 from p2pfl.core.errors import OutOfTurn, RoundFailed
 from p2pfl.core.privacy import delta_of, rho_for
-from p2pfl.core.study import NoAnswer, SumRequest
 from p2pfl.crypto.suite import suite
+from p2pfl.mpc.study import NoAnswer, SumRequest
 from p2pfl.studies import Crosstab
 from p2pfl.studies.noisy.crosstab import NoisyCrosstab
 from p2pfl.studies.noisy.gate import Gate

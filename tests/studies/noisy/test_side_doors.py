@@ -9,17 +9,17 @@ import pytest
 
 from p2pfl.commands.text.jobs import summary_lines
 from p2pfl.core.errors import InvalidConfig, OutOfTurn
-from p2pfl.core.study import NoAnswer
+from p2pfl.mpc.study import NoAnswer
 from p2pfl.node.consortium import failures, policies
 from p2pfl.node.consortium.job_objects import job_in_force
-from p2pfl.node.jobs import study_noise
 from p2pfl.node.jobs.kind import judgment_of
 from p2pfl.node.jobs.kind_outputs import Checked
-from p2pfl.node.jobs.study import KIND
 from p2pfl.studies import Evaluate, noisy
-from p2pfl.studies.additive import Additive, Part
 from p2pfl.studies.boosting import forest, nodes
-from p2pfl.studies.fitted import About, Fitted
+from p2pfl.studies.job import noise as study_noise
+from p2pfl.studies.job.kind import KIND
+from p2pfl.studies.models.additive import Additive, Part
+from p2pfl.studies.models.fitted import About, Fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
 from p2pfl.studies.noisy.study import NoisyStudy
 from p2pfl.studies.rehearsal import run_together

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from p2pfl.cli import app
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.study import NoAnswer
+from p2pfl.mpc.study import NoAnswer
 from p2pfl.studies import Describe, Evaluate, Regression, Scorecard, Survival, rehearse
 from p2pfl.studies.answer import MODEL_FILE, Answer, Table
-from p2pfl.studies.fitted import read_fitted
+from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.noisy.catalog import NOISY, noisy_of
 from p2pfl.studies.noisy.comparison import comparison_table
 from p2pfl.studies.noisy.life_table import LifeTable

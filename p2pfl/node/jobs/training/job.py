@@ -212,7 +212,7 @@ class Training(Kind[Charter]):
             from p2pfl.node.jobs.training.setup import Peer  # noqa: PLC0415 - loads torch
 
             if charter.contributions is not None:
-                from p2pfl.node.jobs.training.contributions.estimate import estimate  # noqa: PLC0415 - loads torch
+                from p2pfl.studies.job.contribution_estimate import estimate  # noqa: PLC0415 - loads torch
 
                 estimate(job, home, runtime, charter.contributions.min_rows)
             _carry_best(job, home)

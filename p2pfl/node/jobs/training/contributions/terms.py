@@ -5,7 +5,8 @@ round in which its update is summed. The rest is divided by each member's *value
 its rows alone predicts the held-out rows of all.
 
 To find the values, the members first compute masked sums of the products of each pair of columns, over their held-out
-rows. These sums are part of the *basis* (`estimate.py`). They reveal more than training does, hence the checks here.
+rows. These sums are part of the *basis* (`studies/job/contribution_estimate.py`). They reveal more than training does,
+hence the checks here.
 """
 
 import json
@@ -114,7 +115,7 @@ def _verify_fees_cover_costs(job: OwnJob[Charter], terms: ContributionTerms) -> 
 
 def verify_members(job: OwnJob[Charter]) -> None:
     """Raise `InvalidConfig` if subtracting the basis of earlier jobs from this job's would expose a member's sums."""
-    from p2pfl.node.jobs.study_history import exposed_members  # noqa: PLC0415 - loads all studies
+    from p2pfl.studies.job.history import exposed_members  # noqa: PLC0415 - loads all studies
 
     colluders = max(1, job.charter.averaging.colluders)
     if names := exposed_members(job, colluders, lambda earlier: _has_contributions(earlier.folder)):

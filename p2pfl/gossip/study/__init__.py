@@ -1,1 +1,0 @@
-"""Exact masked sums in sequence, for studies."""

@@ -1,1 +1,0 @@
-"""Runs the scripts of vertical learning over links that may break, between members that may crash."""

@@ -1,0 +1,1 @@
+"""Descriptive statistics by group: column summaries, standardized mean differences, and the "Table 1" of a paper."""

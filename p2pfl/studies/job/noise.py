@@ -1,0 +1,188 @@
+"""The parts of a study's job that differ if it has noise for differential privacy: its cost, checks and sums.
+
+A study is a statistical analysis from sums over the members' tables. In a noisy study, each sum passes the `Gate`,
+which clips the rows and adds this member's noise. *rho* is the study's privacy cost in zero-concentrated differential
+privacy. *colluders* is how many members may conspire; only the noise of the remaining, *honest* members counts.
+
+A `job` has the study's terms in `job.charter`, and this member's table in `job.dataset`. Each member first checks the
+job (`check_noisy`) and *approves* it, with conditions on the noise. Once it has started, each calls `noisy_sums`.
+
+Others see whether, when and how a member approves, and how its job ends, so none of that may depend on a row. Hence
+only `noisy_sums` reads rows, and there no row can cause an error. For the same reason, rows are not compared with those
+of earlier studies, as they are for studies without noise.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from p2pfl.core.config import MAX_COLLUDERS
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.privacy import honest_members, study_epsilon
+from p2pfl.core.settings import Settings, validate
+from p2pfl.core.text import counted, rounded_up
+from p2pfl.crypto.suite import suite
+from p2pfl.gossip.consortium.costs import HONEST, RHO, Cost
+from p2pfl.mpc.study import StudyMember, Sums
+from p2pfl.node.disk.dataset import Dataset
+from p2pfl.node.jobs.kind import JobFailed
+from p2pfl.node.jobs.kind_inputs import OwnJob, Values
+from p2pfl.node.jobs.kind_outputs import Checked
+from p2pfl.studies.answer import Answer
+from p2pfl.studies.catalog import StudyCharter
+from p2pfl.studies.job.columns import notes_and_warnings
+from p2pfl.studies.job.noise_journal import NoiseJournal
+from p2pfl.studies.job.rows import with_model_in
+from p2pfl.studies.noisy.catalog import noisy_of
+from p2pfl.studies.noisy.gate import Gate
+from p2pfl.studies.protocol.machine import MAX_STARTS
+from p2pfl.tables.read_options import key_of
+
+
+class _Conditions(Settings):
+    """The conditions in a member's approval of a noisy study. `costs.py` charges the privacy budget by them.
+
+    Attributes:
+        rho: the study's rho, as proposed.
+        colluders: the proposed number, or that in the data set's settings if higher. The highest of all members holds.
+    """
+
+    rho: float
+    colluders: Annotated[int, Field(ge=1, le=MAX_COLLUDERS)]
+
+
+class OwnSums(NamedTuple):
+    """What a member brings to one attempt at a study. After an interruption, a study starts again.
+
+    Attributes:
+        begin: returns a new generator that runs the study's sums.
+        start: how often the study has started before.
+        table_bytes: the size of the rows.
+        secret: the seed of this member's randomness if the study computes on secret shares (`shares.py`).
+    """
+
+    begin: Callable[[StudyMember], Sums[Answer]]
+    start: int
+    table_bytes: int
+    secret: bytes | None = None
+
+
+def with_conditions(charter: StudyCharter, conditions: Mapping[str, Values]) -> StudyCharter:
+    """Return a noisy study's charter with the most colluders that any approval asks for."""
+    asked_for = [validate(_Conditions, dict(each), f"{name}'s approval").colluders for name, each in conditions.items()]
+    study = charter.study.changed(colluders=max([charter.study.colluders, *asked_for]))
+    return charter.model_copy(update={"study": study})
+
+
+def cost_of(charter: StudyCharter) -> Cost:
+    """Return what a study costs each of its data sets, if all in the charter take part; empty without noise."""
+    if charter.rho is None:
+        return {}
+    honest = honest_members(len(charter.members), charter.study.colluders)
+    # "example" is the key of the epsilon for one row or person.
+    return {"example": study_epsilon(charter.rho), RHO: charter.rho, HONEST: honest}
+
+
+def noise_text(charter: StudyCharter, person: str = "person") -> str:
+    """Return a noisy study's two epsilons: against its colluders, and against all other members together."""
+    cost = cost_of(charter)
+    others = len(charter.members) - 1
+    epsilon = f"epsilon {rounded_up(study_epsilon(cost[RHO]))} for each {person}"
+    if cost[HONEST] == 1:
+        return f"{epsilon}, whatever the other members do"
+    # Against all others, only one of the honest members' equal noises remains. rho grows as the variance shrinks.
+    against_all = rounded_up(study_epsilon(cost[RHO] * cost[HONEST]))
+    colluders = counted(charter.study.colluders, "member")
+    return f"{epsilon} against any {colluders}; {against_all} against all {others} others together"
+
+
+def person_column(dataset: Dataset) -> str | None:
+    """Return the column that says whose row it is; None if each row is a person.
+
+    Raises:
+        InvalidConfig: the data set is not set up for noisy studies.
+    """
+    if dataset.limits.epsilon is None:
+        heading = f"[datasets.{key_of(dataset.name)}]"
+        raise InvalidConfig(
+            f"the data set {dataset.name} has no privacy budget, so studies with noise could add up without a limit; "
+            "if these people have a budget under another data set, choose that one; "
+            f"otherwise, in peer.toml, write epsilon = 8.0 under {heading}, and add that heading at the end if it "
+            "is missing; there, also set person to the column that names a person, or to false if nobody has two rows"
+        )
+    if dataset.limits.person is None:
+        raise InvalidConfig(
+            f"the data set {dataset.name} does not say which rows are one person's; beside its epsilon in peer.toml, "
+            "set person to the column that names a person, or to false if nobody has two rows"
+        )
+    return dataset.limits.person if isinstance(dataset.limits.person, str) else None
+
+
+def check_noisy(job: OwnJob[StudyCharter]) -> Checked:
+    """Check the terms, the data set's settings and the file's header; return notes, and the approval's conditions."""
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415 - an idle peer should not load the table readers
+    from p2pfl.tables.strict import verify_header  # noqa: PLC0415
+
+    person = person_column(job.dataset)
+    columns = job.charter.columns
+    needed_names = [*columns, person] if person else [*columns]
+    verify_header(job.dataset.table_path(), needed_names, options_of(job.dataset.data))
+    noisy_of(with_model_in(job.charter.study, job.files)).verify_terms(columns)
+    conditions = {"rho": job.charter.rho, "colluders": max(job.charter.study.colluders, job.dataset.limits.colluders)}
+    notes, warnings = notes_and_warnings(job)
+    if numbers := [name for name, terms in columns.items() if not terms.values]:
+        notes.append(f"read as numbers, with any text as missing: {', '.join(numbers)}")
+    notes.append(f"noise: {noise_text(with_conditions(job.charter, {job.member: conditions}), person or 'row')}")
+    return Checked(tuple(notes), tuple(warnings), conditions)
+
+
+def verify_settings(job: OwnJob[StudyCharter]) -> None:
+    """Check that a study keeps to its data set's settings, which may have changed since the approval."""
+    person_column(job.dataset)
+    least_colluders = job.dataset.limits.colluders
+    # Before the start, too few colluders do no harm, because this member's approval will raise the number.
+    has_started = bool(job.datasets)  # The start records the data sets of all members that take part.
+    has_too_few = job.charter.study.colluders < min(least_colluders, len(job.charter.members) - 1)
+    if has_started and has_too_few:
+        raise InvalidConfig(
+            f"the study has colluders = {job.charter.study.colluders}, and the data set {job.dataset.name} needs "
+            f"{least_colluders}; refuse the job, and have it proposed again"
+        )
+
+
+def noisy_sums(job: OwnJob[StudyCharter], rho: float) -> OwnSums:
+    """Read this member's rows, count one more start of the study, and return what runs its sums.
+
+    The rows may have changed since an earlier start. That reveals nothing: the *journal* on the disk keeps each noisy
+    sum that was sent, and the gate sends the same again.
+    """
+    from p2pfl.studies.noisy.files import read_strictly  # noqa: PLC0415 - an idle peer should not load the table readers
+    from p2pfl.tables.read_options import options_of  # noqa: PLC0415
+
+    charter = job.charter
+    study = noisy_of(with_model_in(charter.study, job.files))
+    options = options_of(job.dataset.data)
+    person = person_column(job.dataset)
+    rows, persons = read_strictly(study.terms, job.dataset.table_path(), charter.columns, options, person)
+    is_row_used = study.takes_part(rows, persons)  # bool [rows], with at most one row of each person
+    journal = NoiseJournal(job.home.path, job.id)
+    start = journal.count_start()
+    if start >= MAX_STARTS:
+        raise JobFailed(f"the study has started {MAX_STARTS} times; propose it anew")
+
+    def begin(member: StudyMember) -> Sums[Answer]:
+        member.tell("adds up", 0, 0)  # a progress message, without a count of steps
+        gate = Gate(
+            rho,
+            len(charter.members),
+            charter.study.colluders,
+            is_row_used,
+            suite=suite(charter.security.suite),
+            entropy=member.entropy,
+            journal=journal.keep,
+            charter=charter.hash(),
+        )
+        return (yield from study.run(gate, rows))
+
+    return OwnSums(begin, start, sum(column.values.nbytes for column in rows.values()))

@@ -1,0 +1,1 @@
+"""Supervised binning, weight of evidence and information value, for credit scorecards. Begin with `binning.py`."""

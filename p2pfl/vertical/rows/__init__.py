@@ -1,0 +1,1 @@
+"""A member's local rows: normalized ids, labels, and the split into training and test set. Begin with `people.py`."""
