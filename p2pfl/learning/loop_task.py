@@ -58,6 +58,24 @@ class LoopTask(Task):
         """Return metrics of the model on held-out data, by name. The loss is called `loss`."""
 
 
+class ScriptLoop(LoopTask):
+    """A loop that runs in a script with `p2pfl.join`. While no script is connected, `evaluate` returns no metrics.
+
+    Attributes:
+        steps_made: the steps of the last round, if `federation.batches` has counted them.
+    """
+
+    steps_made: int | None = None
+
+    def wait_for_script(self) -> None:
+        """Return when a script is connected."""
+        raise InvalidConfig("this needs a script that calls p2pfl.join")
+
+    def refuse_script(self, reason: str) -> None:
+        """End the script with this error, if one is connected."""
+        raise InvalidConfig(reason)
+
+
 class LoopData(Examples):
     """A placeholder for the examples of a `LoopTask`. It has their number, but cannot return any of them.
 

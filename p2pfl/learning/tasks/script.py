@@ -11,7 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning import vector
 from p2pfl.learning.constants import frozen_parameters
 from p2pfl.learning.loading.weights import read_weights, unwrapped
-from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.starting_point import KINDS, carried_by, start_of
 
 ONLY_THERE = (
@@ -32,7 +32,7 @@ class Tensors(nn.Module):
         raise InvalidConfig(ONLY_THERE)
 
 
-class Script(LoopTask):
+class Script(ScriptLoop):
     """Has the tensors of its checkpoint."""
 
     def model(self) -> nn.Module:

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from p2pfl.core.errors import InvalidConfig, RoundFailed
 from p2pfl.learning.constants import tensors_of
 from p2pfl.learning.loading.task_loader import open_loop
-from p2pfl.learning.loop_task import LoopData, LoopTask
+from p2pfl.learning.loop_task import LoopData, LoopTask, ScriptLoop
 from p2pfl.learning.seeding import seeded
 from p2pfl.learning.task import Task, blame
 from p2pfl.learning.trainers.kept_state import load_into, state_of
@@ -69,7 +69,7 @@ class LoopSteps:
         """Each attribute after `setup`, with torch's count of the writes into it, so that changes can be found."""
 
     def run(self, number: int, goes_on: Callable[[int], bool], steer: Callable[[], None]) -> tuple[float, int]:
-        """Run the task's loop for the round `number`; return its loss, nan if it has none, and `local_steps`.
+        """Run the task's loop for the round `number`; return its loss, nan if it has none, and its steps.
 
         `TaskSteps` calls `goes_on` and `steer` between steps. They are ignored here, as p2pfl never gets in between.
         """
@@ -83,7 +83,8 @@ class LoopSteps:
             loss = None if returned is None else float(returned)
         if loss is not None:
             verify_finite(number, "loss", loss)
-        return (math.nan if loss is None else loss), self._local_steps
+        counted_steps = self._loop.steps_made if isinstance(self._loop, ScriptLoop) else None
+        return (math.nan if loss is None else loss), counted_steps or self._local_steps
 
     def evaluate(self) -> dict[str, float]:
         """Return the task's metrics. Each call draws the same random numbers, so that two models compare."""

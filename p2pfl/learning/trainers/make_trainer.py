@@ -22,13 +22,14 @@ from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.learning.algorithms import Algorithm, DiLoCo, LocalSgd, PartialSharing
 from p2pfl.learning.devices import CPU
 from p2pfl.learning.loading.task_loader import copy_of
-from p2pfl.learning.loop_task import LoopTask
+from p2pfl.learning.loop_task import LoopTask, ScriptLoop
 from p2pfl.learning.task import Data, Task, blame, make_model, with_learning_rate
 from p2pfl.learning.tasks.tabular_3 import Tabular3
 from p2pfl.learning.tasks.tabular_guards import with_guards
 from p2pfl.learning.trainers.algorithm_trainer import AlgorithmTrainer
 from p2pfl.learning.trainers.loop_steps import refusal
 from p2pfl.learning.trainers.private_trainer import ExampleNoise, PrivateTrainer
+from p2pfl.learning.trainers.script_stopping import ScriptStoppingTrainer
 from p2pfl.learning.trainers.stopping_rule import Stopping
 from p2pfl.learning.trainers.stopping_trainer import StoppingTrainer
 from p2pfl.learning.trainers.trainer import Trainer
@@ -61,11 +62,12 @@ def verify_terms(task: Task, training: TrainingTerms, averaging: AveragingTerms,
         InvalidConfig: see `verify_task`; or a term needs steps that p2pfl makes itself, and the task has its own loop.
     """
     if isinstance(task, LoopTask):
+        is_script = isinstance(task, ScriptLoop)
         for is_set, key, needs in (
             (has_example_noise, "privacy.examples", "has to clip the gradient of each example"),
-            (training.patience, "training.patience", "needs the outputs for each held-out example"),
+            (training.patience and not is_script, "training.patience", "needs the outputs for each held-out example"),
             (training.learning_rate, "training.learning_rate", "would replace its optimizers"),
-            (training.window, "training.window", "would have to stop it between two steps"),
+            (training.window and not is_script, "training.window", "would have to stop it between two steps"),
         ):
             if is_set:
                 raise refusal(task, f"{key} {needs}", "remove that setting, or use a p2pfl.Task")
@@ -125,7 +127,8 @@ def make_trainer(
         task, data = with_guards(task, data, training.batch_size * training.local_steps)
     if training.patience is not None:
         stopping = Stopping(training.patience, training.rounds, averaging.clip)
-        return StoppingTrainer(task, data, stopping=stopping, **terms)
+        kind = ScriptStoppingTrainer if isinstance(task, ScriptLoop) else StoppingTrainer
+        return kind(task, data, stopping=stopping, **terms)
     if algorithm is None:
         return Trainer(task, data, **terms)
     return AlgorithmTrainer(algorithm, task, data, has_alarm=guards_of(averaging.protection).alarms, **terms)

@@ -16,7 +16,7 @@ a veto to some members only, and remove it from the next average.
 
 import math
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -33,6 +33,22 @@ from p2pfl.learning.trainers.trainer import Trained, Trainer
 from p2pfl.learning.trainers.validation_curve import ValidationCurve
 from p2pfl.learning.trainers.veto import Veto
 from p2pfl.learning.vector import Vector, assign
+
+
+class OwnLosses(Protocol):
+    """A member's own validation losses. `ValidationCurve` describes the methods."""
+
+    best: Vector
+
+    def add(self, round: int, model: Vector, outputs: torch.Tensor) -> None: ...
+
+    def rejects(self, outputs: torch.Tensor) -> bool: ...
+
+    def still_falls(self, round: int) -> bool: ...
+
+    def state(self) -> dict[str, object]: ...
+
+    def restore(self, state: dict[str, Any], size: int) -> None: ...
 
 
 class StoppingTrainer(Trainer):
@@ -55,18 +71,13 @@ class StoppingTrainer(Trainer):
 
     def __init__(self, task: Task, data: Data, *, stopping: Stopping, **settings: Any) -> None:
         super().__init__(task, data, **settings)
-        if not _can_compare_losses(task, self._model, data):
-            raise InvalidConfig(
-                f"{type(task).__name__}: training.patience needs classes as targets, or one tensor each of outputs and "
-                "targets; remove it, and agree on a number of rounds"
-            )
         self._stopping = stopping
         self._shared = SharedLosses(self.size, stopping.clip)
         """Reads and writes the losses and the end mark, which follow the model in a vector."""
         self._averages = KeptAverages()
         """Copies of the best and of the latest average, and whether this member has stopped."""
         self._veto = Veto(self._shared, stopping.clip)
-        self._own_losses = ValidationCurve(task, data.test.targets, stopping.patience)
+        self._own_losses = self._new_curve()
         """This member's own held-out losses, against which it checks the shared ones."""
 
         # Two caches, which save evaluating the same model twice. Both models are empty at first.
@@ -80,6 +91,15 @@ class StoppingTrainer(Trainer):
         self._has_contributed = False
         """Whether steps of this member have ever entered an average."""
 
+    def _new_curve(self) -> OwnLosses:
+        task = self._task
+        if not _can_compare_losses(task, self._model, self._data):
+            raise InvalidConfig(
+                f"{type(task).__name__}: training.patience needs classes as targets, or one tensor each of outputs and "
+                "targets; remove it, and agree on a number of rounds"
+            )
+        return ValidationCurve(task, self._data.test.targets, self._stopping.patience)
+
     def begin(self, initial: Vector) -> Vector:
         """Return the vector that `train` takes in the first round: the initial model, and no losses yet."""
         return self._shared.appended_to(initial, self._stopping.rounds)
@@ -92,8 +112,8 @@ class StoppingTrainer(Trainer):
     def evaluate(self, vector: Vector) -> dict[str, float]:
         """See `Trainer.evaluate`. The last result is kept, because a peer also evaluates for its trace."""
         model, metrics = self._last_evaluation
-        if not np.array_equal(model, vector):
-            metrics = super().evaluate(vector)
+        if not metrics or not np.array_equal(model, vector):
+            metrics = self._measure(vector)
             self._last_evaluation = (vector.copy(), metrics)
         return dict(metrics)
 
@@ -180,7 +200,7 @@ class StoppingTrainer(Trainer):
         # reach the others. If the last one turns out worse, only this member's own best model can take its place.
         if is_next_to_last_round and self._averages.best is not None:
             self._object_if_worse(self._averages.best.model)
-        loss = self.evaluate(model)["loss"]
+        loss = self._loss(model)
         if is_last_round and self._object_if_worse(model):
             model = self._own_losses.best
         if self._stopping.may_be_over(round, losses):  # The latest losses are missing, and might have ended patience.
@@ -242,6 +262,12 @@ class StoppingTrainer(Trainer):
             self._checked_after_stop = model.copy()
         self._veto.has_objection |= is_worse
         return is_worse
+
+    def _measure(self, model: Vector) -> dict[str, float]:
+        return super().evaluate(model)
+
+    def _loss(self, model: Vector) -> float:
+        return self.evaluate(model)["loss"]
 
     def _outputs(self, model: Vector) -> torch.Tensor:
         assign(self._model, model)

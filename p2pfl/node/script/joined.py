@@ -14,10 +14,10 @@ a prefix from `DataParallel`. A *personal* tensor is not averaged, and may have 
 """
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -26,6 +26,7 @@ from p2pfl.core.terms import PrivacyTerms
 from p2pfl.core.verdict import Verdict
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.jobs.training.verdict import judge_training
+from p2pfl.node.script.batches import Batches
 from p2pfl.node.script.digests import digests_of
 from p2pfl.node.script.frameworks import link_for, weights_of
 from p2pfl.node.script.matching import match
@@ -33,6 +34,9 @@ from p2pfl.node.script.peer_link import Link
 from p2pfl.node.script.progress_watch import FALLEN_BACK, TRAINS_ALONE, ProgressWatch
 from p2pfl.node.script.unchanged import UnchangedModel, is_unchanged
 from p2pfl.node.script.weights import Evaluate, Weights
+from p2pfl.node.script.window import IGNORES_WINDOW, Ranks, Window
+
+Batch = TypeVar("Batch")
 
 
 @contextmanager
@@ -50,7 +54,8 @@ def join(
 
         with p2pfl.join("bank-a", model) as federation:
             for round in federation:  # the model now has the average
-                train_one_epoch(model)
+                for batch in federation.batches(loader):
+                    train_step(model, batch)
 
     After the loop the model has the last average. A script that is started again goes on where it was. Under
     `torchrun`, every rank calls it, after `init_process_group`; together they are one member.
@@ -61,7 +66,8 @@ def join(
             shapes of the charter's initial model, and may be on any device.
         keep: optimizers, schedules and other objects with `state_dict`, whose states survive a restart. Without
             torch: optimizers of Keras and Flax, numpy's generators, and dicts or lists of arrays.
-        evaluate: returns the metrics of a model by name, for the trace and the report.
+        evaluate: returns the metrics of a model by name, for the trace and the report. With `training.patience` it
+            must return `loss`, the mean validation loss, whose mean over the members all of them learn.
         examples: the number of training examples, which `averaging.weights = "samples"` needs.
         job: the id of an approved job, or its beginning, to train beside `p2pfl serve`. None: the charter's own
             training, for which a peer is started.
@@ -83,7 +89,8 @@ class Joined:
     """The rounds of a federation; see `join`.
 
     Attributes:
-        rounds, local_steps, batch_size: as in the charter. The script decides whether to follow the last two.
+        rounds, local_steps, batch_size: as in the charter. `batches` follows `local_steps`; the loader sets its own
+            batch size.
     """
 
     def __init__(
@@ -103,6 +110,11 @@ class Joined:
         self._has_warned_of_no_change = False
         self._has_warned_of_training_alone = False
         self._progress = ProgressWatch()  # compares the models of successive rounds, to warn of lost training
+        self._ranks = link if isinstance(link, Ranks) else None
+        self._is_first_rank = self._ranks is None or self._ranks.is_first_rank
+        self._batches = Batches(prints=self._is_first_rank)
+        self._window = Window(0, self._ranks)
+        self._has_warned_of_window = False
         self._read_charter()
 
     @property
@@ -135,6 +147,29 @@ class Joined:
         """What the other members learn of one person, in a sentence or two."""
         return judge_training(self._terms.charter).reason
 
+    def batches(self, loader: Iterable[Batch], accumulate: int = 1) -> Iterator[Batch]:
+        """Yield this round's batches: `training.local_steps` times `accumulate`, whatever the size of the dataset.
+
+        `training.window` ends them sooner: between two steps, after at least one. The next round goes on at the same
+        place in the loader. Before each pass, `set_epoch` of the loader, its sampler or its dataset is called. A
+        restarted script begins a new pass. With several ranks, all call it, and get equally many batches.
+
+        Args:
+            loader: any iterable of batches that can be iterated again, or is endless. The same object in each round.
+            accumulate: the batches in one step of the optimizer, for gradient accumulation.
+
+        Raises:
+            InvalidConfig: no round is under way, a pass has no batch, or `accumulate` is below 1.
+        """
+        return self._batches.of(loader, accumulate)
+
+    def is_window_over(self) -> bool:
+        """Return whether `training.window` ends this round. A loop without `batches` asks after each step.
+
+        With several ranks, all call it together, and rank 0's clock decides.
+        """
+        return self._window.is_over()
+
     def report(self, loss: Any) -> None:
         """Tell the mean loss of this round's training, for the trace, the status and the other members."""
         self._loss = _number(loss)
@@ -142,7 +177,8 @@ class Joined:
     def __iter__(self) -> Iterator[int]:
         """Yield the number of each round, from 0, when the model has the average to train from.
 
-        Numbers are skipped after an absence, and a round may come again after a restart.
+        Numbers are skipped after an absence, and a round may come again after a restart. With `training.patience`
+        the loop can end early, at all members together.
         """
         self.disconnect()  # If an earlier loop was left early, this makes the peer repeat the unfinished round.
         # A peer may end early, as when the charter changes. `connect` is False only after all rounds.
@@ -151,6 +187,8 @@ class Joined:
             yield from self._answer_requests()
             self.disconnect()
         last_model = self._link.load_last_average(self._load)
+        if self._terms.charter.training.patience is not None:
+            return  # Early stopping goes back to an earlier model on purpose.
         if last_model and self._progress.has_fallen_back(self._link.initial_model(), last_model):
             # The last model is nearly the initial one again, as when most members do not train.
             warnings.warn(FALLEN_BACK, stacklevel=2)  # the user's `for`
@@ -167,9 +205,11 @@ class Joined:
                     self._weights.restore(request.pop("kept"))
                 frozen_before = self._weights.frozen_checksums()
                 self._loss = None
+                self._begin_steps(request["round"])
                 with self._weights.watch_round(request["round"]):  # warns if the script discards the average
                     yield request["round"]
-                message = self._trained(frozen_before)
+                self._warn_if_window_is_ignored(request["round"])
+                message = self._trained(frozen_before) | {"steps": self._batches.end_round()}
                 self._warn_if_unchanged(request, message)
                 self._warn_if_averages_are_ignored(request, message)
             else:
@@ -186,6 +226,16 @@ class Joined:
         self.rounds = training.rounds
         self.local_steps = training.local_steps
         self.batch_size = training.batch_size
+        if training.patience is not None and self._evaluate is None and self._is_first_rank:
+            raise InvalidConfig(
+                "p2pfl.join: training.patience needs the validation loss; "
+                'add evaluate=, a function of the model that returns {"loss": its mean per example}'
+            )
+
+    def _begin_steps(self, round: int) -> None:
+        training = self._terms.charter.training
+        self._window = Window(training.window, self._ranks)
+        self._batches.begin_round(round, training, self._window)
 
     def _hello(self) -> dict[str, Any]:
         """Return the script's first message.
@@ -225,6 +275,12 @@ class Joined:
         unchanged = {key for key, checksum in frozen_before.items() if frozen_after.get(key) == checksum}
         names = [name for name, key in self._key_of_name.items() if key not in unchanged]
         return {"tensors": self._read(names), "loss": self._loss, "kept": self._weights.kept_state()}
+
+    def _warn_if_window_is_ignored(self, round: int) -> None:
+        if self._window.is_ignored() and self._is_first_rank and not self._has_warned_of_window:
+            self._has_warned_of_window = True
+            seconds = self._terms.charter.training.window
+            warnings.warn(IGNORES_WINDOW.format(round=round, seconds=seconds), stacklevel=4)  # the user's `for`
 
     def _warn_if_unchanged(self, request: Mapping[str, Any], answer: Mapping[str, Any]) -> None:
         """Warn once if the script returns the tensors as it got them, and so has not trained this model."""

@@ -25,9 +25,10 @@ from torch import Tensor, nn
 from p2pfl.core.charter import Charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.constants import OWN_SHAPES, constants_of, tensors_of
+from p2pfl.learning.loop_task import ScriptLoop
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.raw_torch import raw_of, tensor_of
-from p2pfl.learning.task import LoopTask, Task
+from p2pfl.learning.task import Task
 from p2pfl.learning.tasks.script import Script
 from p2pfl.learning.tensor_codec import decode, encode
 from p2pfl.learning.trainers.make_trainer import verify_terms
@@ -107,7 +108,7 @@ def _end_with(parent: int) -> None:
     os._exit(1)  # This is as safe as a crash: all that a restart needs is on the disk.
 
 
-class JoinedScript(LoopTask):
+class JoinedScript(ScriptLoop):
     """Wraps the charter's task: the model is that task's, but a script trains and evaluates it."""
 
     def __init__(self, task: Task) -> None:
@@ -159,6 +160,7 @@ class JoinedScript(LoopTask):
             for name, raw in answer["tensors"].items():
                 tensors[name].copy_(tensor_of(raw))
         self._kept = answer["kept"]
+        self.steps_made = answer.get("steps")
         return answer["loss"]
 
     def evaluate(self, model: nn.Module) -> Any:
@@ -166,6 +168,12 @@ class JoinedScript(LoopTask):
         link = self._p2pfl_link
         answer = link.ask({"tensors": self._tensors(model)}) if link.hello["evaluates"] else None
         return {} if answer is None else answer["metrics"]
+
+    def wait_for_script(self) -> None:
+        self._p2pfl_link.wait()
+
+    def refuse_script(self, reason: str) -> None:
+        self._p2pfl_link.ask({"refusal": f"p2pfl.join: {reason}"})  # The script raises it, and disconnects.
 
     def state_dict(self) -> dict[str, object]:
         """Return the states of what the script keeps."""

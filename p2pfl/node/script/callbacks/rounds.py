@@ -5,7 +5,7 @@ owns the loop, and only calls back after each step of its optimizer. So `Trainer
 its constructor enters the `with`, `next_round` advances the `for`, and `close` leaves the `with`.
 
 The steps that the trainer has planned are divided evenly among the rounds. So its schedule of learning rates ends with
-the last round, and none of its settings has to change.
+the last round, and none of its settings has to change. `training.window` can end a round sooner.
 """
 
 import atexit
@@ -65,6 +65,7 @@ class TrainerRounds:
         self._round: int | None = None
         """The round that the trainer is in; None after the last."""
         self._last_step_of_round = 0
+        self._last_timed_step = 0
         self._folder = folder.absolute()
         if self._folder in _open:  # An earlier call has failed, as in a notebook. Its peer still waits for it.
             _open[self._folder].close(None)
@@ -84,8 +85,15 @@ class TrainerRounds:
 
     @property
     def is_round_complete(self) -> bool:
-        """Whether the trainer has made the steps of its round."""
-        return not self.is_finished and self.progress.steps >= self._last_step_of_round
+        """Whether the trainer has made the steps of its round, or has run out of time. All ranks ask together."""
+        if self.is_finished:
+            return False
+        steps = self.progress.steps
+        if steps > self._last_timed_step:  # Once a step, so that no round ends amid accumulated gradients.
+            self._last_timed_step = steps
+            if self._federation.is_window_over():
+                self._last_step_of_round = steps
+        return steps >= self._last_step_of_round
 
     def next_round(self, loss: float | None) -> None:
         """End the round, given its mean loss. Return when the model has the next average."""
@@ -97,6 +105,7 @@ class TrainerRounds:
             return
         steps = self._steps_in(self._round)
         self._last_step_of_round = self.progress.steps + steps
+        self._last_timed_step = self.progress.steps
         if steps == 0:  # All planned steps are done, but the last round is repeated after a restart.
             self._follow_without_training()
 
@@ -113,7 +122,7 @@ class TrainerRounds:
         if not self.is_finished:
             warnings.warn(
                 f"p2pfl: the trainer has stopped in round {self._round} of {self._federation.rounds}, so this member "
-                "only follows the others' averages; turn early stopping off to train in all rounds",
+                "only follows the others' averages; turn its early stopping off, and agree on training.patience",
                 stacklevel=1,
             )
         self._follow_without_training()

@@ -54,6 +54,16 @@ class RanksLink:
         self._group = group
         self._peer = peer
 
+    @property
+    def is_first_rank(self) -> bool:
+        return self._group.rank == 0
+
+    def decide(self, own: bool) -> bool:
+        """Return rank 0's value."""
+        value = np.array([own], np.uint8)
+        self._group.broadcast(value)
+        return bool(value.item())
+
     def terms(self) -> Terms:
         """Return the terms that rank 0 reads in the member's folder."""
         fields = None if self._peer is None else asdict(self._peer.terms())
