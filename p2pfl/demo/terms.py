@@ -29,8 +29,8 @@ EXAMPLE_CLIP = 1.0
 """The largest norm of one example's gradient, if there is noise in gradients. An unmeasured choice."""
 DELTA = 1e-5
 DEADLINES = {"start": 60.0, "round": 5.0}
-"""In seconds. A round takes far less than its deadline, even on a busy machine, so that equal seeds give equal models.
-Only a peer that hangs exceeds it, and only once, because later rounds do not wait for that peer."""
+"""In seconds. Messages take far less than `round`, even on a busy machine, so that equal seeds give equal models. In
+groups, local steps have the default of `deadlines.training`."""
 CHAOS_DEADLINES = {"start": 60.0, "round": 4.0, "heartbeat": 2.0, "silence": 6.0}
 """In seconds, for `--chaos`, which kills and freezes peers. The deadline of a round is shorter than usual, because each
 frozen peer makes its group wait that long once. It cannot be much shorter, because a group needs 3 to 6 seconds to

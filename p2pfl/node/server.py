@@ -185,6 +185,9 @@ class _StandingPeer:
                 async with trio.open_nursery() as nursery:
                     await nursery.start(self._neighbors.keep, transport, signer)
                     nursery.start_soon(self._neighbors.contacts.keep, transport, lambda: self._neighbors.linked)
+                    nursery.start_soon(
+                        self._neighbors.releases.keep, transport, charter, lambda: self._neighbors.linked
+                    )
                     attendant.start(nursery, addresses, self._neighbors.hint)
                     listed = ", ".join(addresses)
                     self._tell(f"{self._ledger.me} serves {charter.name}, version {charter.version}, at {listed}")

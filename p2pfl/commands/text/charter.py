@@ -27,6 +27,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
+from p2pfl.node.charter.training_deadline import pace_advice
 from p2pfl.node.monitoring.status import what_others_see
 
 _BYTES_PER_VALUE = 4
@@ -90,10 +91,15 @@ def _describe_training(charter: Charter) -> Iterator[str]:
             f"end       members average without training until the consensus distance is at most "
             f"{averaging.tolerance:g}, for at most {averaging.settle_rounds} rounds"
         )
+    waits = f"{deadlines.start:g} s for all to start, {deadlines.round:g} s for a round"
+    if deadlines.training is not None:
+        waits = f"{deadlines.training:g} s for a member to start or to train, {deadlines.round:g} s for messages"
     yield (
-        f"deadlines {deadlines.start:g} s for all to start, {deadlines.round:g} s for a round; a heartbeat every "
+        f"deadlines {waits}; a heartbeat every "
         f"{deadlines.heartbeat:g} s, and a member counts as gone after {deadlines.silence:g} s without one"
     )
+    if advice := pace_advice(charter):
+        yield f"          {advice}"
 
 
 def _describe_masks(averaging: AveragingTerms) -> Iterator[str]:

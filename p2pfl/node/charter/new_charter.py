@@ -7,6 +7,7 @@ the initial model, which `initial_model.py` writes. So whatever changes the task
 A draft gets some settings that the user has not chosen:
 
 * A task that reads a table gets training settings that suit it, among them early stopping (`training.patience`).
+* In groups, rounds wait for members that still train (`deadlines.training`).
 * If the members will average in several groups, they get *cohorts*: sets of members that always stay in one group.
   Otherwise the averages of changing groups could be solved for a single member's updates (`cohorts.py`).
 """
@@ -37,6 +38,7 @@ from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.initial_model import with_initial_model
 from p2pfl.node.charter.noise_terms import SCALES_ARE_SEEN, Epsilon, with_epsilon
+from p2pfl.node.charter.training_deadline import with_training_deadline
 from p2pfl.node.disk.charter_file import CHARTER_FILE
 from p2pfl.node.disk.store import read_text, sha256_of, write_atomic
 from p2pfl.tables.draft import PATIENCE, training_for, with_scales
@@ -94,6 +96,8 @@ def draft_charter(
         "averaging": {"weight_classes": WEIGHT_CLASSES, "protection": PROTECTION, **terms.get("averaging", {})},
     }
     draft = validate(Charter, values, "draft").grown()  # adds the settings that a large number of members needs
+    if "training" not in terms.get("deadlines", {}):
+        draft = with_training_deadline(draft)
     is_size_known = bool(draft.invited)  # `invited` lists the names of all future members.
     sets_regroup = "regroup" in terms.get("averaging", {})  # the setting that turns cohorts on or off
     if is_size_known and not sets_regroup:

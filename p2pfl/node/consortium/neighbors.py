@@ -30,6 +30,7 @@ from p2pfl.node.consortium.contacts import Contacts
 from p2pfl.node.consortium.job_folder import JobFolder
 from p2pfl.node.consortium.ledger_file import LedgerFile
 from p2pfl.node.consortium.ledger_lanes import LedgerLanes
+from p2pfl.node.consortium.releases import Releases
 from p2pfl.node.disk.store import make_folder, sync_folder
 from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.jobs.kind import kind_named
@@ -69,6 +70,7 @@ class Neighbors:
 
     Attributes:
         contacts: exchanges the members' contacts.
+        releases: asks for their releases.
     """
 
     def __init__(self, file: LedgerFile, on_refused: Callable[[str, str], None]) -> None:
@@ -80,6 +82,7 @@ class Neighbors:
         self._compared_earlier: set[str] = set()
         """The members whose entries were fetched under earlier versions of the charter; see `compared`."""
         self.contacts = Contacts(file)
+        self.releases = Releases()
 
     async def keep(
         self, transport: Libp2pTransport, signer: Signer, task_status: Any = trio.TASK_STATUS_IGNORED

@@ -20,13 +20,14 @@ class PeerState(Settings):
     """The content of `STATE_FILE`.
 
     Attributes:
-        is_serving: whether `p2pfl serve` runs. If not, only `received` and `contacts` are known.
+        is_serving: whether `p2pfl serve` runs. If not, only `received`, `contacts` and `releases` are known.
         linked: the members to which this peer is connected.
         without_jobs: connected members whose programs keep no ledger, and so cannot take part in jobs.
         compared: the members whose ledger entries this peer has fetched since it started.
         received: for each open proposal of a job, the members that are known to have received it.
         turned_away_by: the members that answer, but refuse this peer's connection.
         contacts: how each other member last said that it can be contacted; may be empty. It is untrusted text.
+        releases: the release of p2pfl that each other member has last named. It is untrusted text.
     """
 
     is_serving: bool = False
@@ -36,6 +37,11 @@ class PeerState(Settings):
     received: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     turned_away_by: tuple[str, ...] = ()
     contacts: dict[str, str] = Field(default_factory=dict)
+    releases: dict[str, str] = Field(default_factory=dict)
+
+    def lasting(self) -> "PeerState":
+        """Return what stays true after the peer has ended."""
+        return PeerState(received=self.received, contacts=self.contacts, releases=self.releases)
 
     def removal_warning(self) -> str:
         """Return a warning if the others seem to have removed this member while it was away; else an empty text."""
@@ -54,7 +60,7 @@ def read_peer_state(file: LedgerFile) -> PeerState:
         state = PeerState.model_validate_json((file.folder / STATE_FILE).read_bytes())
     if is_held(file.folder, SERVE_LOCK):
         return state.model_copy(update={"is_serving": True})
-    return PeerState(received=state.received, contacts=state.contacts)
+    return state.lasting()
 
 
 def write_peer_state(file: LedgerFile, state: PeerState) -> None:

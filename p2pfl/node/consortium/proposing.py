@@ -102,6 +102,7 @@ def propose(
             tell=tell,
             min_members=min_members,
             maybe_0_2=_maybe_on_release_0_2(file, invited),
+            releases=read_peer_state(file).releases,
         )
         proposal = _draft(file, request, kind_request)
 

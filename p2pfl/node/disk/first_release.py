@@ -4,7 +4,8 @@ A *charter* is the TOML document in which the members agree on a training. A rel
 value that it does not know. So this file lists, section by section, all that the first release, 0.1, knows.
 """
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from p2pfl.core.charter import BaseCharter, Charter
@@ -38,6 +39,44 @@ _TASKS = "digits breast-cancer quadratics synthetic tabular credit cifar10 cifar
 """The built-in tasks of release 0.1."""
 
 
+class NewTerm(NamedTuple):
+    """A setting that older releases refuse, and that `propose` leaves out for them.
+
+    A member can claim any release. So never list a setting whose absence weakens privacy.
+
+    Attributes:
+        key: its dotted name.
+        release: the first release that accepts it.
+        is_in: returns whether a charter has it.
+        without: what happens without it, to follow "so".
+    """
+
+    key: str
+    release: str
+    is_in: Callable[[Charter], bool]
+    without: str
+
+
+NEW_TERMS = (
+    NewTerm(
+        "deadlines.training",
+        "0.4.0",
+        lambda charter: charter.deadlines.training is not None,
+        "a member that trains longer than the others by deadlines.round misses the round",
+    ),
+)
+"""Those of the newest release come first."""
+
+
+def is_older(release: str, other: str) -> bool:
+    """Return whether a release, such as "0.3.0", comes before another. A suffix such as "rc1" is ignored."""
+    return _numbers(release) < _numbers(other)
+
+
+def _numbers(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]{1,9}", release)[:3]]
+
+
 class Requirement(NamedTuple):
     """The oldest release that can read a charter, and why no earlier one can. The reason is empty for release 0.1."""
 
@@ -48,8 +87,9 @@ class Requirement(NamedTuple):
 def oldest_release(charter: BaseCharter) -> Requirement:
     """Return which release the members of a charter need at least."""
     if isinstance(charter, Charter):
-        if charter.deadlines.training is not None:
-            return Requirement("0.4.0", "it has deadlines.training")
+        for term in NEW_TERMS:
+            if term.is_in(charter):
+                return Requirement(term.release, f"it has {term.key}")
         if charter.hides_examples:
             return Requirement("0.3.0", "it has privacy.examples.rate")
         if charter.task.is_tabular_3:

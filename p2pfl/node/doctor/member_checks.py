@@ -15,6 +15,7 @@ from p2pfl.core.charter import BaseCharter, Charter
 from p2pfl.core.errors import InvalidConfig, RemoteError, WrongCharter, WrongVersion
 from p2pfl.core.text import printable, size_text
 from p2pfl.learning.training_terms import vectors_of
+from p2pfl.node.disk.first_release import is_older
 from p2pfl.node.doctor.findings import Environment, Finding, Level
 from p2pfl.node.doctor.probes import Visit
 from p2pfl.node.monitoring.doctor_messages import DialResult, MemberInfo
@@ -171,17 +172,13 @@ def _version_findings(charter: BaseCharter, name: str, info: MemberInfo, environ
         return [*findings, Finding("versions", Level.FAIL, what, todo, name)]
     if release != environment.release:
         what = f"{both}; they use protocol version {common}"
-        todo = _advice_to_update(_version_numbers(release) < _version_numbers(environment.release), name)
+        todo = _advice_to_update(is_older(release, environment.release), name)
         return [*findings, Finding("versions", Level.WARN, what, todo, name)]
     return [*findings, Finding("versions", Level.OK, f"runs p2pfl {release}, as this member", member=name)]
 
 
 def _advice_to_update(is_theirs_older: bool, name: str) -> str:
     return f"update p2pfl on {name if is_theirs_older else 'this member'}"
-
-
-def _version_numbers(release: str) -> list[int]:
-    return [int(part) for part in release.split(".") if part.isdecimal() and len(part) < 10]
 
 
 def _firewall_finding(name: str, answers: Answers, environment: Environment) -> Finding:

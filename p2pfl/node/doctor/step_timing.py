@@ -42,9 +42,11 @@ def step_finding(home: Home, charter: Charter, task: Task, data: Data, environme
     devices = dict.fromkeys(("cpu", *accelerators(), chosen))
     timings = {name: _time_steps(home, charter, task, data, environment, torch.device(name)) for name in devices}
     what = _description(timings, chosen, charter.training.local_steps, f"{threads} of {environment.cores()} cores")
-    if timings[chosen].round_seconds > charter.deadlines.round:
+    key = "round" if charter.deadlines.training is None else "training"
+    limit = charter.deadlines.training or charter.deadlines.round
+    if timings[chosen].round_seconds > limit:
         todo = (
-            f"deadlines.round is {charter.deadlines.round:g} s: raise threads in peer.toml, or agree on a longer "
+            f"deadlines.{key} is {limit:g} s: raise threads in peer.toml, or agree on a longer "
             "deadline or on training.window"
         )
         return Finding("training", Level.WARN, what, todo)

@@ -120,7 +120,8 @@ def _trainer_findings(
         except InvalidConfig as error:
             yield failed("disk", error)
     if isinstance(task, LoopTask):  # It brings its own training loop. A round may take hours, so none is timed.
-        what = f"the task's own loop is set up; each round of it must end within {charter.deadlines.round:g} s"
+        limit = charter.deadlines.training or charter.deadlines.round
+        what = f"the task's own loop is set up; each round of it must end within {limit:g} s"
         yield Finding("training", Level.OK, what)
         return
     try:

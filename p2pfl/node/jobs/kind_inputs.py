@@ -43,6 +43,7 @@ class Request:
         min_members: the fewest members with which the job may start.
         maybe_0_2: the invited members that may still run release 0.2 of p2pfl, and so lack newer features. A member
             counts as such until its peer has contacted this one with a later release.
+        releases: the release of p2pfl that each member has last named; members that were never reached are missing.
     """
 
     kind: str
@@ -57,6 +58,7 @@ class Request:
     tell: Callable[[str], None]
     min_members: int
     maybe_0_2: tuple[str, ...] = ()
+    releases: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

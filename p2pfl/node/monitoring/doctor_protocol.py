@@ -179,7 +179,7 @@ async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers
     round_trips = [await _measure_transfer(stream, 0) for _ in range(ROUND_TRIPS)]
     asked_at = now()
     started = trio.current_time()
-    info = await _ask(stream, InfoRequest(), MemberInfo)
+    info = await ask_info(stream)
     half_info_trip = (trio.current_time() - started) / 2
     ahead = info.clock - (asked_at + half_info_trip)  # Assume that the member read its clock halfway through.
     dialed_back = (await _ask(stream, DialBack(), DialResults)).results
@@ -195,6 +195,11 @@ async def _ask_member(stream: DuplexStream, now: Callable[[], float]) -> Answers
     return Answers(
         info, ahead, within=half_info_trip, round_trip=fastest, bytes_per_second=speed, dialed_back=dialed_back
     )
+
+
+async def ask_info(stream: DuplexStream) -> MemberInfo:
+    """Ask a member only about itself. The caller limits the time; errors are those of `ask_member`."""
+    return await _ask(stream, InfoRequest(), MemberInfo)
 
 
 async def _ask(stream: DuplexStream, question: Message, answer: type[M]) -> M:

@@ -62,7 +62,7 @@ def test_a_table_gets_noise_for_each_row_without_any_setting(banks):
     income = charter.task.table.columns["income"]  # evenly from 20,000 to 90,000
     assert (income.mean, income.deviation) == (55_000, 20_000)
     assert any("costs accuracy" in line for line in told)
-    assert any("bank-b, bank-c must run p2pfl 0.3.0" in line and "tabular@2" in line for line in told)
+    assert any("bank-b, bank-c must run p2pfl 0.4.0" in line and "tabular@2" in line for line in told)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_a_wrong_epsilon_is_refused(banks, values, fault):
 
 def test_naming_a_version_gives_terms_that_release_0_2_reads(banks):
     assert oldest_release(terms(banks, target="default", task="tabular@2", epsilon="none"))[0] == "0.2.0"
-    assert oldest_release(terms(banks, target="default", epsilon="none"))[0] == "0.3.0"
+    assert oldest_release(terms(banks, target="default", epsilon="none", deadlines={"training": 0}))[0] == "0.3.0"
 
 
 def test_a_task_of_ones_own_has_noise_only_if_asked(banks, tmp_path):

@@ -28,20 +28,19 @@ from p2pfl.learning.vector import load_model
 from p2pfl.node.charter.cohorts import with_cohorts
 from p2pfl.node.charter.new_charter import draft_charter, source_and_version
 from p2pfl.node.charter.noise_terms import COST_OF_NOISE, has_least_noise, with_epsilon, with_least_noise, with_noise
+from p2pfl.node.charter.training_deadline import pace_advice, with_training_deadline
 from p2pfl.node.disk.charter_file import files_of
-from p2pfl.node.disk.first_release import oldest_release
 from p2pfl.node.disk.run_files import AVERAGE_FILE
 from p2pfl.node.disk.start_file import metadata_in, write_over
 from p2pfl.node.disk.store import read_bytes, sha256_of, write_atomic
 from p2pfl.node.jobs.kind_inputs import Job, Request, Values
 from p2pfl.node.jobs.training.draft_epsilon import epsilon_for
+from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
 from p2pfl.node.jobs.training.draft_table import batch_for, table_terms_for
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 
 _NO_NOISE: Final = "none"
 """The epsilon that asks for a training without noise. An epsilon of None means that the proposer has not chosen."""
-_NEWEST_RELEASE: Final = "0.3.0"
-"""The proposer is warned if a draft needs this release of p2pfl, since some members may not have it yet."""
 
 
 def draft_training(request: Request) -> tuple[str, Values]:
@@ -56,13 +55,13 @@ def draft_training(request: Request) -> tuple[str, Values]:
     else:
         draft = continued_training(request, request.continues, given)
     draft = _fitted_to_members(draft, request, given)
+    draft = finished_draft(draft, request, given)
     # The fields of `BaseCharter`, such as name and members, describe the consortium, so the job's terms leave them out.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     # The job can measure what each member contributes. That setting is false, true for the defaults, or a table.
     if given.contributions is not False:
         asked = {} if given.contributions is True else given.contributions
         terms["contributions"] = validate(ContributionTerms, asked, "the job: contributions").model_dump()
-    tell_costs(request, draft)
     return given.name or title_of(draft), terms
 
 
@@ -83,24 +82,17 @@ def title_of(draft: Charter) -> str:
     return f"train {draft.task.source}" if table is None else f"predict {table.target.column}"
 
 
-def tell_costs(request: Request, draft: Charter) -> None:
-    """Tell the proposer what the noise costs, and who needs a new release."""
+def finished_draft(draft: Charter, request: Request, given: JobFile) -> Charter:
+    """Return the draft as the invited members can read it, and tell the proposer what its settings cost."""
+    if "training" not in (given.deadlines or {}):  # The terms may come from an earlier job that lacks it.
+        draft = with_training_deadline(draft)
     if has_least_noise(draft):
         request.tell(COST_OF_NOISE)
-    release, _ = oldest_release(draft)
-    if release == _NEWEST_RELEASE:
-        request.tell(_upgrade_notice(request, draft))
-
-
-def _upgrade_notice(request: Request, draft: Charter) -> str:
-    """Return a line on who needs the newest release, and if possible on how to propose for the release before it."""
-    others = ", ".join(name for name in request.invited if name != request.home.config.name)
-    line = f"{others} must run p2pfl {_NEWEST_RELEASE} or later to approve; p2pfl doctor shows who has to upgrade"
-    if request.continues is None and draft.task.source in BUILT_IN:
-        # the newest version of the task that release 0.2.0 has
-        version = 2 if draft.task.source == "tabular" else 1
-        line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
-    return line
+    if advice := pace_advice(draft):
+        request.tell(advice)
+    # A version, as in `tabular@2`, is how a proposer asks for terms that older releases read.
+    _, version = source_and_version(given.task.source or "")
+    return fitted_to_releases(draft, request, expects_old=version is not None)
 
 
 def _new_training(request: Request, given: JobFile) -> Charter:
@@ -206,6 +198,8 @@ def changed_terms(before: Charter, given: JobFile) -> dict[str, Any]:
     values = before.model_dump(exclude_none=True) if given.epsilon is None else with_epsilon(before, given.epsilon)
     for key in ("members", "signatures", "salts", "contributions"):  # Each job has its own.
         values.pop(key, None)
+    if (given.averaging or {}).get("topology", "groups") != "groups":
+        values["deadlines"].pop("training", None)
     values = merged(values, given.sections())
     examples = given.example_settings()  # what the proposer has set in [privacy.examples]
     if "samples_min" in examples and "rate" not in examples:  # The two exclude each other, so drop the earlier rate.

@@ -18,7 +18,7 @@ from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import files_of
 from p2pfl.node.disk.store import sha256_of
 from p2pfl.node.jobs.kind_inputs import Job, Request, Values
-from p2pfl.node.jobs.training.draft import changed_terms, continued_training, tell_costs, title_of
+from p2pfl.node.jobs.training.draft import changed_terms, continued_training, finished_draft, title_of
 from p2pfl.node.jobs.training.job_file import SECTIONS, JobFile, job_file_of
 
 
@@ -39,11 +39,11 @@ def draft_training_again(request: Request, earlier: Job[Charter]) -> tuple[str, 
     draft = draft.model_copy(update={"model": model, "invited": tuple(request.invited)})
     if draft.invited != before.invited:
         draft = _for_other_members(draft, before, request, given)
+    draft = finished_draft(draft, request, given)
     # The fields of `BaseCharter`, such as the members, are not part of a proposal's terms.
     terms = draft.model_dump(mode="json", exclude=set(BaseCharter.model_fields), exclude_none=True)
     if before.contributions is not None:
         terms["contributions"] = before.contributions.model_dump()
-    tell_costs(request, draft)
     return title_of(draft), terms
 
 

@@ -1,0 +1,33 @@
+"""The default of `deadlines.training`, which drafts get. In the charter the key is optional, so stored hashes stay."""
+
+from p2pfl.core.charter import Charter
+from p2pfl.learning.loading.built_in import BUILT_IN
+
+OWN_CODE_SECONDS = 7200.0
+"""For scripts and members' own tasks, whose round may be an epoch of a large model. A guess."""
+BUILT_IN_SECONDS = 600.0
+"""For built-in tasks, whose round is a few steps of a small model. A guess."""
+
+
+def with_training_deadline(draft: Charter) -> Charter:
+    """Return a draft with the default, unless it has a value or averages over a fixed graph."""
+    deadlines = draft.deadlines
+    if deadlines.training is not None or draft.averaging.topology != "groups":
+        return draft
+    is_built_in = draft.task.source in BUILT_IN and draft.task.source != "script"
+    default = BUILT_IN_SECONDS if is_built_in else OWN_CODE_SECONDS
+    # The default must not shorten a wait that the author has lengthened by another setting.
+    seconds = max(default, deadlines.start, deadlines.round, draft.training.window)
+    return draft.model_copy(update={"deadlines": deadlines.model_copy(update={"training": seconds})})
+
+
+def pace_advice(draft: Charter) -> str:
+    """Return a line that recommends `training.window` where a slow member is costly; else an empty text."""
+    if draft.training.window or (draft.task.source in BUILT_IN and draft.task.source != "script"):
+        return ""
+    advice = "if members differ in speed, give rounds of equal time with training.window"
+    if draft.averaging.topology != "groups":
+        return f"on a fixed graph, a member that trains {draft.deadlines.round:g} s longer is left out; {advice}"
+    if draft.averaging.regroup == "never":
+        return f"a cohort that trains longer than the others can miss rounds; {advice}"
+    return ""

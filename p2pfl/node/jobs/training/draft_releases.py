@@ -1,0 +1,52 @@
+"""Fits a drafted training to the releases of the invited members, so that a consortium can upgrade one by one."""
+
+from p2pfl.core.charter import Charter
+from p2pfl.core.settings import validate
+from p2pfl.learning.loading.built_in import BUILT_IN
+from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, is_older, oldest_release
+from p2pfl.node.jobs.kind_inputs import Request
+
+
+def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = False) -> Charter:
+    """Return the draft without the `NEW_TERMS` that an invited member would refuse, and tell the proposer.
+
+    With `expects_old`, members whose release is unknown count as too old.
+    """
+    others = [name for name in request.invited if name != request.home.config.name]
+
+    def older_than(release: str, *, or_unknown: bool) -> list[str]:
+        known = request.releases
+        return [name for name in others if (is_older(known[name], release) if name in known else or_unknown)]
+
+    for term in NEW_TERMS:
+        if term.is_in(draft) and (old := older_than(term.release, or_unknown=expects_old)):
+            draft = _without(draft, term)
+            request.tell(
+                f"WARNING: {term.key} is left out, so {term.without}; it needs p2pfl {term.release} at "
+                f"{', '.join(old)}: ask for an upgrade"
+            )
+    release, _ = oldest_release(draft)
+    runs_on_every_server = is_older(release, "0.3.0")  # Jobs came with 0.2.0.
+    if not runs_on_every_server and (doubtful := older_than(release, or_unknown=True)):
+        request.tell(_upgrade_notice(request, draft, release, doubtful))
+    return draft
+
+
+def _without(draft: Charter, term: NewTerm) -> Charter:
+    values = draft.model_dump()
+    *sections, key = term.key.split(".")
+    table = values
+    for section in sections:
+        table = table[section]
+    del table[key]
+    return validate(Charter, values, "the job")
+
+
+def _upgrade_notice(request: Request, draft: Charter, release: str, names: list[str]) -> str:
+    line = f"{', '.join(names)} must run p2pfl {release} or later to approve; p2pfl doctor shows who has to upgrade"
+    if any(term.is_in(draft) for term in NEW_TERMS):
+        line += ". Once this member's peer has reached an older one, a new proposal leaves the newer settings out"
+    if request.continues is None and draft.task.source in BUILT_IN:
+        version = 2 if draft.task.source == "tabular" else 1  # the task's newest version in release 0.2.0
+        line += f". For members with 0.2.0, propose --task {draft.task.source}@{version} --epsilon none"
+    return line

@@ -1,0 +1,84 @@
+"""New trainings wait for slow members, unless the topology, the proposer or a member's release rules that out."""
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.core.errors import InvalidConfig
+from p2pfl.node.charter.draft_settings import with_settings
+from p2pfl.node.charter.new_charter import draft_charter
+from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
+from p2pfl.node.disk.first_release import is_older, oldest_release
+from tests.node.homes import TASK
+
+RING = {"topology": "ring", "masks": "off"}
+
+
+def propose(banks, releases=None, **values):
+    """Return the job, its terms, and what the proposer was told."""
+    bank = banks["bank-a"]
+    bank.file.create()
+    write_peer_state(bank.file, PeerState(releases=releases or {}))
+    told = []
+    job = bank.propose(tell=told.append, **values)
+    return job, job.terms().charter, "\n".join(told)
+
+
+@pytest.fixture
+def script(tmp_path):
+    p2pfl.save_model({"w": np.ones(4, np.float32)}, tmp_path / "start.safetensors")
+    return {"task": "script", "start": str(tmp_path / "start.safetensors")}
+
+
+@pytest.mark.parametrize(
+    ("terms", "seconds"),
+    [
+        ({}, 600),
+        ({"deadlines": {"training": 5}}, 5),
+        ({"deadlines": {"training": 0}}, None),
+        ({"deadlines": {"round": 900}}, 900),
+        ({"averaging": RING}, None),
+    ],
+)
+def test_the_default_of_a_built_in_task(tmp_path, terms, seconds):
+    assert draft_charter(tmp_path, "x", "quadratics", terms).terms()["deadlines"].get("training") == seconds
+
+
+def test_an_own_task_gets_two_hours(tmp_path):
+    (tmp_path / "own.py").write_text(TASK.format(inputs=3))
+    assert draft_charter(tmp_path, "x", "own.py:Mine", {}).deadlines.training == 7200
+
+
+def test_the_term_follows_a_change_of_the_topology_and_no_other(tmp_path):
+    groups = draft_charter(tmp_path, "x", "quadratics", {})
+    ring = with_settings(groups, {}, ["averaging.topology=ring"])
+    assert ring.deadlines.training is None
+    assert with_settings(ring, {}, ["averaging.topology=groups"]).deadlines.training == 600
+    without = with_settings(groups, {}, ["deadlines.training=0"])
+    assert with_settings(without, {}, ["training.rounds=3"]).deadlines.training is None
+    with pytest.raises(InvalidConfig, match="set it to 0"):
+        with_settings(groups, {}, ["averaging.topology=ring", "deadlines.training=9"])
+
+
+def test_new_terms_are_left_out_for_an_old_member_until_it_upgrades(banks, script):
+    job, charter, told = propose(banks, {"bank-b": "0.4.0", "bank-c": "0.3.0"}, **script)
+    assert is_older(oldest_release(charter).release, "0.4.0")
+    assert "WARNING: deadlines.training is left out" in told
+    assert "0.4.0 at bank-c:" in told
+    _, charter, told = propose(banks, {"bank-b": "0.4.0rc1", "bank-c": "0.10.0"}, like=job.id)
+    assert charter.deadlines.training == 7200
+    assert "0.4.0" not in told
+
+
+def test_only_invited_members_count_and_an_unknown_release_is_named(banks, script):
+    _, charter, told = propose(banks, {"bank-c": "0.3.0"}, members=["bank-b"], averaging={"masks": "off"}, **script)
+    assert charter.deadlines.training == 7200
+    assert "bank-b must run p2pfl 0.4.0" in told
+
+
+def test_a_job_that_moves_to_a_fixed_graph_loses_the_term_and_is_advised_a_window(banks, script):
+    job, _, told = propose(banks, **script)
+    assert "training.window" not in told
+    _, charter, told = propose(banks, like=job.id, averaging=RING)
+    assert charter.deadlines.training is None
+    assert "training.window" in told

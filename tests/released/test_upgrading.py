@@ -1,0 +1,33 @@
+"""A consortium upgrades from release 0.3.0 one member at a time, and trains with default terms throughout."""
+
+import pytest
+
+from tests.living import Living, make_consortium
+from tests.released.checkouts import checkout, python
+
+BANKS = ("bank-a", "bank-b", "bank-c")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_propose_leaves_the_new_terms_out_until_the_last_member_has_upgraded(tmp_path, tmp_path_factory):
+    release = checkout("c95508f", tmp_path_factory.mktemp("release"))
+    environments = {"bank-c": release}
+    with Living(make_consortium(tmp_path, BANKS), environments) as living:
+        bank = living.start()["bank-a"]
+        living.until(lambda: len(bank.peer.releases) == 2, "the releases are known")
+        told = []
+        job = bank.propose(target="default", training={"rounds": 3}, tell=told.append)
+        assert job.terms().charter.deadlines.training is None
+        assert any("deadlines.training is left out" in line and "at bank-c:" in line for line in told)
+        living.approve(job, "bank-b")
+        old = f"p2pfl.Consortium({str(living.folders['bank-c'])!r})"
+        python(release, "-c", f"import p2pfl; {old}.job({job.id!r}, patience=60).approve()")
+        assert living.finish(job).state == "done"
+        assert {living[name].job(job.id).view().result for name in BANKS} == {job.view().result}
+
+        living.kill("bank-c")
+        environments.clear()
+        living.start("bank-c")
+        living.until(lambda: bank.peer.releases["bank-c"] != "0.3.0", "the upgrade is known")
+        assert bank.propose(like=job.id).terms().charter.deadlines.training == 600
