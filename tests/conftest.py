@@ -39,3 +39,13 @@ def pytest_collection():
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture
+def p2pfl(capsys, monkeypatch, tmp_path):
+    """Return a `Commands` that runs in an empty folder."""
+    from tests.commands.running import Commands  # Not before the numbers of threads are set.
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "100")
+    return Commands(capsys)

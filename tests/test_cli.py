@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -33,107 +32,8 @@ from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import STATE_FOLDER
 from p2pfl.node.disk.simulated_run import ROUNDS_FILE, SUMMARY_FILE
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
+from tests.commands.running import COMMANDS, Commands, Ended
 from tests.node.homes import NAMES, OWN_TASK, Folders, make_folders
-
-COMMANDS = [
-    [],
-    ["init"],
-    *([name] for name in ("invite", "join", "sign", "change")),
-    *([name] for name in ("serve", "propose", "jobs", "approve", "refuse", "withdraw", "start", "ledger", "verify")),
-    ["page"],
-    ["clean"],
-    ["contributions"],
-    ["charter"],
-    *(["charter", name] for name in ("new", "next", "from", "model", "join", "sign", "merge", "show", "diff", "check")),
-    ["vertical"],
-    *(["vertical", name] for name in ("count", "match", "value", "train", "transfer", "scorecard", "rehearse")),
-    ["data"],
-    *(["data", name] for name in ("describe", "check", "reading")),
-    ["scenario"],
-    *(["scenario", name] for name in ("list", "explain")),
-    *([name] for name in ("simulate", "sweep", "compare")),
-    *(
-        [name]
-        for name in (
-            "peer",
-            "demo",
-            "report",
-            "alone",
-            "finetune",
-            "evaluate",
-            "importance",
-            "predict",
-            "export",
-            "score",
-            "monitor",
-            "curves",
-            "suites",
-            "verify-wire",
-            "replay",
-            "privacy",
-        )
-    ),
-    ["study"],
-    *(["study", name] for name in ("describe", "crosstab", "compare", "correlation", "regression", "survival", "cox")),
-    *(["study", name] for name in ("mixed", "meta", "iv", "scorecard", "balance", "evaluate", "trees")),
-    ["service"],
-    ["service", "install"],
-    ["status"],
-    ["fetch"],
-    ["relay"],
-    ["doctor"],
-    ["topology"],
-]
-
-
-@dataclass(frozen=True)
-class Ended:
-    """How a command ended."""
-
-    code: int
-    out: str
-    error: str
-
-    def line(self) -> str:
-        """Return the one line that a failed command leaves, without its beginning."""
-        assert self.error.startswith("error: ")
-        assert self.error.endswith("\n")
-        assert len(self.error.splitlines()) == 1, self.error
-        assert "Traceback" not in self.out + self.error
-        return self.error.removeprefix("error: ").rstrip("\n")
-
-
-class Commands:
-    """Runs commands in this process."""
-
-    def __init__(self, captured: pytest.CaptureFixture[str]) -> None:
-        self._captured = captured
-
-    def __call__(self, *arguments: str | Path) -> Ended:
-        with pytest.raises(SystemExit) as raised:
-            cli.main([str(argument) for argument in arguments])
-        out, error = self._captured.readouterr()
-        assert isinstance(raised.value.code, int)
-        return Ended(raised.value.code, out, error)
-
-    def well(self, *arguments: str | Path) -> str:
-        """Run a command that succeeds; return what it says."""
-        ended = self(*arguments)
-        assert (ended.code, ended.error) == (0, "")
-        return ended.out
-
-    def fault(self, *arguments: str | Path, code: int = 2) -> str:
-        """Run a command that fails; return its line."""
-        ended = self(*arguments)
-        assert ended.code == code
-        return ended.line()
-
-
-@pytest.fixture
-def p2pfl(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Commands:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("COLUMNS", "100")
-    return Commands(capsys)
 
 
 @pytest.fixture(scope="module")

@@ -31,6 +31,7 @@ from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from p2pfl.node.disk.upload_log import Spent, read_spent
 from p2pfl.report.peer_run import read_history
+from tests.demo.processes import running_in_group
 
 
 def with_peers(test):
@@ -65,18 +66,6 @@ class Demo:
         code = self.process.wait()
         assert not running_in_group(self.process.pid)
         return code
-
-
-def running_in_group(group: int) -> list[str]:
-    """Processes of a group, without those that have ended and wait for init to notice."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            # pid (command) state parent group ...; the command may hold spaces and brackets.
-            state, _, of = (process / "stat").read_text().rpartition(")")[2].split()[:3]
-            if int(of) == group and state != "Z":
-                found.append((process / "cmdline").read_text())
-    return found
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from p2pfl.core.trace import Event, PeerFinished, RoundEnded
 from p2pfl.models.own_model import OWN_MODEL_FILE
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
-from tests.test_demo import running_in_group
+from tests.demo.processes import running_in_group
 
 pytestmark = [pytest.mark.alone, pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -12,21 +12,14 @@ from p2pfl.node.charter.change import pending
 from p2pfl.node.charter.drafts import Drafts
 from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.port_lock import peers_turn
+from tests.commands.running import NEW, run
 from tests.node.homes import Folders, make_folders, propose
 from tests.node.jobs.peers import found
-
-NEW = "/ip4/127.0.0.1/tcp/{}"
 
 
 @pytest.fixture
 def folders(tmp_path: Path) -> Folders:
     return make_folders(tmp_path / "f", "quadratics", free_ports(1)[0])
-
-
-def run(*arguments: str | Path, code: int = 0) -> None:
-    with pytest.raises(SystemExit) as ended:
-        cli.main([str(argument) for argument in arguments])
-    assert ended.value.code == code
 
 
 def test_a_new_address_is_in_the_draft_that_all_others_sign(

@@ -16,10 +16,8 @@ from p2pfl.node.disk.state_file import Owner
 from p2pfl.node.disk.upload_log import UploadLog
 from p2pfl.node.disk.upload_log_format import LogContents
 from p2pfl.node.monitoring.status import status_of
+from tests.commands.running import Commands
 from tests.node.homes import NAMES
-from tests.test_cli import Commands, p2pfl
-
-__all__ = ["p2pfl"]
 
 
 @pytest.fixture

@@ -17,18 +17,13 @@ from p2pfl.node.charter.draft_store import DraftStore
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_check import terms_faults
 from p2pfl.node.disk.home import create_home, open_home
-from tests.commands.test_change import NEW, run
+from tests.commands.running import addresses, run
 from tests.node.homes import make_folders
 
 Capture = pytest.CaptureFixture[str]
 INVITE = ("invite", "ant", "--member", "bee", "--member", "cat", "--wait", "0")
 JOIN = ("join", "ant/charter-1/invitation", "--wait", "0")
 WIDER = ("--set", "task.table.columns.age.high=150")
-
-
-def addresses() -> tuple[str, ...]:
-    address = NEW.format(*free_ports(1))
-    return "--listen", address, "--announce", address
 
 
 @pytest.fixture

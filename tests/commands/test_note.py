@@ -5,7 +5,6 @@ import json
 import pytest
 
 from tests.living import BANKS, Living, make_consortium
-from tests.test_cli import p2pfl  # noqa: F401
 from tests.vertical.members import write_csv
 
 NOTE = "Contract 7; ethics vote 2024-113"
@@ -22,7 +21,7 @@ NOTE = "Contract 7; ethics vote 2024-113"
         "vertical transfer --id id --target ill",
     ],
 )
-def test_a_proposal_has_its_note_unless_that_is_too_long(p2pfl, tmp_path, command):  # noqa: F811
+def test_a_proposal_has_its_note_unless_that_is_too_long(p2pfl, tmp_path, command):
     members = Living(make_consortium(tmp_path, BANKS[:3]))
     people = {"id": range(1, 601), "age": [*range(20, 80)] * 10, "ill": ["no", "yes"] * 300}
     members.add_dataset("bank-a", "people", write_csv(tmp_path / "people.csv", people))

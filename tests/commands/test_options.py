@@ -15,8 +15,7 @@ from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, load_charter
 from p2pfl.node.disk.first_release import needs_new_release
 from p2pfl.node.disk.home import create_home, open_home
-from tests.commands.test_change import run
-from tests.commands.test_joining import addresses
+from tests.commands.running import addresses, run
 from tests.node.homes import make_folders
 
 INVITATION = Invitation("meadow", "p" * 52, ("/dns/a.example/tcp/4001",), "aes", bytes(range(32)), bytes(16))

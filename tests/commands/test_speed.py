@@ -12,8 +12,8 @@ from p2pfl.commands.text import speed
 from p2pfl.commands.text.speed import measure_suites, seconds_per_call
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.suite import available_providers, suite
-from tests.crypto.test_choice import Clock as Pace
-from tests.crypto.test_choice import Paced
+from tests.crypto.stand_ins import Clock as Pace
+from tests.crypto.stand_ins import Paced
 
 
 class Clock:

@@ -2,55 +2,18 @@
 
 from collections.abc import Callable
 from itertools import permutations
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from p2pfl.crypto.providers import Aead, Cipher, Keystream, Provider
+from p2pfl.crypto.providers import Cipher, Provider
 from p2pfl.crypto.providers.choice import BUDGET_SECONDS, MAX_TRIALS, PIECE_BYTES, fastest_aead, fastest_keystream
 from p2pfl.crypto.suite import suite
-from tests.crypto.test_providers import Altered
+from tests.crypto.stand_ins import Clock, Paced
 
 Choose = Callable[[list[Provider], Cipher, Callable[[], float]], Provider]
 every_primitive = pytest.mark.parametrize("choose", [fastest_aead, fastest_keystream])
 every_cipher = pytest.mark.parametrize("cipher", Cipher)
-
-
-class Clock:
-    """Goes on when a library works."""
-
-    def __init__(self) -> None:
-        self.seconds = 0.0
-
-    def __call__(self) -> float:
-        return self.seconds
-
-
-class Paced(Altered):
-    """OpenSSL, which takes the next of the given seconds for each call; the last again and again."""
-
-    def __init__(self, clock: Clock, name: str, *seconds: float, **altered: Any) -> None:
-        super().__init__(**altered)
-        self.name = name
-        self.calls = 0
-        self._clock, self._seconds = clock, seconds
-
-    def _paced(self, work: Callable[..., None]) -> Callable[..., None]:
-        def call(*arguments: Any) -> None:
-            work(*arguments)
-            self._clock.seconds += self._seconds[min(self.calls, len(self._seconds) - 1)]
-            self.calls += 1
-
-        return call
-
-    def aead(self, cipher: Cipher, key: bytes) -> Aead:
-        inner = super().aead(cipher, key)
-        return SimpleNamespace(seal_into=self._paced(inner.seal_into), open_into=inner.open_into)
-
-    def keystream(self, cipher: Cipher, key: bytes) -> Keystream:
-        return SimpleNamespace(expand_into=self._paced(super().keystream(cipher, key).expand_into))
 
 
 @every_primitive

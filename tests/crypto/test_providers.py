@@ -19,16 +19,15 @@ from p2pfl.crypto.providers import (
     BLOCK_BYTES,
     NONCE_BYTES,
     TAG_BYTES,
-    Aead,
     Buffer,
     Cipher,
-    Keystream,
     Provider,
     libgcrypt,
     openssl,
 )
 from p2pfl.crypto.providers.known_answers import is_right_aead, is_right_keystream
 from tests.crypto.cipher_tools import LIBGCRYPT, OPENSSL, both_providers, expand, seal, unseal
+from tests.crypto.stand_ins import Altered
 
 ZEROS_AT_ONCE = 1 << 18
 NONCE = bytes(range(NONCE_BYTES))
@@ -232,50 +231,6 @@ def test_versions_are_numbers(provider: Provider) -> None:
 def test_the_libraries_here_give_the_known_answers(provider: Provider, cipher: Cipher) -> None:
     assert is_right_aead(provider, cipher)
     assert is_right_keystream(provider, cipher)
-
-
-class Altered:
-    """OpenSSL, except for what a test puts in its place."""
-
-    name = "altered"
-    version = "0"
-
-    def __init__(
-        self,
-        alter_stream: Callable[[int, memoryview], None] | None = None,
-        alter_sealed: Callable[[memoryview], None] | None = None,
-        opens: bool | None = None,
-    ) -> None:
-        self._alter_stream, self._alter_sealed, self._opens = alter_stream, alter_sealed, opens
-
-    def aead(self, cipher: Cipher, key: bytes) -> Aead:
-        inner = OPENSSL.aead(cipher, key)
-
-        def seal_into(nonce: bytes, plaintext: Buffer, associated: bytes, out: memoryview) -> None:
-            inner.seal_into(nonce, plaintext, associated, out)
-            if self._alter_sealed is not None:
-                self._alter_sealed(out)
-
-        def open_into(nonce: bytes, ciphertext: Buffer, associated: bytes, out: memoryview) -> None:
-            if self._opens is False:
-                raise BadTag("refused")
-            try:
-                inner.open_into(nonce, ciphertext, associated, out)
-            except BadTag:
-                if not self._opens:
-                    raise
-
-        return SimpleNamespace(seal_into=seal_into, open_into=open_into)
-
-    def keystream(self, cipher: Cipher, key: bytes) -> Keystream:
-        inner = OPENSSL.keystream(cipher, key)
-
-        def expand_into(offset: int, out: memoryview) -> None:
-            inner.expand_into(offset, out)
-            if self._alter_stream is not None:
-                self._alter_stream(offset, out)
-
-        return SimpleNamespace(expand_into=expand_into)
 
 
 def flip_last(view: memoryview, least: int) -> None:

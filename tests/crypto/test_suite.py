@@ -18,8 +18,7 @@ from p2pfl.crypto.agreement import X25519
 from p2pfl.crypto.providers import Provider, libgcrypt
 from p2pfl.crypto.suite import NONCE_BYTES, SUITES, TAG_BYTES, Suite, available_providers, suite
 from tests.crypto.cipher_tools import LIBGCRYPT, OPENSSL, both_providers, expand, seal, unseal
-from tests.crypto.test_choice import Clock, Paced
-from tests.crypto.test_providers import Altered
+from tests.crypto.stand_ins import Altered, Clock, Paced
 
 WITHOUT_EXTRA = ["aes", "sm4"]
 short = st.binary(max_size=80)

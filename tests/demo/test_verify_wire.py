@@ -13,7 +13,7 @@ from p2pfl.demo.wire.report import Report
 from p2pfl.demo.wire.verify import ControlLauncher, WireSettings, verify_wire
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.report.run_folder import open_run
-from tests.demo.test_pcap import parse
+from tests.demo.pcap_reader import parse
 
 pytestmark = [pytest.mark.alone, pytest.mark.timeout(300)]
 

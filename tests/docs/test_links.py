@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.handbook import without_blocks
+from tests.docs.pages import anchors_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -35,12 +36,6 @@ def test_every_page_of_the_documents_can_be_reached_from_the_readme() -> None:
         links = re.findall(r"\]\(([^)#\s]+\.md)", page.read_text("utf-8"))
         waiting += [(page.parent / link).resolve() for link in links if ":" not in link]
     assert seen >= {page for page in PAGES if page.parent != ROOT}
-
-
-def anchors_of(text: str) -> set[str]:
-    """Return the anchors that GitHub gives to a page's headings: lower case, no punctuation, hyphens for spaces."""
-    headings = re.findall(r"^#+ (.+)$", without_blocks(text), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
 def test_pages_that_the_source_names_exist() -> None:

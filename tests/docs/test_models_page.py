@@ -10,25 +10,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.docs.handbook import blocks_of
+from tests.docs.pages import follow
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "models.md").read_text("utf-8")
 FIRST, LAST = PAGE.index("### A model from a hub"), PAGE.index("### Adapters of a large model")
-
-
-def follow(text: str, folder: Path) -> None:
-    for block in blocks_of(text):
-        if block.language == "python":
-            name = re.match(r"# (\w+\.py)\n", block.text)
-            assert name is not None, f"line {block.line}: no file name"
-            (folder / name[1]).write_text(block.text)
-        elif block.language == "sh":
-            start = f'set -e; python() {{ "{sys.executable}" "$@"; }}; p2pfl() {{ python -m p2pfl "$@"; }}'
-            ended = subprocess.run(
-                ["/bin/bash", "-c", f"{start}\n{block.text}"], cwd=folder, capture_output=True, text=True, check=False
-            )
-            assert not ended.returncode, f"{block.text}: {ended.stdout}{ended.stderr}"
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_models_page import follow
+from tests.docs.pages import follow
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 

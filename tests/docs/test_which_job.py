@@ -14,8 +14,8 @@ from p2pfl.studies.noisy.catalog import NOISY
 from p2pfl.studies.verdict import judge_study
 from p2pfl.vertical.terms import Action, VerticalTerms
 from p2pfl.vertical.verdict import judge_vertical
-from tests.docs.test_links import anchors_of
-from tests.node.test_verdict import NOISY_SUMS, PLAIN, SAFE
+from tests.docs.pages import anchors_of
+from tests.node.verdict_terms import NOISY_SUMS, PLAIN, SAFE
 from tests.studies.noisy.banks import EACH
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"

@@ -6,7 +6,7 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.settings.charter_terms import draft_terms
 from p2pfl.lab.simulate import simulate
-from tests.lab.test_engines_agree import MASKED, scenario
+from tests.lab.compared import MASKED, scenario
 
 FIVE_GROUPS = {"topology": "groups", "group_size": 3}
 MEDIAN = {"rule": "group-median"}

@@ -18,10 +18,11 @@ from p2pfl.lab.dense.variants import Each, SideBySide
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.evaluation import forward
 from p2pfl.learning.partition import dirichlet
-from p2pfl.learning.task import Examples, make_model
+from p2pfl.learning.task import make_model
 from p2pfl.learning.tasks.digits import Digits
 from p2pfl.learning.vector import assign, initial
-from tests.lab.stand_ins import Dpsgd, Fixed, Matrix, Quadratic, ring
+from tests.lab.engines import final, quadratics
+from tests.lab.stand_ins import Dpsgd, Fixed, Matrix, ring
 
 N = 10
 
@@ -52,23 +53,6 @@ def digits(peers=N, seed=0, algorithm=None, **changes):
         "rounds": 4, "seed": seed, "evaluated": lambda round: round == 3, "sampled": 3,
     }  # fmt: skip
     return Experiment(**settings | changes)
-
-
-def final(experiment):
-    engine = Engine(experiment)
-    while engine.round < experiment.rounds:
-        engine.step()
-    return engine.space.rows(engine.state["x"])
-
-
-def quadratics(targets, schedule, lr, rounds, steps=1):
-    """Peer i has f_i(x) = |x - b_i|^2 / 2, in float64."""
-    n, size = targets.shape
-    pool = Examples(torch.zeros(n, 1, dtype=torch.float64), targets)
-    return Experiment(
-        Quadratic(size), pool, pool, Whole(Shares.of([np.array([i]) for i in range(n)])), Mixing(schedule), Dpsgd(),
-        torch.zeros(size, dtype=torch.float64), n, steps, lambda _: lr, rounds, evaluated=lambda _: False,
-    )  # fmt: skip
 
 
 @pytest.mark.long

@@ -8,7 +8,6 @@ import pytest
 
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import validate
 from p2pfl.core.trace import PeerStarted, RoundEnded
 from p2pfl.crypto.suite import suite
 from p2pfl.demo.launcher import Launcher
@@ -16,7 +15,6 @@ from p2pfl.demo.local_federation import create_federation
 from p2pfl.gossip.group.machine import GroupMachine
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.secure_sum import MaskTerms
-from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.node.disk.charter_file import load_charter
@@ -26,19 +24,7 @@ from p2pfl.simulation.chance import stream
 from p2pfl.simulation.keyring import SimulatedKeyring
 from p2pfl.simulation.network.spec import PeerSpec
 from p2pfl.simulation.simnet import Network
-
-ROUNDS = 6
-
-
-def scenario(**values):
-    settings = {
-        "peers": 6, "seeds": [3], "training": {"rounds": ROUNDS, "local_steps": 2, "batch_size": 40},
-        "data": {"partition": "replacement", "examples": 40}, "averaging": {"topology": "ring"},
-        "evaluation": {"times": 4, "peers": 6},
-    }  # fmt: skip
-    for key, value in values.items():
-        settings[key] = settings.get(key, {}) | value if isinstance(value, dict) else value
-    return validate(Scenario, settings, "test")
+from tests.lab.compared import COMPLETE, MASKED, ONE_GROUP, ROUNDS, scenario
 
 
 @pytest.mark.long_except("ring", "exponential")
@@ -102,10 +88,6 @@ def test_one_group_of_all_averages_as_the_complete_graph_does_masked_or_not():
     for run in (plain, masked):
         np.testing.assert_allclose(run.frame["train_loss"], dense.frame["train_loss"], rtol=2e-3)
         assert (run.frame["consensus"].dropna() < 1e-9).all()
-
-
-ONE_GROUP = {"topology": "groups", "group_size": 6}
-COMPLETE, MASKED = {"topology": "complete"}, ONE_GROUP | {"masks": "on"}
 
 
 @pytest.mark.long

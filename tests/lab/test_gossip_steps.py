@@ -12,8 +12,8 @@ from p2pfl.lab.simulate import simulate
 from p2pfl.learning.algorithms.engine import Request
 from p2pfl.learning.partition import by_owner
 from p2pfl.learning.space import Block, Space
+from tests.lab.dotted import scenario
 from tests.lab.stand_ins import Fixed, Matrix, ring
-from tests.lab.test_own_classes import scenario
 
 N = 6
 SPACE = Space(N, (Block("a", (2, 2), (2, 3)), Block("b", (1,), (1,))), torch.float64)

@@ -11,21 +11,13 @@ from p2pfl.lab.dense.kernels.vmap import VmapKernel
 from p2pfl.learning.space import Block, Space
 from p2pfl.learning.task import Examples
 from p2pfl.learning.tasks.digits import Digits
-from p2pfl.learning.vector import assign, flatten, initial
+from p2pfl.learning.vector import assign, flatten
+from tests.lab.engines import LR, N, chosen, starts
 from tests.lab.stand_ins import Classes, cnn, mlp
 
-N, STEPS, BATCH, LR = 5, 3, 8, 0.2
 PLAIN = Pulls()
 NEAR = {"rtol": 1e-5, "atol": 1e-6}
 """Float32 over a few steps: other tiers sum in another order."""
-
-
-def chosen(count, peers=N, steps=STEPS, batch=BATCH):
-    return torch.randint(0, count, (peers, steps, batch), generator=torch.Generator().manual_seed(1))
-
-
-def starts(task, peers=N):
-    return torch.stack([torch.from_numpy(initial(task, i)) for i in range(peers)])
 
 
 def stepped(kernel, rows, batches, pulls=PLAIN):

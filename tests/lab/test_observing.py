@@ -11,8 +11,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.lab.results.comparison import compare, draw_run
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
-from tests.lab.test_simulate import PARAMETERS, PEERS, scenario
-from tests.lab.test_sweep import swept
+from tests.lab.scenarios import PARAMETERS, PEERS, scenario, swept
 
 
 def norms(state):

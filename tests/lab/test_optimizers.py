@@ -10,9 +10,9 @@ from p2pfl.lab.dense.kernels.optimizers import ELEMENTWISE
 from p2pfl.lab.simulate import simulate
 from p2pfl.learning.space import Space
 from p2pfl.learning.vector import assign, flatten
+from tests.lab.engines import BATCH, STEPS, N, chosen, starts
+from tests.lab.scenarios import scenario
 from tests.lab.stand_ins import Classes, mlp
-from tests.lab.test_kernels import BATCH, STEPS, N, chosen, starts
-from tests.lab.test_simulate import scenario
 
 SETTINGS = {
     torch.optim.SGD: {"lr": 0.1, "momentum": 0.9, "nesterov": True, "weight_decay": 0.01},

@@ -9,7 +9,7 @@ from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from p2pfl.learning.algorithms import ALGORITHMS
 from tests.lab.other_device import OtherDevice
-from tests.lab.test_simulate import scenario
+from tests.lab.scenarios import scenario
 
 OPTIONS = {
     "partial-sharing": {"options": {"personal": ["2"]}},

@@ -13,27 +13,22 @@ import torch
 
 import p2pfl.lab
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.settings import validate
 from p2pfl.lab import backends
 from p2pfl.lab.results.labels import labels_of
 from p2pfl.lab.settings.named_files import CLASSES
 from p2pfl.lab.settings.plugins import OwnRule
 from p2pfl.lab.settings.rates import Cosine, Steps
-from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from p2pfl.lab.theory.robust import Rule
 from p2pfl.learning.algorithms import Algorithm
 from p2pfl.learning.loading.class_files import ClassFile
+from tests.lab.dotted import SMALL, scenario
+from tests.lab.engines import final, quadratics
 from tests.lab.stand_ins import Fixed, ring
-from tests.lab.test_engine import final, quadratics
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "own"
-SMALL = {
-    "peers": 6, "seeds": [0], "training": {"rounds": 2, "batch_size": 8, "learning_rate": 0.2, "local_steps": 1},
-    "averaging": {"topology": "ring"}, "evaluation": {"times": 3, "peers": 2},
-}  # fmt: skip
 EVERY = {
     "data.partition": ("iid", "partition.py:PowerLaw", {"exponent": 0.5}),
     "training.algorithm": ("d-psgd", "algorithm.py:StepAfter", {}),
@@ -43,18 +38,6 @@ EVERY = {
     "attackers.attack": ("sign-flip", "attack.py:Mimic", {}),
     "defense.rule": ("none", "rule.py:Nearest", {"share": 0.5}),
 }
-
-
-def scenario(base=SMALL, **changes):
-    """A small one with changes by dotted key, a dot written as two underlines."""
-    values = {key: dict(value) if isinstance(value, dict) else value for key, value in base.items()}
-    for key, value in changes.items():
-        table, _, name = key.partition("__")
-        if name:
-            values.setdefault(table, {})[name] = value
-        else:
-            values[table] = value
-    return validate(Scenario, values, "test")
 
 
 def test_each_kind_has_an_example_of_at_most_30_lines():

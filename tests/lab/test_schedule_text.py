@@ -14,7 +14,7 @@ from p2pfl.lab.topology.figures import schedule_figure
 from p2pfl.lab.topology.report import analyze
 from p2pfl.lab.topology.schedule_report import CHANGING, analyze_schedule
 from p2pfl.report.drawing import png
-from tests.lab.test_topology_text import printed
+from tests.lab.scenarios import printed
 
 GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "scenarios.md"
 

@@ -11,30 +11,16 @@ import torch
 
 import p2pfl
 from p2pfl.core.errors import InvalidConfig, RoundFailed
-from p2pfl.core.settings import validate
 from p2pfl.lab.dense.local_training import RoundLocal
 from p2pfl.lab.exchange.costs import load_of
 from p2pfl.lab.exchange.presence import Presence, Present, among
 from p2pfl.lab.results.runs import ROUNDS_FILE, SUMMARY_FILE, is_complete, open_all, open_simulated, save
-from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.settings.scenario_files import load
 from p2pfl.lab.setup import Setup
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.theory.catalog import schedule
 from p2pfl.lab.theory.matrix import to_dense
-
-PEERS, PARAMETERS = 6, 4810
-
-
-def scenario(**values):
-    """A small one, with what is given put into its tables."""
-    settings = {
-        "peers": PEERS, "training": {"rounds": 6, "batch_size": 8}, "averaging": {"topology": "ring"},
-        "evaluation": {"times": 4, "peers": PEERS},
-    }  # fmt: skip
-    for key, value in values.items():
-        settings[key] = settings.get(key, {}) | value if isinstance(value, dict) else value
-    return validate(Scenario, settings, "test")
+from tests.lab.scenarios import PARAMETERS, PEERS, scenario
 
 
 def test_a_run_has_its_curves():

@@ -17,20 +17,9 @@ from p2pfl.lab.results.runs import SUMMARY_FILE, open_simulated
 from p2pfl.lab.settings.scenario import Scenario
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import points, sweep
+from tests.lab.scenarios import swept
 
 FIGURES = ("comparison.png", "comparison.svg", "comparison.pdf")
-
-
-def swept(**lists):
-    return validate(
-        Scenario,
-        {
-            "name": "small", "peers": 5, "seeds": [0, 1], "training": {"rounds": 3, "batch_size": 8},
-            "averaging": {"topology": "ring"}, "evaluation": {"times": 4, "peers": 3},
-            "sweep": {key.replace("__", "."): value for key, value in lists.items()},
-        },
-        "test",
-    )  # fmt: skip
 
 
 @pytest.mark.long

@@ -1,12 +1,10 @@
 """The report of a topology: its figures are those of the closed forms, and every refusal is one line."""
 
-import io
 import json
 from pathlib import Path
 
 import networkx as nx
 import pytest
-from rich.console import Console
 
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.gossip.theory.graphs import draw
@@ -15,21 +13,12 @@ from p2pfl.lab.theory.weights import WEIGHTS
 from p2pfl.lab.topology.figures import topology_figure
 from p2pfl.lab.topology.modes import Mode
 from p2pfl.lab.topology.report import TopologyReport, analyze, topologies
-from p2pfl.lab.topology.schedule_report import ScheduleReport
-from p2pfl.lab.topology.text import render_schedule, render_topology
 from p2pfl.report.drawing import png
+from tests.lab.scenarios import printed
 
 
 def mode(report: TopologyReport, name: str) -> Mode:
     return next(each for each in report.modes if each.name == name)
-
-
-def printed(report: TopologyReport | ScheduleReport, width: int = 200) -> str:
-    console = Console(file=io.StringIO(), width=width, highlight=False)
-    console.print(render_topology(report) if isinstance(report, TopologyReport) else render_schedule(report))
-    text = console.file.getvalue()  # type: ignore[attr-defined]
-    assert isinstance(text, str)
-    return text
 
 
 def test_the_figures_of_a_ring_are_those_of_the_closed_forms() -> None:

@@ -15,8 +15,7 @@ from p2pfl.lab.results.runs import UNFINISHED_FILE
 from p2pfl.lab.simulate import simulate
 from p2pfl.lab.sweep import sweep
 from p2pfl.learning.tensor_codec import decode, encode
-from tests.lab.test_simulate import scenario
-from tests.lab.test_sweep import swept
+from tests.lab.scenarios import scenario, swept
 
 REMEMBERING = {
     "a liar under the norm bound": {

@@ -8,8 +8,8 @@ from p2pfl.core.terms import AveragingTerms, TrainingTerms
 from p2pfl.demo import terms as demo_terms
 from p2pfl.learning.trainers.fading import ALARM, FADES
 from p2pfl.learning.trainers.make_trainer import make_trainer
-from tests.gossip.group.test_own_steps import Demo
-from tests.learning.test_stopping_trainer import Overfitting
+from tests.gossip.group.demo_peers import Demo
+from tests.learning.overfitting import Overfitting
 
 BOTH = pytest.mark.parametrize("algorithm", ["k-gt", "gradient-tracking"])
 

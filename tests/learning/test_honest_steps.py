@@ -10,7 +10,7 @@ from p2pfl.demo.settings import DemoSettings
 from p2pfl.learning.trainers.make_trainer import make_trainer
 from p2pfl.learning.trainers.step_size import honest_step
 from p2pfl.node.jobs.training.setup import Peer
-from tests.learning.test_devices import Mine
+from tests.learning.stateful import Mine
 from tests.pump import charter_for
 
 

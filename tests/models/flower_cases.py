@@ -10,10 +10,9 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.flower_app import FlowerApp
 from p2pfl.learning.task import load_task
+from tests.models.joining import banks, rounds_that_add
 from tests.models.members import EXAMPLES
-from tests.models.test_arrays import rounds_that_add
-from tests.models.test_join import act, banks  # noqa: F401 - a fixture
-from tests.node.script.test_progress_watch import SIZE, Member, model_of_zeros, peer_with_others
+from tests.node.script.linear_members import SIZE, Member, model_of_zeros, peer_with_others
 
 APP_AS_TASK = f"""
 import runpy, p2pfl
@@ -53,7 +52,7 @@ def test_an_app_trains_among_masked_peers(tmp_path):
     assert simulated(f"{tmp_path / 'task.py'}:Digits").eval_acc.iloc[-1] > 0.7
 
 
-def test_an_app_gets_its_configs_and_after_a_restart_its_state(tmp_path, act):  # noqa: F811
+def test_an_app_gets_its_configs_and_after_a_restart_its_state(tmp_path, act):
     act(rounds_that_add(1, []))
     app = ClientApp()
     seen = []

@@ -14,8 +14,7 @@ from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.node.script.arrays.holders import holder_of
 from p2pfl.node.script.arrays.leaves import new_array
 from p2pfl.node.script.frameworks import weights_of
-from tests.models.test_arrays import rounds_that_add
-from tests.models.test_join import act, banks  # noqa: F401 - a fixture
+from tests.models.joining import banks, rounds_that_add
 
 
 def variables(value):
@@ -24,7 +23,7 @@ def variables(value):
     return freeze(jax.tree.map(lambda array: jnp.full_like(array, value), made))
 
 
-def test_linens_variables_come_back_in_their_form_also_after_a_restart(tmp_path, act):  # noqa: F811
+def test_linens_variables_come_back_in_their_form_also_after_a_restart(tmp_path, act):
     act(rounds_that_add(1, []))
     folder = banks(tmp_path, variables(0))[0]
     assert holder_of(variables(0)).buffers() == ["batch_stats.layers_1.mean", "batch_stats.layers_1.var"]

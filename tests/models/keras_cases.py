@@ -9,8 +9,7 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.script.frameworks import weights_of
-from tests.models.test_arrays import rounds_that_add
-from tests.models.test_join import act, banks  # noqa: F401 - a fixture
+from tests.models.joining import banks, rounds_that_add
 from tests.node.script.stand_in import StandIn
 
 INPUTS = np.arange(16, dtype=np.float32).reshape(8, 2)
@@ -33,7 +32,7 @@ def test_keys_do_not_depend_on_what_the_process_has_built_before():
     assert keys[3:7] == ["1.kernel", "1.bias", "1.kernel_1", "1.bias_1"]
 
 
-def test_a_model_computes_with_the_charters_weights_and_keeps_its_optimizer(tmp_path, act):  # noqa: F811
+def test_a_model_computes_with_the_charters_weights_and_keeps_its_optimizer(tmp_path, act):
     act(rounds_that_add(0, []))
     first = network()
     first.layers[0].adapt(INPUTS)

@@ -15,7 +15,7 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.learning.raw_torch import raw_of
 from p2pfl.node.script.arrays.holders import KerasModel
 from p2pfl.node.script.frameworks import weights_of
-from tests.models.test_join import act, banks  # noqa: F401 - a fixture
+from tests.models.joining import banks, rounds_that_add
 
 Pair = namedtuple("Pair", "scale shift")
 
@@ -35,21 +35,7 @@ def nest(value=0.0):
     )
 
 
-def rounds_that_add(change, results):
-    """Return what a peer does whose average is its own model plus `change`. It notes each update in `results`."""
-
-    def rounds(peer):
-        vector = peer.initial.take()
-        for number in range(3):
-            vector = peer.trainer.train(vector, number).vector
-            results.append(vector.tolist())
-            peer.trainer.begin_state()()  # as for a checkpoint
-            vector = vector + change
-
-    return rounds
-
-
-def test_each_average_comes_back_in_the_form_of_the_nest(tmp_path, act):  # noqa: F811
+def test_each_average_comes_back_in_the_form_of_the_nest(tmp_path, act):
     sent = []
     act(rounds_that_add(1, sent))
     model = nest(9.0)
@@ -80,7 +66,7 @@ def test_bfloat16_of_the_charter_reaches_numpy_exactly():
     assert model["weight"].tolist() == values.tolist()
 
 
-def test_a_restarted_script_gets_back_what_it_kept_and_still_the_average(tmp_path, act):  # noqa: F811
+def test_a_restarted_script_gets_back_what_it_kept_and_still_the_average(tmp_path, act):
     act(rounds_that_add(1, []))
     folder = banks(tmp_path, {"weight": np.zeros(1)})[0]
     seen = []

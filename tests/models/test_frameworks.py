@@ -26,8 +26,8 @@ from p2pfl.node.disk.warnings_file import read_warnings
 from tests.docs.handbook import wait_until
 from tests.environments import ROOT, python_with
 from tests.living import make_consortium
+from tests.models.joining import BANKS, banks
 from tests.models.members import EXAMPLES
-from tests.models.test_join import BANKS, banks
 
 FRAMEWORKS = EXAMPLES / "frameworks"
 SAVE = "import p2pfl, {example} as example; p2pfl.save_model(example.network(), 'start.safetensors')"

@@ -21,23 +21,18 @@ import p2pfl
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.trace import Evaluated, PeerStarted
 from p2pfl.gossip.group.events import moved_back
-from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.federation import open_federation
 from p2pfl.node.disk.home import open_home
 from p2pfl.node.disk.run_files import FINISHED_FILE, MODEL_FILE
 from p2pfl.node.jobs.training.recorder import Recorder
-from p2pfl.node.jobs.training.script_channel import Channel, connect, listen
+from p2pfl.node.jobs.training.script_channel import Channel, listen
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.status import status_of
-from p2pfl.node.script import peer_link
 from p2pfl.report.run_folder import open_run
 from p2pfl.report.write import report
 from tests.living import living, make_consortium  # noqa: F401 - a fixture
-from tests.models.members import EXAMPLES
-
-LOOPS = EXAMPLES / "loops"
-BANKS = ("bank-0", "bank-1", "bank-2")
+from tests.models.joining import LOOPS, banks
 
 
 def network(outputs=2):
@@ -45,18 +40,6 @@ def network(outputs=2):
     model[0].requires_grad_(False)
     model[3].weight = model[2].weight
     return model
-
-
-def banks(path, model, **training):
-    """Return three members' folders under a signed charter of the task `script`, with masks."""
-    p2pfl.save_model(model, path / "start.safetensors")
-    terms = {"training": {"rounds": 3} | training}
-    charter = draft_charter(path / "draft", "banks", "script", terms, start=path / "start.safetensors")
-    (path / "start.safetensors").unlink()
-    folders = make_consortium(path, BANKS, charter)
-    for folder in folders.values():
-        (folder / charter.model.file).write_bytes((path / "draft" / charter.model.file).read_bytes())
-    return list(folders.values())
 
 
 def test_the_script_has_three_more_lines():
@@ -101,29 +84,6 @@ def test_only_the_peers_user_can_reach_its_socket(tmp_path):
         assert (tmp_path / "script.sock").stat().st_mode & 0o777 == 0o600
         with pytest.raises(InvalidConfig, match="another peer of this member waits"):
             listen(tmp_path)
-
-
-class InThread(peer_link.PeerProcess):
-    """A peer without a network in a thread, which does to its trainer what `act` says."""
-
-    act = thread = None
-
-    def connect(self):
-        if InThread.thread is None:
-            InThread.thread = threading.Thread(target=lambda: InThread.act(Peer.prepare(self.home())), daemon=True)
-            InThread.thread.start()
-        while InThread.thread.is_alive():
-            if channel := connect(self.home().run_path):
-                return channel
-            InThread.thread.join(0.01)
-        pytest.fail("the peer has ended")
-
-
-@pytest.fixture
-def act(monkeypatch):
-    monkeypatch.setattr(peer_link, "PeerProcess", InThread)
-    monkeypatch.setattr(InThread, "thread", None)
-    return lambda function: monkeypatch.setattr(InThread, "act", function)
 
 
 def test_a_script_that_dies_is_followed_by_one_with_its_round_its_model_and_its_optimizer(tmp_path, act):

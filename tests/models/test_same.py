@@ -16,8 +16,7 @@ from p2pfl.node.jobs.training.same_values import ComparingWorker, SameValues
 from p2pfl.node.jobs.training.script_task import warn_script
 from p2pfl.node.script.digests import digests_of
 from tests.living import make_consortium
-from tests.models.test_arrays import rounds_that_add
-from tests.models.test_join import BANKS, act, banks  # noqa: F401 - a fixture
+from tests.models.joining import BANKS, banks, rounds_that_add
 from tests.node.charter.wires import Network, Wire
 
 RIGHT = {"columns": ["age"], "classes": ["cat", "dog"]}
@@ -133,7 +132,7 @@ def test_who_gives_nothing_is_named(charter):
     ]
 
 
-def test_the_next_script_of_a_running_peer_must_give_the_same(tmp_path, act):  # noqa: F811
+def test_the_next_script_of_a_running_peer_must_give_the_same(tmp_path, act):
     act(rounds_that_add(1, []))
     model = {"weight": np.zeros(1)}
     folder = banks(tmp_path, model)[0]
@@ -148,7 +147,7 @@ def test_the_next_script_of_a_running_peer_must_give_the_same(tmp_path, act):  #
     assert first_round(RIGHT) == 0
 
 
-def test_the_script_shows_a_warning_of_its_peer_once(tmp_path, act):  # noqa: F811
+def test_the_script_shows_a_warning_of_its_peer_once(tmp_path, act):
     def rounds(peer):
         warn_script(peer.federation.task.task, "they differ")
         rounds_that_add(1, [])(peer)

@@ -58,8 +58,8 @@ from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network import budget
 from p2pfl.node.network.framing import read_bulk_header, skip_payload
 from p2pfl.node.network.transport import IncomingLane, LaneKind, OutgoingLane
+from tests.node.drivers import AddOne, nowhere
 from tests.node.libp2p.libp2p_tools import network
-from tests.node.test_driver import AddOne, nowhere
 from tests.pump import charter_for, identities
 from tests.trio_tools import trio_test
 

@@ -10,7 +10,7 @@ from p2pfl.core.statements import Vote, decode_statement, encode_body
 from p2pfl.core.wire import Message, Ping, StatementMessage
 from p2pfl.node.driver import Driver, Hooks
 from tests.memory import MemoryNetwork, MemoryTransport, run_trio
-from tests.node.test_driver import AddOne, nowhere
+from tests.node.drivers import AddOne, nowhere
 from tests.pump import identities
 
 ME, HONEST, LIAR = (identity.peer_id for identity in identities(3))

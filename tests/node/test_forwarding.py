@@ -20,7 +20,7 @@ from p2pfl.node.driver import Driver, Hooks
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from tests.memory import run_trio
-from tests.node.test_driver import AddOne, nowhere
+from tests.node.drivers import AddOne, nowhere
 from tests.pump import charter_for, identities
 
 MEMBERS, ROUNDS, UPLOADER, AGGREGATOR = 4, 2, 1, 3

@@ -16,7 +16,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.crypto.charter.signing import charter_faults
 from p2pfl.node.disk.charter_file import load_charter
 from p2pfl.node.disk.home import open_home
-from tests.packaging.test_packaging import LEAVING, ROOT, instructions
+from tests.packaging.sources import LEAVING, ROOT, instructions
 
 yaml = pytest.importorskip("yaml")
 

@@ -1,9 +1,7 @@
 """Installed from a wheel or a Git URL, outside the source: commands and tutorial work, and the manual is there."""
 
-import os
 import re
 import shutil
-import subprocess
 import sys
 import sysconfig
 from pathlib import Path
@@ -12,12 +10,12 @@ import pytest
 
 from p2pfl.core.config import PeerConfig
 from p2pfl.node.disk.home import create_home
+from tests.commands.running import COMMANDS
 from tests.docs.session import follow_page
-from tests.test_cli import COMMANDS
+from tests.packaging.sources import copy_source, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-ROOT = Path(__file__).resolve().parents[2]
 HELP = """
 import sys
 from p2pfl import __file__
@@ -29,24 +27,6 @@ for command in sys.argv[1:]:
     except SystemExit as end:
         assert not end.code, command
 """
-
-
-def run(*command: str | Path, folder: Path) -> str:
-    """Run a command that must succeed, without what points to the source; return what it prints."""
-    environment = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"} | {"COLUMNS": "300"}
-    ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
-
-
-def copy_source(source: Path) -> None:
-    """Copy the files that git tracks, as they are now, into a new folder."""
-    if shutil.which("git") is None or not (ROOT / ".git").exists():
-        pytest.skip("this needs git, and a copy of the source made by it")
-    for name in run("git", "ls-files", "-z", folder=ROOT).split("\0"):
-        if (ROOT / name).is_file():
-            (source / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, source / name)
 
 
 @pytest.fixture(scope="module", params=["wheel", "git"])

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.packaging.test_installed import copy_source, run
+from tests.packaging.sources import copy_source, run
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -22,11 +22,7 @@ from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.disk.home import Home, create_home, open_home
 from p2pfl.node.monitoring.health import CLIENT_SECONDS
-
-ROOT = Path(__file__).parents[2]
-CONTAINER = ROOT / "packaging/Containerfile"
-LEAVING = 20.0
-"""Seconds for goodbyes and the model, beside `stop_seconds`."""
+from tests.packaging.sources import LEAVING, ROOT, instructions
 
 
 @pytest.fixture
@@ -86,18 +82,6 @@ def test_systemd_understands_the_unit(home: Home, tmp_path: Path) -> None:
         capture_output=True, text=True, check=False, timeout=60,
     )  # fmt: skip
     assert (ended.returncode, ended.stderr) == (0, "")
-
-
-def instructions() -> list[list[tuple[str, str]]]:
-    """Return the stages, each with its instructions."""
-    lines = re.sub(r"^#.*\n", "", CONTAINER.read_text(), flags=re.MULTILINE).replace("\\\n", "").splitlines()
-    stages: list[list[tuple[str, str]]] = []
-    for line in filter(None, lines):
-        name, _, rest = line.partition(" ")
-        if name == "FROM":
-            stages.append([])
-        stages[-1].append((name, rest.strip()))
-    return stages
 
 
 def test_the_image_runs_without_privileges_and_without_what_it_was_built_with() -> None:

@@ -16,7 +16,7 @@ from p2pfl.core.errors import InvalidConfig
 from tests.docs.python_reference import STABLE
 from tests.living import Living, make_consortium
 from tests.released.checkouts import checkout, python
-from tests.vertical.test_jobs import write_tables
+from tests.vertical.customers import write_tables
 
 COMMIT = "e08661f"
 RELEASED = Path(__file__).parent / COMMIT

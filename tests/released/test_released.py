@@ -4,13 +4,11 @@ import csv
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,32 +24,9 @@ from p2pfl.learning.task import load_task, read_data
 from p2pfl.learning.vector import initial
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.released.answers import answer, output, unpack
+from tests.released.folders import BANKS, HERE, RELEASED, RELEASES, each_release, stopped  # noqa: F401
 from tests.released.task_versions import SAMPLES, behavior
 
-
-@dataclass(frozen=True)
-class Release:
-    """What differs between the folders of releases.
-
-    Attributes:
-        stopped_at: the number of rounds that the members in `half/` have made.
-        programs: files that run as programs.
-        tasks: tasks in `examples/`.
-    """
-
-    stopped_at: int
-    programs: tuple[str, ...]
-    tasks: tuple[str, ...]
-
-
-RELEASES = {
-    "5d62572": Release(
-        9, ("program.py", "examples/lab.py"), ("own_task.py:SmallCnn", "next_character.py:NextCharacter")
-    ),
-    "1a3f03c": Release(8, ("program.py", "examples/lab.py", "examples/engine.py"), ("own_task.py:SmallCnn",)),
-}
-HERE = Path(__file__).parent
-RELEASED = [HERE / commit for commit in sorted(RELEASES)]
 ANSWERS = [
     pytest.param(released, command, expected, id=f"{released.name}-{command}")
     for released in RELEASED
@@ -59,9 +34,6 @@ ANSWERS = [
 ]
 TRAINED_AGAIN = {"alone", "gain"}
 """What a report measures on models that it trains itself; another processor rounds differently on the way."""
-BANKS = ("bank-a", "bank-b", "bank-c")
-
-each_release = pytest.mark.parametrize("released", RELEASED, ids=lambda released: released.name)
 
 
 def each(kind: str) -> list[Any]:
@@ -97,21 +69,7 @@ def check(found: Any, expected: Any, key: str = "", tolerance: float = 1e-9) -> 
 
 
 @pytest.fixture
-def stopped(released: Path, tmp_path: Path) -> Path:
-    """Return the folder of three members that were stopped while they trained; its charter has their ports."""
-    unpack(released, tmp_path)
-    for bank in BANKS:
-        listen = json.loads(output("status", str(tmp_path / "half" / bank), "--json"))["peer"]["listen"]
-        port = int(listen[0].rpartition("/")[2])
-        try:
-            socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            pytest.skip(f"another program listens on port {port}, which the stored charter gives to {bank}")
-    return tmp_path / "half"
-
-
-@pytest.fixture
-def running(stopped: Path) -> Iterator[dict[str, subprocess.Popen[str]]]:
+def running(stopped: Path) -> Iterator[dict[str, subprocess.Popen[str]]]:  # noqa: F811
     with ExitStack() as ends:
         peers = {}
         for bank in BANKS:
@@ -130,7 +88,9 @@ def rounds_of(folder: Path) -> list[int]:
 @pytest.mark.timeout(300)
 @each_release
 def test_members_that_the_release_stopped_go_on_where_they_were(
-    released: Path, stopped: Path, running: dict[str, subprocess.Popen[str]]
+    released: Path,
+    stopped: Path,  # noqa: F811
+    running: dict[str, subprocess.Popen[str]],
 ) -> None:
     stopped_at = RELEASES[released.name].stopped_at
     # Two new rounds show it; the time limit ends the test if they never come.

@@ -15,8 +15,8 @@ from p2pfl.node.disk.tracefile import TRACE_FILE, TraceWriter
 from p2pfl.node.disk.upload_log import Owner, Spent
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.report.trained_model import load_trained
-from tests.commands.test_change import run
-from tests.node.charter.test_drafts import signed_by
+from tests.commands.running import run
+from tests.node.charter.versions import signed_by
 from tests.node.homes import keep_change
 from tests.node.jobs.peers import found
 

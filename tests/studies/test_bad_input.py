@@ -6,8 +6,8 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies import NoAnswer
+from tests.studies.samples import people
 from tests.studies.tables import answer_of, shares
-from tests.studies.test_rules import people
 
 
 @pytest.mark.parametrize(

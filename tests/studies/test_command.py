@@ -12,9 +12,8 @@ from p2pfl import studies
 from p2pfl.core.verdict import Verdict
 from p2pfl.studies import Answer
 from p2pfl.studies.catalog import STUDIES
+from tests.studies.samples import JUDGES, people
 from tests.studies.tables import answer_of, shares
-from tests.studies.test_rules import JUDGES, people
-from tests.test_cli import p2pfl  # noqa: F401
 
 FILES = ("--rehearse", "a.csv", "b.parquet", "c.csv")
 
@@ -26,7 +25,7 @@ def write(table):
     c.to_csv("c.csv", index=False, sep=";", decimal=",", encoding="utf-8-sig")
 
 
-def test_a_rehearsal_reads_any_table_and_prints_all_digits(p2pfl):  # noqa: F811
+def test_a_rehearsal_reads_any_table_and_prints_all_digits(p2pfl):
     write(people().assign(customer=range(400)))
     printed = json.loads(p2pfl("study", "describe", *FILES, "--quantiles", "0.1,0.5", "--json", "-o", "out").out)
     numbers = next(table for table in printed["tables"] if table["name"] == "numbers")
@@ -38,7 +37,7 @@ def test_a_rehearsal_reads_any_table_and_prints_all_digits(p2pfl):  # noqa: F811
     assert "is not empty" in p2pfl.fault("study", "describe", *FILES, "-o", "out")
 
 
-def test_table_1_points_to_levels_and_names_an_unnamed_column_once(p2pfl):  # noqa: F811
+def test_table_1_points_to_levels_and_names_an_unnamed_column_once(p2pfl):
     for name, part in zip("abc", shares(people(), 3), strict=True):
         part.to_csv(f"{name}.csv")  # with row names, as R writes
     describe = "study", "describe", "--rehearse", "a.csv", "b.csv", "c.csv"
@@ -62,7 +61,7 @@ def test_a_category_that_a_formula_has_twice_gets_one_note():
     assert answer.notes.count("y[0] is the reference.") == 1
 
 
-def test_values_that_members_write_differently_are_one_level(p2pfl):  # noqa: F811
+def test_values_that_members_write_differently_are_one_level(p2pfl):
     table = people()
     table.loc[300:, "job"] = table.job.str.upper()
     write(table)
@@ -73,7 +72,7 @@ def test_values_that_members_write_differently_are_one_level(p2pfl):  # noqa: F8
     ).values.tolist()
 
 
-def test_a_common_word_for_nothing_is_a_value_and_a_members_code_is_missing(p2pfl):  # noqa: F811
+def test_a_common_word_for_nothing_is_a_value_and_a_members_code_is_missing(p2pfl):
     write(people().replace({"baker": "None", "clerk": "unk"}))
     printed = json.loads(
         p2pfl("study", "crosstab", *FILES, "--columns", "job,y", "--read", "columns.job.missing=unk", "--json").out
@@ -81,7 +80,7 @@ def test_a_common_word_for_nothing_is_a_value_and_a_members_code_is_missing(p2pf
     assert [row[0] for row in printed["tables"][0]["rows"]] == ["None", "nurse", "all"]
 
 
-def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):  # noqa: F811
+def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):
     write(JUDGES)
     assert "job[(other)] is judge" in p2pfl.fault("study", "regression", *FILES, "age ~ job")
     listed = "--levels", "job=nurse,judge,baker,clerk"
@@ -104,7 +103,7 @@ def test_a_value_that_no_member_has_often_is_other_unless_it_is_listed(p2pfl):  
         (["evaluate", *FILES, "--model", "a.csv"], "is no model of a study"),
     ],
 )
-def test_a_mistake_is_one_line_and_writes_nothing(p2pfl, arguments, words):  # noqa: F811
+def test_a_mistake_is_one_line_and_writes_nothing(p2pfl, arguments, words):
     write(people(60))
     assert words in p2pfl.fault("study", *arguments)
     assert not Path("runs").exists()

@@ -1,7 +1,5 @@
 """Negative binomial, multinomial, ordinal and mixed models against R. Its figures stand below their calls."""
 
-import json
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -9,8 +7,8 @@ import pytest
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.studies import Mixed, NoAnswer, Regression
 from p2pfl.studies.job.model import StudyModel
-from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.tables.table import read_table
+from tests.studies.samples import model_of
 from tests.studies.tables import _file, answer_of, cancer, members_of, shares, survey
 
 
@@ -18,10 +16,6 @@ def assert_equals_r(tables, estimates, errors, tolerance=1e-5):
     rows = np.array([row[1:3] for table in tables for row in table.rows])
     assert np.abs((rows[:, 0] - estimates) / errors).max() < tolerance
     assert rows[:, 1] == pytest.approx(errors, rel=tolerance)
-
-
-def model_of(answer):
-    return read_fitted(json.loads(json.dumps(answer.models["model.json"])), "model.json")
 
 
 def people(rows=300):

@@ -4,33 +4,15 @@ import shutil
 
 import pytest
 
-from p2pfl import studies
 from p2pfl.studies.job.history import LOST_FILE, ROWS_FILE, SKETCH_FILE, missing_records
 from tests.living import BANKS, make_consortium
 from tests.node.consortium.offline import Offline
-
-STUDY = studies.Describe(columns=["income"])
+from tests.studies.history import STUDY, checked, finished_study
 
 
 @pytest.fixture
 def banks(tmp_path):
     return Offline(make_consortium(tmp_path, BANKS[:3]))
-
-
-def checked(banks):
-    """Return a further study as its proposer's check sees it, and that check's warnings."""
-    seen = []
-    banks["bank-a"].propose(STUDY, confirm=lambda job, checked: seen.extend((job, checked.warnings))).withdraw()
-    return seen
-
-
-def finished_study(banks):
-    job = banks["bank-a"].propose(STUDY)
-    banks.carry()
-    for name in BANKS[1:3]:
-        banks[name].job(job.id).approve()
-    banks.carry()
-    return banks.run(job)
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,7 @@ from p2pfl.core.errors import P2pflError
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.studies.job.kind import save_answer
 from tests.living import BANKS, living  # noqa: F401
-from tests.studies.tables import cancer, shares
-from tests.test_cli import p2pfl  # noqa: F401
+from tests.studies.proposals import started
 
 pytestmark = pytest.mark.timeout(900)
 COLUMNS = ["age", "tgrade", "pnodes", "progrec"]
@@ -26,28 +25,6 @@ EACH = [
     studies.Scorecard(target="cens", columns=COLUMNS),
     studies.Evaluate(score="pnodes", target="cens"),
 ]
-
-
-@pytest.fixture
-def files(living, tmp_path, request):  # noqa: F811
-    """Give each bank a share of the patients, as a data set of this test's own."""
-    paths = [tmp_path / f"{name}.csv" for name in BANKS]
-    for name, path, part in zip(BANKS, paths, shares(cancer()), strict=True):
-        part.to_csv(path, index=False)
-        living.add_dataset(name, tmp_path.name, path)
-    yield paths
-    for job in living["bank-a"].jobs():
-        if job.state.is_open and job.kind != "training":
-            job.withdraw()
-    for name in BANKS:  # Other tests use the same rows, and must not be warned of these.
-        for path in living.folders[name].glob("jobs/*/rows.sketch"):
-            path.unlink()
-            path.with_name("rows.lost").touch()
-
-
-def started(living, study, files, **more):  # noqa: F811
-    dataset = files[0].parent.name
-    return living.approve(living["bank-a"].propose(study, dataset=dataset, **more), dataset=dataset)
 
 
 def assert_as_rehearsed(living, job, study, files):  # noqa: F811

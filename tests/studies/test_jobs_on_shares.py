@@ -31,15 +31,14 @@ from p2pfl.studies.protocol.shares_machine import SharesMachine
 from p2pfl.tables.read_options import options_of
 from tests.gossip.shares.network import network
 from tests.living import BANKS, living  # noqa: F401
+from tests.studies.proposals import RUNTIME, edit, proposed, started
 from tests.studies.tables import cancer, members_of, shares
-from tests.studies.test_jobs import files, started  # noqa: F401
-from tests.studies.test_kind import RUNTIME, banks, edit, proposed  # noqa: F401
 
 TREES = studies.Trees(target="default", trees=3)
 COLUMNS = ["age", "tsize", "pnodes", "progrec"]
 
 
-def test_the_proposal_names_the_holders_and_says_what_they_can_read(banks):  # noqa: F811
+def test_the_proposal_names_the_holders_and_says_what_they_can_read(banks):
     job, checked = proposed(banks, TREES)
     assert job.charter.terms()["engine"] == 1
     sends = KIND.summary(job).sends
@@ -57,7 +56,7 @@ def test_the_proposal_names_the_holders_and_says_what_they_can_read(banks):  # n
     assert any(warning.startswith("3 members hold shares, which takes over 3 times") for warning in checked.warnings)
 
 
-def test_trees_without_the_engine_are_read_and_never_started(banks):  # noqa: F811
+def test_trees_without_the_engine_are_read_and_never_started(banks):
     job, _ = proposed(banks, TREES)
     terms = {key: value for key, value in job.charter.terms().items() if key not in ("engine", "needs_p2pfl_0_3")}
     old = replace(job, charter=KIND.charter(terms, "bank-a", {}))
@@ -67,14 +66,14 @@ def test_trees_without_the_engine_are_read_and_never_started(banks):  # noqa: F8
             step(old)
 
 
-def test_other_studies_have_no_engine(banks):  # noqa: F811
+def test_other_studies_have_no_engine(banks):
     job, _ = proposed(banks, studies.Regression("debt ~ age"))
     assert "engine" not in job.charter.terms()
     with pytest.raises(ValidationError, match="does not run on shares"):
         StudyCharter.model_validate(dict(job.charter) | {"engine": 1})
 
 
-def test_each_start_draws_from_the_same_secret_and_the_same_order_of_rows(banks):  # noqa: F811
+def test_each_start_draws_from_the_same_secret_and_the_same_order_of_rows(banks):
     job, _ = proposed(banks, TREES)
     path = job.folder / SECRET_FILE
     first = study_machine(job, RUNTIME)

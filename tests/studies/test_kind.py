@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pandas as pd
 import pytest
@@ -18,26 +17,9 @@ from p2pfl.node.jobs.kind_outputs import Result
 from p2pfl.studies.job.kind import KIND, StudyOptions
 from p2pfl.studies.job.model import StudyModel
 from p2pfl.studies.job.run import keep_ending, study_machine
-from tests.living import BANKS, Living, make_consortium
-from tests.studies.test_further_families import model_of
-
-RUNTIME = SimpleNamespace(progress=lambda *_: None)
-
-
-@pytest.fixture
-def banks(tmp_path):
-    return Living(make_consortium(tmp_path))
-
-
-def proposed(banks, study, **more):
-    """Return the job as the proposer's check sees it, and what that check found."""
-    found = []
-    job = banks["bank-a"].propose(study, confirm=lambda *both: found.extend(both), **more)
-    return replace(found[0], id=job.id, folder=job.terms().folder), found[1]
-
-
-def edit(job, change):
-    change(pd.read_csv(job.dataset.data["path"])).to_csv(job.dataset.data["path"], index=False)
+from tests.living import BANKS
+from tests.studies.proposals import RUNTIME, edit, proposed
+from tests.studies.samples import model_of
 
 
 def test_the_six_lines_say_what_the_study_reveals_and_when_its_rules_hold(banks):

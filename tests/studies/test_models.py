@@ -13,7 +13,6 @@ from sklearn.metrics import roc_auc_score
 from p2pfl import studies
 from p2pfl.studies.job.kind import save_answer
 from tests.studies.tables import answer_of, members_of, survey
-from tests.test_cli import p2pfl  # noqa: F401
 
 COLUMNS = ["gaps", "job", "rate_marriage"]
 STUDIES = {
@@ -38,7 +37,7 @@ def answer(name):
 
 
 @pytest.fixture
-def run(p2pfl):  # noqa: F811
+def run(p2pfl):
     def run(name, command, *more):
         save_answer(answer(name), Path("model"), plots=False)
         ended = p2pfl(command, "model", *more)
@@ -112,7 +111,7 @@ def test_the_study_evaluate_measures_a_model_as_the_command_does_on_pooled_rows(
     assert found == [pytest.approx(float(pooled[pooled.index(metric.replace("R squared", "r2")) + 1]), abs=0.001)]
 
 
-def test_a_scorecard_says_how_to_get_reasons_to_decline(run, p2pfl):  # noqa: F811
+def test_a_scorecard_says_how_to_get_reasons_to_decline(run, p2pfl):
     adverse = run("scorecard", "predict", "new.csv", "--reasons", "1", "--cutoff", "0")
     assert set(adverse.label) == {"1"}
     assert "rate_marriage" not in set(adverse["reason 1"][table().rate_marriage.head(200) == 5])
@@ -126,7 +125,7 @@ def test_predict_takes_the_option_that_a_refused_number_names(run):
     assert "problem" not in run("trees", "predict", "one.csv", "--read", "columns.gaps.decimal=,")
 
 
-def test_what_a_study_cannot_do_is_said(run, p2pfl):  # noqa: F811
+def test_what_a_study_cannot_do_is_said(run, p2pfl):
     run("trees", "export", "copy.json")
     assert "name a table with the target" in p2pfl.fault("evaluate", "model")
     assert "give a number, or use --job" in p2pfl.fault("predict", "model", "new.csv", "--cutoff", "balanced")

@@ -16,8 +16,8 @@ from p2pfl.studies.expressions.formula import parse_formula, reads_as_in_0_2, te
 from p2pfl.studies.levels import united
 from p2pfl.studies.models.fitted import read_fitted
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
+from tests.studies.samples import people
 from tests.studies.tables import answer_of, cancer, members_of, shares, totals_of
-from tests.studies.test_rules import people
 
 
 def hospitals():

@@ -12,19 +12,8 @@ from p2pfl.studies import HIDDEN, NoAnswer
 from p2pfl.studies.disclosure import merged_groups
 from p2pfl.studies.overlap import closest, digest_of, sketch_of
 from p2pfl.studies.rehearsal import rehearsal_members, run_together
+from tests.studies.samples import JUDGES, people
 from tests.studies.tables import answer_of, members_of, shares, totals_of
-
-
-def people(rows=400, **columns):
-    draw = np.random.default_rng(0)
-    found = {"age": draw.normal(50, 10, rows), "income": draw.lognormal(10, 1, rows), "y": draw.integers(0, 2, rows)}
-    table = pd.DataFrame(found | {"job": draw.choice(["baker", "clerk", "nurse"], rows)})
-    for name, cells in columns.items():
-        table.loc[[*cells], name] = [*cells.values()]
-    return table
-
-
-JUDGES = people(job={3: "judge", 399: "judge"}, y={3: 1, 399: 1})
 
 
 @pytest.mark.parametrize("members", [1, 2, 3, 7])

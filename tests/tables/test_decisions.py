@@ -12,7 +12,7 @@ from p2pfl.tables.draft import draft_columns, draft_table
 from p2pfl.tables.read_options import NO_OPTIONS, with_answers
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
-from tests.tables.test_reading import written
+from tests.tables.samples import written
 
 
 def answers(*texts):

@@ -20,7 +20,7 @@ from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
-from tests.tables.test_reading import PLAIN, TERMS, column, drafted, same_as_plain, written
+from tests.tables.samples import PLAIN, TERMS, column, drafted, same_as_plain, written
 
 
 def workbook(folder: Path, rows: Sequence[Sequence[object]]) -> Columns:

@@ -25,7 +25,7 @@ from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.summary import describe_table
 from p2pfl.tables.table import read_table
-from tests.tables.test_reading import PLAIN, TERMS, same_as_plain
+from tests.tables.samples import PLAIN, TERMS, same_as_plain
 
 FRAME = pd.read_csv(io.StringIO(PLAIN))
 

@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl import studies
 from p2pfl.core.errors import InvalidConfig
-from tests.tables.test_translate import values_of
+from tests.tables.samples import values_of
 
 
 @pytest.mark.parametrize(("measured_rows", "below"), [(20, 1), (20, 10), (4, 1)])

@@ -11,52 +11,15 @@ import openpyxl
 import pytest
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.core.table_terms import ColumnTerms, TableTerms, TargetTerms
+from p2pfl.core.table_terms import ColumnTerms
 from p2pfl.learning.task import read_data
 from p2pfl.learning.tasks.tabular_2 import Tabular2
-from p2pfl.tables.check import CheckedTable, check_table
-from p2pfl.tables.draft import TableDraft, draft_table
+from p2pfl.tables.check import check_table
 from p2pfl.tables.input_layout import to_inputs
-from p2pfl.tables.number_reader import NumberColumn
 from p2pfl.tables.read_options import ReadOptions
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
-
-TERMS = TableTerms(
-    target=TargetTerms(column="lapsed", classes=("no", "yes")),
-    columns={
-        "premium": ColumnTerms(kind="number", low=0, high=4000),
-        "region": ColumnTerms(kind="category", values=("north", "Köln", "北京"), missing="zero"),
-    },
-)
-PLAIN = "premium,region,lapsed\n1250.5,north,no\n80,Köln,yes\n3999,北京,no\n"
-
-
-def written(folder: Path, text: str | bytes, name: str = "a.csv") -> Path:
-    path = folder / name
-    path.write_bytes(text if isinstance(text, bytes) else text.encode())
-    return path
-
-
-def column(folder: Path, cells: list[str], **reading: str) -> NumberColumn:
-    """Return a column of cells, in a file where nothing else shows how numbers are written."""
-    path = written(folder, "x;y\n" + "".join(f"{cell};a\n" for cell in cells))
-    return read_columns(path, None, ReadOptions(**reading)).numbers("x")
-
-
-def drafted(folder: Path, header: str, rows: list[str], **options) -> TableDraft:
-    return draft_table(written(folder, "\n".join([header, *rows]) + "\n"), "y", ReadOptions(**options))
-
-
-def same_as_plain(folder: Path, found: CheckedTable) -> bool:
-    plain = check_table(written(folder, PLAIN, "plain.csv"), TERMS)
-    assert plain.faults == found.faults == ()
-    assert plain.inputs is not None
-    assert found.inputs is not None
-    assert plain.targets is not None
-    assert found.targets is not None
-    return np.array_equal(plain.inputs, found.inputs) and np.array_equal(plain.targets, found.targets)
-
+from tests.tables.samples import PLAIN, TERMS, column, drafted, same_as_plain, written
 
 # Files
 

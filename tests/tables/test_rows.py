@@ -9,7 +9,7 @@ from p2pfl.tables.check import check_table
 from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
 from p2pfl.tables.reader import read_columns
 from p2pfl.tables.table import read_table
-from tests.tables.test_reading import PLAIN, TERMS, same_as_plain, written
+from tests.tables.samples import PLAIN, TERMS, same_as_plain, written
 
 HEADER, *ROWS = PLAIN.splitlines()
 

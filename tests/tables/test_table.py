@@ -10,8 +10,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.tables.draft import draft_terms
 from p2pfl.tables.input_layout import to_inputs
 from p2pfl.tables.table import read_table
-from tests.tables.test_check import GOOD, INPUTS, TERMS
-from tests.tables.test_reading import written
+from tests.tables.checked import GOOD, INPUTS, TERMS
+from tests.tables.samples import written
 
 
 def test_a_table_has_numbers_codes_missing_cells_and_ids(tmp_path):

@@ -16,9 +16,10 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.table_terms import TableTerms
 from p2pfl.tables.check import check_table
 from p2pfl.tables.guess import guess_answers
-from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions, with_answers
+from p2pfl.tables.read_options import NO_OPTIONS, ReadOptions
 from p2pfl.tables.reading_context import files_read
 from p2pfl.tables.translate import absent_columns, translate_table
+from tests.tables.samples import kept_for, values_of
 
 COLUMNS = {
     "amount": {"kind": "number", "low": 0.0, "high": 10_000.0, "missing": "zero"},
@@ -58,10 +59,6 @@ CELLS = st.one_of(
     st.text('0123456789.,e+-%()"€/ ', max_size=9),
     st.text(st.characters(codec="utf-8", exclude_characters="\r\n"), max_size=4),
 )
-
-
-def kept_for(path, options=NO_OPTIONS):
-    return options.model_copy(update={"kept": {str(path): guess_answers(path, options)}})
 
 
 def rows_of(path, options, terms=TERMS):
@@ -105,22 +102,6 @@ def write_json(path, rows):
     path.write_text(
         "\n".join(row if isinstance(row, str) else json.dumps(dict(zip(NAMES, row, strict=True))) for row in rows)
     )
-
-
-def values_of(tmp_path, cells, column, answers=(), first=None):
-    """Return the numbers that a model gets for cells, by the answers about the cells `first`; and the warnings."""
-    path = tmp_path / "one.csv"
-    terms = {"kind": "number", "missing": "zero", **column}
-    table_terms = TableTerms.model_validate({"target": {"column": "y", "classes": ["a", "b"]}, "columns": {"x": terms}})
-    path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in first or cells))
-    options = kept_for(path, with_answers(NO_OPTIONS, answers))
-    path.write_text("x;y\n" + "".join(f"{cell};a\n" for cell in cells))
-    table = translate_table(path, table_terms, options)
-    values = (table.inputs[:, 0].astype(float) + 1) / 2 * (column["high"] - column["low"]) + column["low"]
-    kinds = {note.kind for note in table.notes if note.is_warning} - {"suspect"}
-    return [
-        None if missing else round(value, 2) for value, missing in zip(values, table.inputs[:, 1], strict=True)
-    ], kinds
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", pytest.param("cp1252", marks=pytest.mark.long), "gb18030"])

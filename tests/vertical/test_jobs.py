@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import trio.testing
-from scipy.special import expit
 
 from p2pfl import cli
 from p2pfl.core.errors import InvalidConfig, RoundFailed
@@ -32,25 +31,11 @@ from p2pfl.vertical.rehearsal import run_scripts, sides_of
 from p2pfl.vertical.rows.ids import uniform_hashes
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
+from tests.vertical.customers import write_tables
 from tests.vertical.members import made_up, terms_of, write_csv
 from tests.vertical.trained_pair import Pipe
 
 PARTNERS = ("shop", "telco")
-
-
-def write_tables(folder, people):
-    """The bank lacks the last tenth of the people, and the telco the first. Each writes ids in its own way."""
-    rng = np.random.default_rng(0)
-    x = rng.normal(size=(4, people)).round(2)
-    fails = rng.random(people) < expit(x.sum(0))
-    number, most = np.arange(1, people + 1), people * 9 // 10
-    bank = {"customer": [f"{n:06}" for n in number], "debt": x[0], "default": np.where(fails, "yes", "no")}
-    tables = {
-        "bank": {name: cells[:most] for name, cells in bank.items()},
-        "shop": {"card": number[::-1], "returns": x[1][::-1], "late": x[2][::-1]},
-        "telco": {"user": [f" {n} " for n in number[-most:]], "calls": x[3][-most:]},
-    }
-    return {name: write_csv(folder / f"{name}.csv", columns) for name, columns in tables.items()}
 
 
 @pytest.fixture

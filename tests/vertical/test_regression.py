@@ -12,29 +12,9 @@ from p2pfl.vertical import label_limits
 from p2pfl.vertical.crypto.homomorphic import ring_lwe
 from p2pfl.vertical.evaluation.metrics import gain, metrics_of
 from p2pfl.vertical.inputs import inputs_of, matrix_of
-from p2pfl.vertical.linear import partner_regression, regression, transfer
-from p2pfl.vertical.models import joint_margins
+from p2pfl.vertical.linear import transfer
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
-
-
-def lead(side, sample):
-    alone = yield from regression.train_alone(side, sample)
-    return (yield from regression.lead(side, sample, alone, sample.training_ids))
-
-
-def follow(side, sample):
-    return partner_regression.follow(side, sample, [f"x{place}" for place in range(len(sample.x))])
-
-
-def train(members, change=None, **keys):
-    both = matched(terms_of(**keys), members)
-    scripts = {name: (lead if name == "bank" else follow)(*each) for name, each in both.items()}
-    return play(scripts, change), {name: sample for name, (_, sample) in both.items()}
-
-
-def margins_of(found, samples):
-    bank = samples["bank"]
-    return joint_margins(found["bank"].model, bank.x[:, bank.held_out], list(found["bank"].given.values()))
+from tests.vertical.regressions import follow, lead, margins_of, train
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from p2pfl.vertical.rows.sample import sample_of
 from p2pfl.vertical.summary import lines
 from tests.living import Living, make_consortium
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of, write_csv
-from tests.vertical.test_regression import follow, margins_of, train
+from tests.vertical.regressions import follow, margins_of, train
 
 BY_DATE = {"held_out_from": "month=2024-07-01"}
 

@@ -21,9 +21,9 @@ from p2pfl.vertical.rows.sample import MAX_SAMPLE
 from p2pfl.vertical.terms import VerticalTerms
 from p2pfl.vertical.tree_models import LEAF_FRACTION
 from p2pfl.vertical.trees import OwnTrees
+from tests.vertical.grown_trees import grow
 from tests.vertical.members import made_up, matched, people_of, play, run, terms_of
 from tests.vertical.pair import joined, run_pair, split
-from tests.vertical.test_trees import grow
 
 
 def count_of(trees):

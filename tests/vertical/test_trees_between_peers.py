@@ -14,7 +14,7 @@ from p2pfl.vertical.evaluation.metrics import metrics_of
 from p2pfl.vertical.job.score_limits import STARTS
 from p2pfl.vertical.rows.ids import uniform_hashes
 from tests.living import Living, make_consortium
-from tests.vertical.test_jobs import write_tables
+from tests.vertical.customers import write_tables
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 IDS = {"shop": "card", "telco": "user"}

@@ -22,8 +22,8 @@ from p2pfl.web.scoring.server import Endpoint
 from p2pfl.web.scoring.service import Service
 from p2pfl.web.scoring.token import token_in
 from tests.report.trained import NUMBER, network_model
+from tests.studies.samples import model_of
 from tests.studies.tables import answer_of, survey
-from tests.studies.test_further_families import model_of
 from tests.vertical.members import write_csv
 from tests.vertical.trained_pair import Pair
 

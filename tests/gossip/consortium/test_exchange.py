@@ -9,7 +9,6 @@ from p2pfl.core.ids import Round, Seconds
 from p2pfl.core.ledger import Approve, End, Refuse, Sign, Start, read_entry
 from p2pfl.core.machine import (
     BulkOffered,
-    BulkReceived,
     Disconnect,
     Finish,
     LinkDown,
@@ -34,9 +33,9 @@ from p2pfl.gossip.consortium.participants import valid_starts
 from p2pfl.gossip.consortium.status import job_status
 from p2pfl.simulation.faults import Crash, Cut, Duplicate, Loss, Partition, Reorder, Schedule
 from p2pfl.simulation.simnet import Network, PeerSpec
-from tests.gossip.consortium.banks import FIRST, NAMES, SIGNERS, Bank, ledger_under, proposal, version_of
+from tests.gossip.consortium.banks import FIRST, NAMES, Bank, ledger_under, proposal, version_of
+from tests.gossip.consortium.exchanges import PEERS, machine_of, send
 
-PEERS = {name: signer.identity.peer_id for name, signer in SIGNERS.items()}
 LIAR, BUDGET, COST = "d", 4.0, {"member": 2.0}
 FAULTS_END, DECIDING_ENDS, END = 40.0, 50.0, 130.0
 
@@ -175,30 +174,6 @@ def test_jobs_do_run_in_these_simulations():
 
 
 # One machine, and what a dishonest member sends to it
-
-
-def machine_of(name="a", *versions):
-    ledger = ledger_under(*versions)
-    machine = Exchange(ledger, name, lambda: 0.0)
-    for other in ledger.versions[ledger.present].charter.names():
-        if other != name:
-            machine.handle(LinkUp(PEERS[other]), 0.0)
-    return machine, ledger
-
-
-def send(machine, ledger, topic, payload, sender="b", version=None, body=b""):
-    named = bytes.fromhex(version or ledger.present)
-    message = JobMessage(bytes.fromhex(ledger.present), Round(0), int(topic), named + body, len(payload))
-    answer = machine.handle(BulkOffered(PEERS[sender], message), 0.0)
-    if any(isinstance(each, RefuseBulk | Disconnect) for each in answer):
-        return answer
-    effects = machine.handle(BulkReceived(PEERS[sender], message, bytearray(payload)), 0.0)
-    for effect in [each for each in effects if isinstance(each, Persist)]:
-        assert all(ledger.place(read_entry(line).id) is None for line in effect.record.lines), (
-            "not before the disk has it"
-        )
-        effects += machine.handle(Persisted(effect.key), 0.0)
-    return effects
 
 
 def lines(*entries):

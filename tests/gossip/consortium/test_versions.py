@@ -14,7 +14,7 @@ from p2pfl.gossip.consortium.messages import BUCKETS_PULLED, ID_BYTES, Topic
 from p2pfl.gossip.consortium.shelf import BUCKET_BYTES, BUCKETS
 from p2pfl.simulation.network.host import MAX_BULK
 from tests.gossip.consortium.banks import Bank, proposal, version_of
-from tests.gossip.consortium.test_exchange import PEERS, machine_of, send
+from tests.gossip.consortium.exchanges import PEERS, machine_of, send
 
 
 class Pair:

@@ -8,7 +8,6 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Bytes, Effect, Received, Send, SendBulk, Vector
 from p2pfl.core.statements import Enrollment, Result, decode_statement, encode_body
-from p2pfl.core.upload_log import Checkpoint
 from p2pfl.core.wire import Chunk, Message, Part, Proof, StatementMessage, Want
 from p2pfl.crypto.masking.ring import Ring
 from p2pfl.crypto.masking.sum_header import HEADER_BYTES
@@ -16,26 +15,8 @@ from p2pfl.gossip.round.enrolled import NO_SESSION
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.release_proof import verified_release
 from p2pfl.simulation.soak import Case, run_case
-from tests.pump import FastKeyring, GroupPump, Node
-
-CLIP = 64.0
-
-
-class Changing(GroupPump):
-    """Notes what each upload has in bytes."""
-
-    masked = True
-    change_clip = CLIP
-
-    def __init__(self, members: int, parameters: int = 10, **charter: object) -> None:
-        self.sent: dict[tuple[int, Round], int] = {}
-        super().__init__(members, parameters, **charter)
-
-    def carry_out(self, place: int, node: Node, effect: Effect) -> None:
-        if isinstance(effect, SendBulk) and isinstance(effect.message, Chunk) and effect.message.part is Part.UPLOAD:
-            key = place, effect.message.round
-            self.sent[key] = self.sent.get(key, 0) + effect.payload.nbytes
-        super().carry_out(place, node, effect)
+from tests.gossip.group.compressed import CLIP, Changing, checkpoint, outcomes
+from tests.pump import FastKeyring, GroupPump
 
 
 class Quadratic(Changing):
@@ -48,14 +29,6 @@ class Quadratic(Changing):
 
     def step(self, place: int, round: Round, vector: Vector) -> Vector:
         return vector + np.float32(0.6) * (self.optima[place] - vector)
-
-
-def checkpoint(node: Node, round: int) -> Checkpoint:
-    return next(each for each in node.records if isinstance(each, Checkpoint) and each.round == round + 1)
-
-
-def outcomes(node: Node) -> list[str]:
-    return [record.outcome for record in node.rounds]
 
 
 def lose(pump: GroupPump, part: Part, round: int, senders: set[int], receivers: set[int]) -> None:

@@ -6,25 +6,8 @@ from p2pfl.core.statements import Ready, Vote
 from p2pfl.core.wire import StatementMessage
 from p2pfl.simulation.lies.agreeing import Shunning
 from p2pfl.simulation.lies.enrolling import NeverReady
-from tests.gossip.group.test_group_machine import says
-from tests.pump import GroupPump
-
-LIAR, ROUNDS = 1, 25
-
-
-class Cohorts(GroupPump):
-    """Eight members in two cohorts."""
-
-    masked, protection = True, 4
-
-    def __init__(self, train_seconds, rounds=ROUNDS):
-        super().__init__(8, 16, rounds=rounds, patience=60.0)
-        self.train_seconds = train_seconds
-
-    def plan(self, place):
-        averaging = self.charter.averaging.model_copy(update={"regroup": "never"})
-        self.charter = self.charter.model_copy(update={"averaging": averaging})
-        return super().plan(place)
+from tests.gossip.group.cohorts import LIAR, ROUNDS, Cohorts
+from tests.gossip.tampering import says
 
 
 @pytest.mark.long

@@ -14,10 +14,9 @@ from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.stages.upload import Upload
 from p2pfl.gossip.round.suspended import Suspended
 from p2pfl.learning.trainers.shared_losses import CAN_LEAVE, VETO
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_blame import LIAR, send_wrong_header
-from tests.gossip.round.test_one_liar import is_upload
-from tests.learning.test_stopping_trainer import PATIENCE, trainers
+from tests.gossip.round.liars import LIAR, is_upload, send_wrong_header
+from tests.gossip.tampering import chain, says
+from tests.learning.overfitting import PATIENCE, trainers
 from tests.pump import GroupPump
 
 ROUNDS, BEST, END = 18, 7, 12

@@ -18,48 +18,8 @@ from p2pfl.gossip.group.part import ModelPart, after_part
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.norm_bound import NormBound
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.group.test_changes import Changing, checkpoint, outcomes
+from tests.gossip.group.compressed import ROUNDS, VALUES, Compressed, checkpoint, outcomes
 from tests.pump import Node, charter_for
-
-VALUES, ROUNDS, RATE = 1024, 9, np.float32(0.5)
-
-
-class Compressed(Changing):
-    """Each member steps towards an optimum of its own. The first values are a thousand times as large as the last."""
-
-    change_clip = 0.5
-    draws_parts = True
-
-    def __init__(self, members: int = 4, bits: int = 8, parts: int = 1, rounds: int = ROUNDS, group: int = 0) -> None:
-        draw = np.random.default_rng(7)
-        sizes = np.repeat([1.0, 0.1, 0.01, 0.001], VALUES // 4)
-        self.optima = (draw.normal(0, sizes, (members, VALUES)) + sizes).astype(np.float32)
-        self.bits, self.parts, self.ranges = bits, parts, ranges_for(VALUES) if bits == 8 else 0
-        super().__init__(members, VALUES + self.ranges, rounds=rounds, group_size=group or members)
-        self.initial = np.concatenate(
-            (np.zeros(VALUES, np.float32), np.full(self.ranges, INITIAL_STORED_RANGE, np.float32))
-        )
-        self.nodes = {place: Node(self.build(place, None)) for place in range(members)}
-
-    def plan(self, place: int):
-        return replace(super().plan(place), parts=self.parts, draws_parts=self.draws_parts, fixed=self.ranges)
-
-    def masks(self, place: int):
-        clip = None if self.bits == 32 else self.change_clip
-        return replace(super().masks(place), clip=64.0, ranges=self.ranges, change_clip=clip)
-
-    def step(self, place: int, round: Round, vector: Vector) -> Vector:
-        moved = vector.copy()
-        moved[:VALUES] += RATE * (self.optima[place] - vector[:VALUES])
-        return moved
-
-    def finish(self) -> list[float]:
-        """Run to the end; return how far each quarter of the model is from the members' common optimum, relatively."""
-        self.run()
-        assert len({node.adopted[max(node.adopted)].tobytes() for node in self.nodes.values()}) == 1
-        found, best = self.nodes[0].adopted[max(self.nodes[0].adopted)][:VALUES], self.optima.mean(0)
-        quarters = zip(np.split(found - best, 4), np.split(best, 4), strict=True)
-        return [float(np.linalg.norm(off) / np.linalg.norm(to)) for off, to in quarters]
 
 
 class Cycling(Compressed):

@@ -1,7 +1,6 @@
 """Rounds in groups: undisturbed, and with members that die, are slow or lose messages."""
 
 import random
-from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ from p2pfl.core.upload_log import Checkpoint, Resume, Uploading, Voted
 from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
 from p2pfl.gossip.round import secure_sum
 from p2pfl.gossip.round.outcome import Outcome
+from tests.gossip.tampering import chain, die_at, mean, says
 from tests.pump import GroupPump, Node
 
 
@@ -36,37 +36,11 @@ def uploads(node: Node) -> list[Round]:
     return [record.round for record in node.records if isinstance(record, Uploading)]
 
 
-def says(message: Message, kind: type) -> bool:
-    return isinstance(message, StatementMessage) and isinstance(message.statement.content, kind)
-
-
-def die_at(pump: GroupPump, place: int, kind: type, round: int = 0) -> None:
-    """Kill a member at the moment when it sends its first statement of a kind."""
-
-    def drop(sender: int, receiver: int, message: Message) -> bool:
-        mine = isinstance(message, StatementMessage) and message.statement.signer == place
-        if pump.nodes[place].alive and sender == place and mine and says(message, kind) and message.round == round:
-            pump.kill(place)
-        return not pump.nodes[place].alive and sender == place
-
-    chain(pump, drop)
-
-
 def same(one: Vector, other: Vector) -> bool:
     """Return whether two models are equal; nearly equal where changes are averaged, which leave rounding errors."""
     if GroupPump.change_clip is None:
         return np.array_equal(one, other)
     return np.allclose(one, other, rtol=1e-4)
-
-
-def chain(pump: GroupPump, drop: Callable[[int, int, Message], bool]) -> None:
-    before = pump.drop
-    pump.drop = lambda sender, receiver, message: before(sender, receiver, message) or drop(sender, receiver, message)
-
-
-def mean(pump: GroupPump, places: tuple[int, ...], start: Vector, round: int = 0) -> Vector:
-    stepped = [pump.step(place, Round(round), start).astype(np.float64) for place in places]
-    return (sum(stepped) / len(stepped)).astype(np.float32)  # type: ignore[union-attr]
 
 
 def test_two_members_average_in_the_clear(monkeypatch: pytest.MonkeyPatch) -> None:

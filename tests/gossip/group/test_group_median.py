@@ -17,7 +17,7 @@ from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.total_bound import TotalBound
 from p2pfl.gossip.vectors import write_median
-from tests.gossip.group.test_group_machine import chain, says
+from tests.gossip.tampering import chain, says
 from tests.pump import GroupPump, Node
 
 CLIP = 2.0**16

@@ -11,9 +11,9 @@ from p2pfl.core.statements import Adopted, Advert, Content, Vote
 from p2pfl.core.trace import PeerFinished
 from p2pfl.core.wire import Chunk
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.group.test_group_machine import chain, mean, says
-from tests.gossip.round.test_audit import Lie, added
-from tests.gossip.round.test_one_liar import Federation
+from tests.gossip.round.false_sums import Lie, added
+from tests.gossip.round.liars import Federation
+from tests.gossip.tampering import chain, mean, says
 from tests.pump import GroupPump, Node
 
 LIAR = 1

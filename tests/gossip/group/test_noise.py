@@ -20,7 +20,7 @@ from p2pfl.gossip.group.feasibility import privacy_faults
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.gossip.round.secure_sum import MaskTerms, masked_chunk
-from tests.gossip.round.test_audit import LIAR, LIES, Audited
+from tests.gossip.round.false_sums import LIAR, LIES, Audited
 from tests.pump import GroupPump, Node, charter_for
 
 SIZE = 4000

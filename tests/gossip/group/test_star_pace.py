@@ -12,7 +12,7 @@ from p2pfl.gossip.group.star_pace import StarPace
 from p2pfl.simulation.case_plans import plans_of
 from p2pfl.simulation.faults import Crash, Lie, Schedule, Slow
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.group.test_unready import forget_as_liar
+from tests.gossip.group.unready import forget_as_liar
 
 
 @pytest.mark.long

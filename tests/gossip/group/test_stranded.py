@@ -7,7 +7,7 @@ from p2pfl.simulation.faults import Freeze
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way
 from p2pfl.simulation.standard import Case
-from tests.gossip.round.test_all_sums import run
+from tests.gossip.round.simulated import run
 
 
 class Staying(Session):

@@ -17,15 +17,8 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_message, each_own
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.test_all_sums import events, outcomes, run
-
-LIAR = 1
-
-
-def forget_as_liar(monkeypatch):
-    """Let the liar pass no star of its own accord."""
-    note = Unready.note
-    monkeypatch.setattr(Unready, "note", lambda self, session: [] if session.terms.me == LIAR else note(self, session))
+from tests.gossip.group.unready import LIAR, forget_as_liar
+from tests.gossip.round.simulated import events, outcomes, run
 
 
 @pytest.fixture

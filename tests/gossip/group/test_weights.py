@@ -15,7 +15,7 @@ from p2pfl.crypto.masking.sum_header import MAX_LOSS, WEIGHT_ONE, Metrics, heade
 from p2pfl.gossip.contribution import weight_for
 from p2pfl.gossip.round.chunks import digest
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.group.test_group_machine import mean
+from tests.gossip.tampering import mean
 from tests.pump import GroupPump, Node, OverlayPump, charter_for
 
 SAMPLES = (100, 10, 75, 60)

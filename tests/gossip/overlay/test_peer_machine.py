@@ -25,30 +25,16 @@ from p2pfl.core.machine import (
     Trained,
     Vector,
 )
-from p2pfl.core.trace import LinkChanged, PeerFinished, Refused, RoundEnded
+from p2pfl.core.trace import LinkChanged, PeerFinished, Refused
 from p2pfl.core.wire import Bye, Hello, Ping, Update
 from p2pfl.gossip.overlay.topology import overlay_of
 from p2pfl.gossip.theory.consensus import consensus_distance, metropolis_hastings
+from tests.gossip.overlay.vectors import SIZE, initial_vectors, keep, records
 from tests.pump import OverlayPump, charter_for
-
-SIZE = 33
-
-
-def initial_vectors(roster: tuple[PeerId, ...], size: int = SIZE) -> dict[PeerId, Vector]:
-    draw = np.random.default_rng(7)
-    return {peer: draw.standard_normal(size).astype(np.float32) for peer in roster}
 
 
 def add_round(peer: PeerId, round: Round, vector: Vector) -> Vector:
     return vector + np.float32(1 + round)
-
-
-def keep(peer: PeerId, round: Round, vector: Vector) -> Vector:
-    return vector.copy()
-
-
-def records(pump: OverlayPump, peer: PeerId) -> list[RoundEnded]:
-    return [event for event in pump.nodes[peer].events if isinstance(event, RoundEnded)]
 
 
 @pytest.mark.parametrize("topology", ["ring", "exponential", "complete", "random-regular"])

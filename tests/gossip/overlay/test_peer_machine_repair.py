@@ -32,7 +32,7 @@ from p2pfl.gossip.overlay.plan import Plan
 from p2pfl.gossip.overlay.settle import Claim, Settling, Verdict
 from p2pfl.gossip.overlay.state import LOOKAHEAD
 from p2pfl.gossip.theory.consensus import consensus_distance
-from tests.gossip.overlay.test_peer_machine import SIZE, initial_vectors, keep, records
+from tests.gossip.overlay.vectors import SIZE, initial_vectors, keep, records
 from tests.pump import OverlayPump, charter_for
 
 

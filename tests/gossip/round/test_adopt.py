@@ -28,9 +28,9 @@ from p2pfl.gossip.round.release import results_digest
 from p2pfl.gossip.round.release_proof import proof_of, verified_release
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.statement_store import Statements
-from tests.gossip.group.test_group_machine import die_at
-from tests.gossip.round.test_audit import Star
-from tests.gossip.round.test_one_liar import Federation
+from tests.gossip.round.false_sums import Star
+from tests.gossip.round.liars import Federation
+from tests.gossip.tampering import die_at
 from tests.pump import FastKeyring, GroupPump, Node
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.statements import Adopted, Commitments, Products, Recount, Reveal
-from p2pfl.core.trace import MemberConvicted, RoundEnded
+from p2pfl.core.trace import MemberConvicted
 from p2pfl.crypto.masking.sum_header import WEIGHT_ONE, Metrics
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.chunk_format import Format
@@ -22,28 +22,11 @@ from p2pfl.simulation.invariants import InvariantViolated
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies import summing
 from p2pfl.simulation.lies.liar import Way, each_own
-from p2pfl.simulation.matrix.cases import TO_HALF, TO_ONE
 from p2pfl.simulation.standard import Case, standard_network
+from tests.gossip.round.simulated import STAR, events, outcomes, run
 
 PLAIN = Case(4, "none", None, 4, 4, 2, masked=False, protection=4)
-STAR = Case(4, "none", None, 4, 4, 2, masked=True, protection=4, topology="complete")
-"""Member 1 is the center in round 0."""
 END = Case(4, "none", None, 6, 3, 1, masked=True, protection=4)
-
-
-def run(case, lie, *faults):
-    against = (0, 2) if lie in TO_HALF else (0,) if lie in TO_ONE else ()
-    network = standard_network(replace(case, faults=Schedule((Lie(0.0, 1, lie, against), *faults))))
-    network.run(1000)
-    return [peer for peer in network.peers if not peer.lying and not peer.gone]
-
-
-def events(peer, kind):
-    return [event for _, event in peer.events if isinstance(event, kind)]
-
-
-def outcomes(peer):
-    return [each.outcome for each in events(peer, RoundEnded)]
 
 
 # Without masks

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Bytes, Effect, Received, Send
+from p2pfl.core.machine import Effect, Received, Send
 from p2pfl.core.statements import (
     Acknowledged,
     Advert,
@@ -30,46 +30,20 @@ from p2pfl.core.statements import (
     decode_statement,
     encode_body,
 )
-from p2pfl.core.trace import MemberConvicted
 from p2pfl.core.wire import Proof
 from p2pfl.crypto.agreement import KeyPair
-from p2pfl.crypto.masking.masked_vector import MaskedVector
 from p2pfl.crypto.masking.session_keys import pair_mask_key
-from p2pfl.crypto.masking.sum_header import HEADER_BYTES, HEADER_WORD
-from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.enrolled import session_id
 from p2pfl.gossip.round.masking.session_secrets import Secrets
 from p2pfl.gossip.round.outcome import Outcome
-from p2pfl.gossip.round.secure_sum import masked_chunk
 from p2pfl.gossip.round.stages.enroll import Enroll
-from tests.gossip.group.test_group_machine import chain, die_at, says
-from tests.gossip.round.test_audit import Star
-from tests.gossip.round.test_one_liar import Federation, is_upload
+from tests.gossip.round.liars import LIAR, Protected, ProtectedStar, is_upload, send_wrong_header
+from tests.gossip.tampering import chain, die_at, says
 from tests.pump import FastKeyring
 
 MEMBERS = [(4, None), (8, None), (8, 2)]
 """How many members, and who dies beside the liar. Of four, one loss is all that a sum can bear."""
-LIAR = 1
-
-
-class Protected(Federation):
-    """A federation whose charter has the protection."""
-
-    def plan(self, place: int) -> GroupPlan:
-        return replace(super().plan(place), protection=3)
-
-    def convicted(self, *liars: int) -> set[tuple[str, str]]:
-        """Return whom the honest members convicted of what; all of them must have found the same."""
-        found = {
-            frozenset((event.member, event.lie) for event in node.events if isinstance(event, MemberConvicted))
-            for node in self.honest(*liars)
-        }
-        assert len(found) == 1, found
-        return set(found.pop())
-
-    def run_rounds(self, rounds: int, *liars: int) -> None:
-        self.run(until=lambda: all(len(node.rounds) >= rounds for node in self.honest(*liars)), limit=1000)
 
 
 def right_of(members: int, dead: int | None) -> tuple[int, ...]:
@@ -105,26 +79,6 @@ def test_without_a_lie_nothing_is_opened(members: int, dead: int | None) -> None
     for node in pump.honest():
         assert node.rounds[0].outcome == Outcome.FULL
         assert pump.holds(node, *(place for place in range(members) if place != dead))
-
-
-def send_wrong_header(patch: pytest.MonkeyPatch, word: int, chunks: Callable[[int], bool], liar: int = LIAR) -> None:
-    """Let the liar add one to a word of the masked headers of some chunks."""
-    liars, hide = list[object](), Secrets.mask
-
-    def hidden(self: Secrets, *arguments: Any, **options: Any) -> MaskedVector:
-        made = hide(self, *arguments, **options)
-        if self._me == liar:
-            liars.append(made)
-        return made
-
-    def chunk(vector: MaskedVector, index: int) -> Bytes:
-        made = masked_chunk(vector, index)
-        if any(vector is each for each in liars) and chunks(index):
-            made[:HEADER_BYTES].view(HEADER_WORD)[word] += 1
-        return made
-
-    patch.setattr(Secrets, "mask", hidden)
-    patch.setattr("p2pfl.gossip.round.stages.upload.masked_chunk", chunk)
 
 
 @pytest.mark.long_except("<lambda>0-0-4-None")
@@ -323,10 +277,6 @@ def test_a_wrong_header_is_found_where_changes_are_summed(monkeypatch: pytest.Mo
     pump.run_rounds(2, LIAR)
     assert pump.convicted(LIAR) == {(f"m{LIAR}", str(Lie.HEADER))}
     assert {record.outcome for node in pump.honest(LIAR) for record in node.rounds[:2]} == {Outcome.FULL}
-
-
-class ProtectedStar(Star, Protected):
-    """The same on a fixed graph, where a center sums alone and passes on what its leaves say."""
 
 
 @pytest.mark.parametrize("is_center", [False, True])

@@ -21,7 +21,7 @@ from p2pfl.simulation.lies.liar import Way, each_message, each_own, resigned
 from p2pfl.simulation.lies.updating import WithoutSuspensions
 from p2pfl.simulation.simnet import SimulatedKeyring
 from p2pfl.simulation.standard import Case
-from tests.gossip.round.test_all_sums import events, outcomes, run
+from tests.gossip.round.simulated import events, outcomes, run
 
 
 @pytest.fixture

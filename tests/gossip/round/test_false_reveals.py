@@ -9,7 +9,7 @@ from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.test_all_sums import outcomes
+from tests.gossip.round.simulated import outcomes
 
 
 def tell(liar, sent):

@@ -8,25 +8,19 @@ import pytest
 from p2pfl.core.errors import Malformed
 from p2pfl.core.ids import Round
 from p2pfl.core.machine import Received
-from p2pfl.core.statements import Content, FalseSum, Result, SecondVote, Statement, decode_statement, encode_body
+from p2pfl.core.statements import FalseSum, Result, SecondVote, Statement
 from p2pfl.core.wire import Proof, StatementMessage
 from p2pfl.gossip.round.blame.accusations import convict
 from p2pfl.gossip.round.blame.conviction import Lie
 from p2pfl.gossip.round.outcome import Outcome
 from p2pfl.simulation import faults
 from p2pfl.simulation.liars import LyingMachine
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_audit import added
-from tests.gossip.round.test_blame import LIAR, Protected, send_wrong_header
-from tests.gossip.round.test_one_liar import Federation, is_upload
+from tests.gossip.round.false_sums import added
+from tests.gossip.round.liars import LIAR, Federation, Protected, is_upload, send_wrong_header
+from tests.gossip.tampering import chain, says, signed
 from tests.pump import FastKeyring
 
 RESULT = Result(Round(0), bytes(32), 0, b"d" * 32, b"s" * 32)
-
-
-def signed(who: int, content: Content) -> Statement:
-    body = encode_body(content)
-    return decode_statement(who, body, FastKeyring(who).sign(body))
 
 
 def proof(result: Statement, *witnesses: int) -> tuple[Statement, ...]:

@@ -19,7 +19,7 @@ from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_message, each_own
 from p2pfl.simulation.lies.summing import abandon
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.test_all_sums import events, run
+from tests.gossip.round.simulated import events, run
 
 CHOSEN = 2, 3
 

@@ -8,7 +8,7 @@ from p2pfl.simulation.faults import Slow
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
-from tests.gossip.round.test_all_sums import outcomes, run
+from tests.gossip.round.simulated import outcomes, run
 
 
 class Early(Session):

@@ -8,11 +8,11 @@ from p2pfl.core.wire import Chunk, Part
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.simulation.lies.agreeing import Shunning
 from p2pfl.simulation.lies.enrolling import Omitting
-from tests.gossip.group.test_cohorts import Cohorts
-from tests.gossip.group.test_compression import VALUES, Compressed
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_mutual_lack import watch
-from tests.gossip.round.test_one_liar import is_upload
+from tests.gossip.group.cohorts import Cohorts
+from tests.gossip.group.compressed import VALUES, Compressed
+from tests.gossip.round.forwarded import watch
+from tests.gossip.round.liars import is_upload
+from tests.gossip.tampering import chain, says
 
 LIAR, ROUNDS = 1, 5
 

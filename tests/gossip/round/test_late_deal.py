@@ -9,7 +9,7 @@ from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
-from tests.gossip.round.test_all_sums import outcomes, run
+from tests.gossip.round.simulated import outcomes, run
 
 
 class Late(Session):

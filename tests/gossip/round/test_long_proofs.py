@@ -28,7 +28,7 @@ from p2pfl.simulation.lies.enrolling import WithoutPolynomial, _in_place_of_adve
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.network import lanes
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.test_all_sums import events, outcomes
+from tests.gossip.round.simulated import events, outcomes
 
 
 def run(monkeypatch, way, members=4):

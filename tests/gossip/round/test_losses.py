@@ -6,8 +6,8 @@ from p2pfl.core.trace import MemberConvicted, Note
 from p2pfl.gossip.round.blame.losses import FORGIVEN, Losses
 from p2pfl.simulation.faults import Lie, Schedule
 from p2pfl.simulation.standard import Case, standard_network
-from tests.gossip.round.test_blame import ProtectedStar
-from tests.gossip.round.test_lengths import outcomes
+from tests.gossip.round.liars import ProtectedStar
+from tests.gossip.round.simulated import outcomes_at
 
 
 def run(lie: str, members: int, rounds: int):
@@ -23,7 +23,7 @@ def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
     network = run(lie, 4, 4)
     for place in (0, 2, 3):
         events = [event for _, event in network.peers[place].events]
-        assert outcomes(network, place)[:4] == ["partial", "partial", "full", "full"]
+        assert outcomes_at(network, place)[:4] == ["partial", "partial", "full", "full"]
         assert any(isinstance(event, Note) and "depended on m1" in event.text for event in events)
         assert not any(isinstance(event, MemberConvicted) for event in events)
 
@@ -32,7 +32,7 @@ def test_after_two_lost_chunks_the_sums_are_whole_again(lie: str) -> None:
 @pytest.mark.parametrize("lie", ["deny", "obstruct", "frame", "misname", "rival", "ghost", "adverts"])
 def test_a_member_that_hinders_the_others_costs_no_chunk(lie: str) -> None:
     network = run(lie, 4, 5)
-    assert all(outcomes(network, place) == ["full"] * 6 for place in (0, 2, 3))
+    assert all(outcomes_at(network, place) == ["full"] * 6 for place in (0, 2, 3))
 
 
 def test_the_center_of_a_star_gets_around_a_leaf_with_false_checksums(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,24 +9,22 @@ import pytest
 
 from p2pfl.core.machine import BulkReceived, Received
 from p2pfl.core.statements import Acknowledged, Commitments, Proposal, Vote
-from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want, Withheld
+from p2pfl.core.wire import Chunk, Message, Part, StatementMessage, Want
 from p2pfl.gossip.round.context import Context
 from p2pfl.gossip.round.deadlines import Timeouts
 from p2pfl.gossip.round.payloads.holdings import MAX_COPIES
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.survivors import largest
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_one_liar import is_upload
-from tests.gossip.round.test_two_faces import LIAR, letters, tell_apart
+from tests.gossip.round.forwarded import ROUNDS, assert_all_stay, is_forwarding, watch
+from tests.gossip.round.liars import LIAR, is_upload, letters, tell_apart
+from tests.gossip.tampering import chain, says
 from tests.pump import GroupPump
 
-ROUNDS = 6
 ITS_DEPUTY, ITS_AGGREGATOR = LIAR + 1, LIAR - 1
 """The victim is the liar's deputy, or the liar is the victim's."""
 GROUPS = [(4, ITS_DEPUTY, True), (4, ITS_AGGREGATOR, False), (5, 4, True), (8, ITS_DEPUTY, False)]
 each_group = pytest.mark.parametrize(("members", "victim", "masked"), GROUPS)
-Sent = list[tuple[int, int, Message]]
 
 
 def group(members: int, masked: bool = True, protection: int = 4, **more: object) -> GroupPump:
@@ -34,19 +32,8 @@ def group(members: int, masked: bool = True, protection: int = 4, **more: object
     return kind(members, 16, rounds=ROUNDS + 1, group_size=members)
 
 
-def is_forwarding(message: Message) -> bool:
-    return isinstance(message, Withheld) or (isinstance(message, Want | Chunk) and message.part is Part.FORWARDED)
-
-
 def is_vote(message: Message) -> bool:
     return isinstance(message, StatementMessage) and isinstance(message.statement.content, Vote)
-
-
-def watch(pump: GroupPump) -> Sent:
-    """Return a list that grows by each message of forwarding."""
-    sent: Sent = []
-    chain(pump, lambda *each: bool(is_forwarding(each[2]) and sent.append(each)))
-    return sent
 
 
 def deny(monkeypatch: pytest.MonkeyPatch, members: int, victim: int, leads: bool = True) -> None:
@@ -82,10 +69,6 @@ def withhold(pump: GroupPump, victim: int, gives: Callable[[int], bool] = lambda
         return is_meant and victim not in session._context.statements.of(Acknowledged, session.id)
 
     chain(pump, is_withheld)
-
-
-def assert_all_stay(pump: GroupPump) -> None:
-    assert letters(pump, ROUNDS) == dict.fromkeys(pump.nodes.keys() - {LIAR}, "f" * ROUNDS)
 
 
 def of_liar(pump: GroupPump) -> str:

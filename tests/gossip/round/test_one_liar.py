@@ -10,9 +10,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.errors import P2pflError
 from p2pfl.core.ids import PeerId, Round
-from p2pfl.core.machine import Effect, Send, Trained
+from p2pfl.core.machine import Effect, Trained
 from p2pfl.core.statements import (
     Acknowledged,
     Advert,
@@ -25,10 +24,8 @@ from p2pfl.core.statements import (
     ReturnedShares,
     Reveal,
     Vote,
-    decode_statement,
-    encode_body,
 )
-from p2pfl.core.wire import Chunk, Message, Part, StatementMessage
+from p2pfl.core.wire import Message
 from p2pfl.crypto.suite import suite
 from p2pfl.gossip.round.enrolled import Enrolled
 from p2pfl.gossip.round.gates import Certificate
@@ -39,43 +36,10 @@ from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.stages.agree import Agree
 from p2pfl.gossip.round.stages.enroll import Enroll
 from p2pfl.gossip.round.survivors import acknowledged, shared
-from tests.gossip.group.test_group_machine import chain, die_at, mean, says
-from tests.gossip.round.test_audit import Audited, Star, added
-from tests.pump import FastKeyring, Node
-
-
-class Federation(Audited):
-    """One group of all members, in which those in `lies_told` say something else than their machines."""
-
-    lies_told: dict[int, Callable[[Content], Content]]
-
-    def __init__(self, members: int, **charter: object) -> None:
-        self.lies_told = {}
-        super().__init__(members, 2 * members, group_size=members, **charter)
-
-    def carry_out(self, place: int, node: Node, effect: Effect) -> None:
-        message = effect.message if isinstance(effect, Send) else None
-        if place in self.lies_told and isinstance(message, StatementMessage) and message.statement.signer == place:
-            body = encode_body(self.lies_told[place](message.statement.content))
-            signed = decode_statement(place, body, FastKeyring(place).sign(body))
-            effect = replace(effect, message=replace(message, statement=signed))
-        super().carry_out(place, node, effect)
-
-    def honest(self, *others: int) -> list[Node]:
-        """Return the members that are alive, but for these."""
-        return [node for place, node in self.nodes.items() if node.alive and place not in others]
-
-    def holds(self, node: Node, *survivors: int) -> bool:
-        """Return whether a member has adopted the mean of these in round 0."""
-        return np.allclose(node.adopted[Round(0)], mean(self, survivors, self.initial), rtol=1e-4, atol=1e-3)
-
-    def errors_of(self, *liars: int) -> set[P2pflError | None]:
-        return {node.error for node in self.honest(*liars)}
-
-
-def is_upload(message: Message) -> bool:
-    return isinstance(message, Chunk) and message.part is Part.UPLOAD
-
+from tests.gossip.round.false_sums import Star, added
+from tests.gossip.round.liars import Federation, is_upload
+from tests.gossip.tampering import chain, die_at, mean, says
+from tests.pump import Node
 
 # Keys
 

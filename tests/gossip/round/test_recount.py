@@ -8,10 +8,9 @@ import pytest
 from p2pfl.core.ids import Round
 from p2pfl.core.statements import Adopted, Challenge, Content, Products, Recount, SecondProducts, Vote
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.group.test_group_machine import chain, die_at, mean, says
-from tests.gossip.round.test_audit import added
-from tests.gossip.round.test_blame import Protected
-from tests.gossip.round.test_one_liar import Federation, is_upload
+from tests.gossip.round.false_sums import added
+from tests.gossip.round.liars import Federation, Protected, is_upload
+from tests.gossip.tampering import chain, die_at, mean, says
 
 LIAR = 1
 

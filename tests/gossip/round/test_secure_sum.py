@@ -11,7 +11,7 @@ from p2pfl.core.statements import Content, Deal, ReturnedShares, Reveal, decode_
 from p2pfl.core.wire import Chunk, Part, StatementMessage
 from p2pfl.gossip.group.plan import GroupPlan
 from p2pfl.gossip.round.outcome import Outcome
-from tests.gossip.group.test_group_machine import chain, die_at, mean, says
+from tests.gossip.tampering import chain, die_at, mean, says
 from tests.pump import FastKeyring, GroupPump, Node, charter_for
 
 

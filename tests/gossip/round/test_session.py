@@ -10,7 +10,6 @@ from p2pfl.core.machine import Compute, Persist, WorkKey
 from p2pfl.core.statements import (
     Acknowledged,
     Advert,
-    Content,
     Enrollment,
     Ready,
     Statement,
@@ -26,14 +25,10 @@ from p2pfl.gossip.round.release_proof import proof_of, verified_release
 from p2pfl.gossip.round.rules import Terms
 from p2pfl.gossip.round.session import Session
 from p2pfl.gossip.round.statement_store import Statements
+from tests.gossip.tampering import signed
 from tests.pump import FastKeyring, GroupPump
 
 EVERYBODY = frozenset(range(1, 5))
-
-
-def signed(signer: int, content: Content) -> Statement:
-    body = encode_body(content)
-    return decode_statement(signer, body, FastKeyring(signer).sign(body))
 
 
 def session_of_five() -> Session:

@@ -12,7 +12,7 @@ from p2pfl.simulation.lies.agreeing import Selecting
 from p2pfl.simulation.lies.liar import Way
 from p2pfl.simulation.lies.updating import WithoutSuspensions
 from p2pfl.simulation.standard import Case
-from tests.gossip.round.test_all_sums import outcomes, run
+from tests.gossip.round.simulated import outcomes, run
 
 
 def victim(terms):

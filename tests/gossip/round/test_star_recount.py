@@ -14,7 +14,7 @@ from p2pfl.simulation.faults import Crash, Delay, Lie, Schedule
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import standard_network
-from tests.gossip.round.test_all_sums import STAR, events, outcomes, run
+from tests.gossip.round.simulated import STAR, events, outcomes, run
 
 
 class TwoFaced(Session):

@@ -1,12 +1,11 @@
 """A member that tells one peer something else than the rest splits nobody off, and gets nobody blamed."""
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from p2pfl.core.ids import Round
-from p2pfl.core.machine import Received, Send
+from p2pfl.core.machine import Send
 from p2pfl.core.statements import (
     Adopted,
     Challenge,
@@ -20,47 +19,18 @@ from p2pfl.core.statements import (
     SecondProducts,
     SecondRecount,
 )
-from p2pfl.core.wire import Message, StatementMessage
 from p2pfl.gossip.group.catch_up import CatchUp
 from p2pfl.gossip.group.members import Members
 from p2pfl.gossip.round.release import released_base, results_digest
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_audit import added
-from tests.gossip.round.test_blame import LIAR, Protected
-from tests.gossip.round.test_false_sums import signed
+from tests.gossip.round.false_sums import added
+from tests.gossip.round.liars import LIAR, Protected, letters, tell, tell_apart
+from tests.gossip.tampering import chain, says
 from tests.pump import GroupPump
 
 
 class Measured(Protected):
     def plan(self, place: int):
         return replace(super().plan(place), are_measured=True, max_step=1000.0)
-
-
-def tell(pump: Protected, receiver: int, content: Content, signer: int = LIAR) -> list:
-    message = StatementMessage(pump.charter.hash(), content.round, signed(signer, content))
-    return pump.feed(receiver, Received(pump.roster[signer], message))
-
-
-def tell_apart(pump: GroupPump, told: Callable[[int, Content], Content | None]) -> None:
-    """Let the liar sign for each receiver what `told` makes of its statement, or send nothing."""
-
-    def drop(sender: int, receiver: int, message: Message) -> bool:
-        if not isinstance(message, StatementMessage) or not message.statement.signer == sender == LIAR:
-            return False
-        if (content := told(receiver, message.statement.content)) is not None:
-            changed = replace(message, statement=signed(LIAR, content))
-            pump.queue.append((receiver, Received(pump.roster[LIAR], changed)))
-        return True
-
-    chain(pump, drop)
-
-
-def letters(pump: GroupPump, rounds: int) -> dict[int, str]:
-    """Run so many rounds, and return the first letters of each honest member's outcomes."""
-    honest = {who: node for who, node in pump.nodes.items() if who != LIAR}
-    pump.start()
-    pump.run(until=lambda: all(node.machine.round >= rounds for node in honest.values()))
-    return {who: "".join(each.outcome[0] for each in node.rounds[:rounds]) for who, node in honest.items()}
 
 
 def until_challenged(pump: Protected) -> Challenge:

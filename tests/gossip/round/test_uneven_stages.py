@@ -24,12 +24,11 @@ from p2pfl.gossip.round.session import Session
 from p2pfl.simulation.liars import LIES
 from p2pfl.simulation.lies.liar import Way, each_own
 from p2pfl.simulation.standard import Case
-from tests.gossip.group.test_group_machine import chain, says
-from tests.gossip.round.test_all_sums import outcomes, run
-from tests.gossip.round.test_mutual_lack import ROUNDS, assert_all_stay
-from tests.gossip.round.test_nobody_left_out import Group, Seldom
-from tests.gossip.round.test_session import signed
-from tests.gossip.round.test_two_faces import LIAR, letters
+from tests.gossip.round.forwarded import ROUNDS, assert_all_stay
+from tests.gossip.round.liars import LIAR, letters
+from tests.gossip.round.simulated import outcomes, run
+from tests.gossip.round.uneven import Group, Seldom
+from tests.gossip.tampering import chain, says, signed
 
 
 class Stretching(Session):

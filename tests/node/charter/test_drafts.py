@@ -9,10 +9,8 @@ from p2pfl.commands.agreeing import join_draft
 from p2pfl.commands.inviting import _invitation
 from p2pfl.commands.proposing_changes import close_change
 from p2pfl.core.charter import ConsortiumCharter
-from p2pfl.core.config import PeerConfig
 from p2pfl.core.errors import InvalidConfig, Unreachable
 from p2pfl.crypto.charter.guest_keys import guest_key
-from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.crypto.charter.succession import sign_response
 from p2pfl.node.charter.change import draft_change
 from p2pfl.node.charter.change_exchange import CHANGES
@@ -23,26 +21,14 @@ from p2pfl.node.charter.membership import join_charter
 from p2pfl.node.charter.protocol import PROTOCOL, fetch_draft, offer_draft
 from p2pfl.node.charter.signing import sign_draft
 from p2pfl.node.disk.charter_file import load_any_charter, render_charter, save_charter
-from p2pfl.node.disk.home import change_settings, create_home, open_home
+from p2pfl.node.disk.home import change_settings, open_home
 from p2pfl.node.disk.next_charter import upcoming
 from p2pfl.node.disk.port_lock import peers_turn
 from p2pfl.node.switch import begin_charter
-from tests.commands.test_change import run
+from tests.commands.running import run
+from tests.node.charter.versions import new_home, signed_by
 from tests.node.charter.wires import in_memory
 from tests.node.homes import keep_change, propose
-
-
-def new_home(folder, name):
-    address = ("/ip4/127.0.0.1/tcp/4001",)  # never opened
-    return create_home(folder / name, PeerConfig(name=name, charter="../charter.toml", announce=address))[0]
-
-
-def signed_by(draft, homes):
-    for home in homes:
-        draft = join_charter(draft, home.member(draft))
-    for home in homes:
-        draft = sign_charter(draft, home.config.name, home.identity())
-    return draft
 
 
 def following(homes, signers, version=2):

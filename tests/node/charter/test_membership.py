@@ -10,10 +10,8 @@ from p2pfl.core.errors import InvalidConfig
 from p2pfl.crypto.charter.beacon import beacon_of, commitment_to
 from p2pfl.node.charter.membership import REVEALED_FILE, join_charter, reveal_salt
 from p2pfl.node.disk.charter_file import load_charter, save_charter
+from tests.commands.running import Commands
 from tests.node.homes import Folders, make_folders
-from tests.test_cli import Commands, p2pfl
-
-__all__ = ["p2pfl"]
 
 OTHER_SALT = bytes(range(32))
 

@@ -36,12 +36,12 @@ from p2pfl.node.jobs.training.best_average import OwnBest
 from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.switch import switch_to_next_charter
 from p2pfl.report.trained_model import load_trained
-from tests.commands.test_change import run
-from tests.node.charter.test_drafts import new_home, signed_by
+from tests.commands.running import run
+from tests.node.charter.versions import changed, new_home, signed_by
 from tests.node.charter.wires import in_memory
 from tests.node.homes import keep_change, propose
+from tests.node.jobs.checkpoints import PERSONAL, keep_checkpoint
 from tests.node.jobs.peers import Peers, found, found_banks
-from tests.node.jobs.test_last_average import PERSONAL, keep_checkpoint
 
 SHARED, OWN = "0.weight", "2.weight"
 
@@ -87,16 +87,6 @@ def homes(_stopped, tmp_path, monkeypatch):
     monkeypatch.setattr(start_model, "RETRY", 0.01)
     monkeypatch.setattr(start_model, "LINGER", 0.0)
     return [open_home(tmp_path / f"m{number}") for number in range(4)]
-
-
-def changed(homes, *new, rounds=5):
-    """Return the members under the next version, before they have asked each other."""
-    draft = signed_by(draft_change(homes[0], rounds, invite=[home.config.name for home in new]), [*homes, *new])
-    paths = [keep_change(home, draft).path for home in homes]
-    for home in new:
-        shutil.copytree(paths[0].parent, home.charter_path.parent, dirs_exist_ok=True)
-        home.run_path.mkdir()
-    return [*map(switch_to_next_charter, homes), *new]
 
 
 def hand_over(monkeypatch, home, others, *, waits=True):

@@ -19,39 +19,11 @@ from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.job_folder import JobFolder, terms_in
 from p2pfl.node.consortium.neighbors import Neighbors
 from p2pfl.node.consortium.process import Work, run_process
-from p2pfl.node.consortium.scheduler import JobScheduler
-from p2pfl.node.consortium.switchboard import Switchboard
 from tests.gossip.consortium.banks import proposal
 from tests.living import make_consortium
+from tests.node.consortium.dishonest import NAMES, lie, review, scheduler_of
 from tests.node.consortium.offline import Offline
 from tests.trio_tools import trio_test
-
-NAMES = ("bank-a", "bank-b", "bank-c")
-
-
-def lie(banks, name, *contents):
-    """Let a member write entries without any check, and give them to all; return their ids."""
-    file, signer = banks[name].file, banks[name].signer
-    entries = [file.entry(content, signer, file.ledger.present) for content in contents]
-    for each in NAMES:
-        banks[each].file.create()
-        banks[each].file.keep([entry.line for entry in entries])
-    return [entry.id for entry in entries]
-
-
-def scheduler_of(bank):
-    """Return a scheduler that only notes for which jobs it would begin some work."""
-    neighbors = SimpleNamespace(linked={"bank-a"}, compared={"bank-a"}, spread=lambda: None)
-    scheduler = JobScheduler(bank.file, bank.signer, neighbors, Switchboard(), lambda *_: None)
-    scheduler.begun = set()
-    scheduler._begin = lambda job, _: scheduler.begun.add(job.id)
-    return scheduler
-
-
-def review(scheduler):
-    scheduler._file.refresh()
-    scheduler._take_new_entries()
-    scheduler._review()
 
 
 @trio_test

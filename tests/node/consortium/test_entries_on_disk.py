@@ -14,7 +14,7 @@ from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.views import first_job_views, job_views, open_job_views
 from p2pfl.node.upkeep.lookout import Lookout
 from tests.gossip.consortium.banks import proposal
-from tests.node.consortium.test_dishonest import NAMES, lie, review, scheduler_of
+from tests.node.consortium.dishonest import NAMES, lie, review, scheduler_of
 from tests.trio_tools import trio_test
 
 

@@ -23,7 +23,7 @@ from p2pfl.node.consortium.job_objects import own_job
 from p2pfl.node.disk.data_digests import read_used_data
 from p2pfl.node.jobs.kind_outputs import Result
 from tests.node.consortium import offline
-from tests.node.consortium.test_dishonest import scheduler_of
+from tests.node.consortium.dishonest import scheduler_of
 
 BANKS = ("bank-a", "bank-b", "bank-c")
 

@@ -7,14 +7,13 @@ import pytest
 from p2pfl import studies
 from p2pfl.core.causes import Cause
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.crypto.charter.signing import sign_charter
 from p2pfl.gossip.consortium.endings import failed_end
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.policies import apply_policies
-from p2pfl.node.disk.charter_file import save_charter
 from p2pfl.node.disk.home import change_settings, open_home
 from tests.living import BANKS, Living, make_consortium
+from tests.node.charter.versions import put_in_force
 from tests.node.consortium.offline import Offline
 
 STUDY = studies.Describe(columns=["income"])
@@ -22,18 +21,6 @@ STUDY = studies.Describe(columns=["income"])
 
 def ignore(_):
     """Take the lines of a check, whose warnings would otherwise be errors here."""
-
-
-def put_in_force(folders, charter, version, names):
-    """Give these members a further version of the charter that has only them."""
-    homes = {name: open_home(folders[name]) for name in names}
-    charter = charter.model_copy(update={"version": version, "signatures": {}, "salts": {}})
-    charter = charter.model_copy(update={"members": tuple(home.member(charter) for home in homes.values())})
-    for name, home in homes.items():
-        charter = sign_charter(charter, name, home.identity(), None)
-    for home in homes.values():
-        save_charter(home.path / f"charter-{version}.toml", charter)
-        change_settings(home, {"charter": f"charter-{version}.toml"})
 
 
 def approved_study(banks, names, **options):

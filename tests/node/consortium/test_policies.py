@@ -23,7 +23,7 @@ from p2pfl.node.jobs.kind import JobFailed
 from p2pfl.node.jobs.kind_inputs import EarlierJob, Job
 from p2pfl.node.jobs.training.job import KIND
 from p2pfl.node.jobs.training.proposal_checks import start_without_noise
-from tests.node.test_verdict import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
+from tests.node.verdict_terms import BOUNDED, NOISY_SUMS, PLAIN, SAFE, outside
 
 OTHERS = ("bank-b", "bank-c")
 KINDS = ["toy", "training", "describe", "regression", "vertical"]

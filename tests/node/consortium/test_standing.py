@@ -20,8 +20,8 @@ from p2pfl.core.trace import RoundEnded
 from p2pfl.node.disk.home import create_home
 from p2pfl.node.disk.tracefile import TRACE_FILE, read_trace
 from tests.living import BANKS, Living, free_ports, make_consortium
-from tests.node.libp2p.test_websocket import ConnectProxy
-from tests.released.test_released import RELEASES, each_release, stopped  # noqa: F401
+from tests.node.libp2p.connect_proxy import ConnectProxy
+from tests.released.folders import RELEASES, each_release, stopped  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

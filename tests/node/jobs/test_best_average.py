@@ -19,7 +19,7 @@ from p2pfl.node.jobs.training.last_average import save_average
 from p2pfl.node.jobs.training.run import run_peer
 from p2pfl.node.jobs.training.setup import Peer
 from p2pfl.node.monitoring.logs import describe
-from tests.node.charter.test_models import changed
+from tests.node.charter.versions import changed
 from tests.node.jobs.peers import Peers, found, found_banks
 
 LIAR = 2

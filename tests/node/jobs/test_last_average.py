@@ -5,24 +5,14 @@ import pytest
 from safetensors.numpy import load_file
 
 from p2pfl.core.errors import RemoteError
-from p2pfl.core.ids import PeerId
 from p2pfl.core.machine import StopRequested
 from p2pfl.gossip.group.proven import verify_average
-from p2pfl.node.disk.checkpoints import Checkpoints
-from p2pfl.node.disk.run_files import AVERAGE_FILE, PROOF_FILE, STATE_FOLDER
+from p2pfl.node.disk.run_files import AVERAGE_FILE, PROOF_FILE
 from p2pfl.node.jobs.training.last_average import save_average, shared_names, write_from_state, write_proven
 from p2pfl.node.jobs.training.setup import Peer
+from tests.node.jobs.checkpoints import PERSONAL, keep_checkpoint
 from tests.node.jobs.peers import Peers, found
 from tests.pump import GroupPump
-
-PERSONAL = {"algorithm": "partial-sharing", "options": {"personal": ["2"]}}
-
-
-def keep_checkpoint(peer, checkpoint):
-    folder, me = peer.home.run_path / STATE_FOLDER, PeerId(peer.started.peer)
-    checkpoints = Checkpoints.open(folder, peer.plan.charter, me, checkpoint.base).checkpoints
-    checkpoints.persist(checkpoint)
-    checkpoints.close()
 
 
 def test_a_stopped_peer_stores_only_the_shared_part_of_its_last_average(tmp_path):

@@ -15,7 +15,7 @@ from p2pfl.node.libp2p.records import RekeyPolicy
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.writer import OWN_RECORD
 from p2pfl.node.libp2p.yamux import YamuxConnection
-from tests.node.libp2p.test_channel import PEER, Tape, channel, memory_pair, played, recorded, socket_pair
+from tests.node.libp2p.channels import PEER, Tape, channel, memory_pair, played, recorded, socket_pair
 from tests.trio_tools import trio_test
 
 SIZE = 100_000

@@ -9,7 +9,7 @@ from libp2p.io.exceptions import ConnectionClosedError
 from p2pfl.crypto.suite import TAG_BYTES
 from p2pfl.node.libp2p.buffers import HEADER_BYTES, IDLE_BUFFER, READ_AHEAD, ReceiveBuffer
 from p2pfl.node.libp2p.records import EARLY_PLAINTEXT, MAX_PLAINTEXT, RekeyPolicy
-from tests.node.libp2p.test_channel import Tape, channel, ends, meet, played, recorded, socket_pair
+from tests.node.libp2p.channels import Tape, channel, ends, meet, played, recorded, socket_pair
 from tests.trio_tools import trio_test
 
 

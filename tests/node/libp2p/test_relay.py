@@ -23,9 +23,9 @@ from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.network.transport import LaneKind
 from tests.memory import run_trio
+from tests.node.drivers import AddOne, nowhere
 from tests.node.libp2p.libp2p_tools import Node, dead_address, receive
-from tests.node.test_driver import AddOne, nowhere
-from tests.node.test_loopback import Loopback
+from tests.node.loopback import Loopback
 from tests.trio_tools import trio_test
 
 CHANNEL = ChannelTerms("aes", bytes(32))

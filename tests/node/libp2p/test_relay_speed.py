@@ -9,7 +9,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamEOF
 from p2pfl.node.libp2p.relay import _copy
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.yamux import YamuxConnection
-from tests.node.libp2p.test_yamux import receive, started, streams, virtual
+from tests.node.libp2p.yamux_pairs import receive, started, streams, virtual
 
 ROUND_TRIP = 0.2
 RATE = 27 * 1024 * 1024

@@ -23,8 +23,8 @@ from p2pfl.node.network.framing import whole_frame
 from p2pfl.node.network.links import Links
 from p2pfl.node.network.transport import LaneKind
 from tests.memory import MemoryNetwork, MemoryTransport
-from tests.node.libp2p.test_channel import PEER, channel, socket_pair
-from tests.node.network.test_links import CHARTER, PEERS, Watch
+from tests.node.libp2p.channels import PEER, channel, socket_pair
+from tests.node.network.watched import CHARTER, PEERS, Watch
 from tests.trio_tools import trio_test
 
 HELLO, PING = Hello(CHARTER, Round(0)), Ping(CHARTER, Round(0))

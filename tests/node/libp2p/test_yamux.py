@@ -4,7 +4,6 @@ Time is virtual: it jumps on when every task waits, so pings and deadlines cost 
 """
 
 import contextlib
-import functools
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -15,7 +14,6 @@ import trio
 import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from libp2p.abc import IMuxedConn
 from libp2p.peer.id import ID
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable, MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 from libp2p.stream_muxer.yamux.yamux import Yamux
@@ -44,39 +42,12 @@ from p2pfl.node.libp2p.receive_queue import MERGED, ReceiveQueue
 from p2pfl.node.libp2p.streams import YamuxStream
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from tests.node.libp2p.memory_channel import PlainChannel, RecordChannel, channels
+from tests.node.libp2p.yamux_pairs import receive, started, streams, virtual
 
 PEER = ID(b"peer")
 LIMITS = Limits()
-HANG = 24 * 3600.0
-"""Virtual seconds after which a test hangs."""
 
 KINDS = [RecordChannel, PlainChannel]
-
-
-def virtual(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run an async test in virtual time."""
-
-    @functools.wraps(function)
-    def run(*args: Any, **kwargs: Any) -> None:
-        async def guarded() -> None:
-            with trio.fail_after(HANG):
-                await function(*args, **kwargs)
-
-        trio.run(guarded, clock=trio.testing.MockClock(autojump_threshold=0))
-
-    return run
-
-
-@asynccontextmanager
-async def started(*connections: IMuxedConn) -> AsyncIterator[None]:
-    """Connections that run, and are closed in the end."""
-    async with trio.open_nursery() as nursery:
-        for connection in connections:
-            nursery.start_soon(connection.start)
-            await connection.event_started.wait()
-        yield
-        for connection in connections:
-            nursery.start_soon(connection.close)
 
 
 @asynccontextmanager
@@ -86,18 +57,6 @@ async def muxers(
     here, there = (YamuxConnection(end, PEER, limits) for end in channels(kind, capacity))
     async with started(here, there):
         yield here, there
-
-
-async def streams(here: YamuxConnection, there: YamuxConnection) -> tuple[YamuxStream, YamuxStream]:
-    """Both ends of a new stream."""
-    mine = await here.open_stream()
-    return mine, await there.accept_stream()
-
-
-async def receive(stream: YamuxStream, size: int) -> bytes:
-    buffer = bytearray(size)
-    filled = await stream.receive_into(memoryview(buffer))
-    return bytes(buffer[:filled])
 
 
 async def settle() -> None:

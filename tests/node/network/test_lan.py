@@ -11,7 +11,7 @@ from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network.lan import _reachable, meet_on_lan
-from tests.node.network.test_links import CHARTER, IDENTITIES, PEERS, living
+from tests.node.network.watched import CHARTER, IDENTITIES, PEERS, living
 from tests.trio_tools import trio_test
 
 

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.living import free_ports
-from tests.models.test_join import LOOPS, banks
+from tests.models.joining import LOOPS, banks
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

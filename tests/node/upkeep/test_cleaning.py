@@ -22,8 +22,8 @@ from p2pfl.studies.job import history as study_history
 from p2pfl.studies.job import kind as study
 from p2pfl.vertical.job import answerer, files, score_limits, stored_table
 from tests.living import BANKS, Living, make_consortium
-from tests.studies.test_history import checked, finished_study
-from tests.vertical.test_jobs import write_tables
+from tests.studies.history import checked, finished_study
+from tests.vertical.customers import write_tables
 
 GOES = {
     f"{study.ANSWER_FOLDER}/answer.json", f"{study.ENDINGS_FOLDER}/0", study.CHAIN_FILE, "run/model.safetensors",

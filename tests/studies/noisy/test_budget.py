@@ -25,7 +25,7 @@ from p2pfl.studies.job import noise as study_noise
 from p2pfl.studies.job.noise import person_column
 from p2pfl.web.advice import for_people
 from tests.living import BANKS
-from tests.node.consortium.test_membership import put_in_force
+from tests.node.charter.versions import put_in_force
 from tests.studies.noisy.banks import CROSSTAB, NAMES, approved, noticed, offline_banks, signed, started
 
 STUDY = {"example": 1.0, "rho": rho_for(1), "honest": 3}

@@ -1,0 +1,44 @@
+"""Small scenarios and sweeps, and what the lab's commands print."""
+
+import io
+
+from rich.console import Console
+
+from p2pfl.core.settings import validate
+from p2pfl.lab.settings.scenario import Scenario
+from p2pfl.lab.topology.report import TopologyReport
+from p2pfl.lab.topology.schedule_report import ScheduleReport
+from p2pfl.lab.topology.text import render_schedule, render_topology
+
+PEERS, PARAMETERS = 6, 4810
+
+
+def scenario(**values):
+    """A small one, with what is given put into its tables."""
+    settings = {
+        "peers": PEERS, "training": {"rounds": 6, "batch_size": 8}, "averaging": {"topology": "ring"},
+        "evaluation": {"times": 4, "peers": PEERS},
+    }  # fmt: skip
+    for key, value in values.items():
+        settings[key] = settings.get(key, {}) | value if isinstance(value, dict) else value
+    return validate(Scenario, settings, "test")
+
+
+def swept(**lists):
+    return validate(
+        Scenario,
+        {
+            "name": "small", "peers": 5, "seeds": [0, 1], "training": {"rounds": 3, "batch_size": 8},
+            "averaging": {"topology": "ring"}, "evaluation": {"times": 4, "peers": 3},
+            "sweep": {key.replace("__", "."): value for key, value in lists.items()},
+        },
+        "test",
+    )  # fmt: skip
+
+
+def printed(report: TopologyReport | ScheduleReport, width: int = 200) -> str:
+    console = Console(file=io.StringIO(), width=width, highlight=False)
+    console.print(render_topology(report) if isinstance(report, TopologyReport) else render_schedule(report))
+    text = console.file.getvalue()  # type: ignore[attr-defined]
+    assert isinstance(text, str)
+    return text
