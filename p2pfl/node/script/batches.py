@@ -128,7 +128,7 @@ class Batches:
                 return
 
     def end_round(self) -> int | None:
-        """Return the round's steps; None if it drew no batch. Release loaders that it did not use, and their workers."""
+        """Return the round's steps; None if it drew no batch. Release unused loaders, and so their workers."""
         round, self._round = self._round, None
         if round is None or not round.steps:
             return None
