@@ -38,7 +38,7 @@ def match(weights: Weights, terms: Terms) -> tuple[dict[str, str], list[str]]:
             raise _differs(terms, f"has {key} {list(shape)}, which the charter's lacks{hint}")
         name = names.get(key)  # None for a further key of a tied tensor
         if name is not None and list(shape) != charter_shapes[name]:
-            if charter.task.source != "script" or not _is_personal(charter, name):
+            if charter.task.source != "script" or not is_personal(charter, name):
                 raise _differs(terms, f"has {key} of shape {list(shape)}, the charter's {charter_shapes[name]}")
             other_shapes.append(name)
     if unmatched_names:
@@ -82,7 +82,7 @@ def _common_prefixes(names: Collection[str]) -> list[str]:
     return prefixes
 
 
-def _is_personal(charter: Charter, name: str) -> bool:
+def is_personal(charter: Charter, name: str) -> bool:
     """Return whether a tensor is personal. This reads the options, as asking the algorithm would import torch."""
     parts = (charter.training.options or {}).get("personal")
     if charter.training.algorithm != "partial-sharing" or not isinstance(parts, tuple):

@@ -42,6 +42,10 @@ Load = Callable[[Mapping[str, RawTensor]], None]
 """Copies tensors into the script's model, by their names in the charter. A model may come in several calls."""
 
 
+class AnotherScript(InvalidConfig):
+    """Another script holds `LOCK_FILE`."""
+
+
 @dataclass(frozen=True)
 class Terms:
     """The current charter, and the layout of its initial model. JSON can hold each field.
@@ -65,7 +69,7 @@ class Terms:
 
 
 class Link(Protocol):
-    """A script's connection to its peer: a `PeerLink`, or with several ranks a `ranks.link.RanksLink`."""
+    """A script's connection to its peer: a `PeerLink`, a `RemoteLink`, or with several ranks a `RanksLink`."""
 
     def terms(self) -> Terms:
         """Return the current terms, which change if the members sign a new charter."""
@@ -114,7 +118,7 @@ def _lock(run: Path, cleanup: ExitStack) -> None:
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike `flock`, the workers of a loader do not inherit it
     except OSError as error:
-        raise InvalidConfig(
+        raise AnotherScript(
             f"{run}: another script trains for this member; stop it, or under torchrun call "
             "torch.distributed.init_process_group before p2pfl.join"
         ) from error

@@ -23,7 +23,7 @@ from blake3 import blake3
 
 from p2pfl.learning.raw_tensor import RawTensor
 from p2pfl.learning.tensor_codec import decode, encode_in_parts
-from p2pfl.node.script.peer_link import Load, PeerLink, Terms
+from p2pfl.node.script.peer_link import Link, Load, Terms
 from p2pfl.node.script.ranks.group import Group
 from p2pfl.node.script.torch_weights import OF_RANKS, other_number_of_ranks
 from p2pfl.node.script.weights import Parts
@@ -50,7 +50,7 @@ class RanksLink:
         peer: the link to the peer at rank 0; None at the others.
     """
 
-    def __init__(self, group: Group, peer: PeerLink | None) -> None:
+    def __init__(self, group: Group, peer: Link | None) -> None:
         self._group = group
         self._peer = peer
 
