@@ -26,7 +26,9 @@ def replay(
         ),
     ] = None,
     seed: Annotated[int | None, typer.Option(help="Simulate a network with this seed, and explain its trace.")] = None,
-    mix: Annotated[str, typer.Option(help="With --seed: faults to simulate: none, standard or hostile.")] = "standard",
+    mix: Annotated[
+        str, typer.Option(help="With --seed: faults to simulate: none, standard, hostile or unequal.")
+    ] = "standard",
     peers: Annotated[int, typer.Option(help="With --seed: the number of peers.")] = 8,
     topology: Annotated[str, typer.Option(help="With --seed: groups, or the name of a fixed graph.")] = "groups",
     group: Annotated[int, typer.Option(help="With --seed: the intended number of members in a group.")] = 4,

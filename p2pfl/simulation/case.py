@@ -45,6 +45,7 @@ class Case:
         measured: whether members prove that no update is longer than `clip_norm`.
         combined: whether a large consortium takes the mean of its groups' averages where all need the same average.
         together: whether all members need the same average in each round, as with `training.patience`.
+        waits: whether groups wait for members that still train, by `deadlines.training`. The mix `unequal` implies it.
         says: a note for people on what went wrong when the case was saved. It has no effect on the run.
     """
 
@@ -66,6 +67,12 @@ class Case:
     combined: bool = True
     together: bool = False
     says: str = ""
+    waits: bool = False
+
+    @property
+    def has_training_timeout(self) -> bool:
+        """Whether the charter has `deadlines.training`."""
+        return self.topology == "groups" and (self.waits or self.mix == "unequal")
 
     def schedule(self) -> Schedule:
         """Return the faults of the run."""

@@ -45,7 +45,7 @@ def plans_of(case: Case) -> Plans:
     if case.topology != "groups" and not case.masked:
         raise InvalidConfig(f"the topology {case.topology} averages in stars, which need masks; drop --no-masks")
     # Plans do not depend on these fields. With fixed values, all seeds share one entry of the cache.
-    return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says=""))
+    return _plans(replace(case, seed=0, mix="none", faults=None, bits=32, says="", waits=case.has_training_timeout))
 
 
 @lru_cache(maxsize=8)
@@ -68,6 +68,7 @@ def charter_of(case: Case) -> Charter:
     masks: Literal["on", "off"] = "on" if case.masked else "off"
     topology: Any = case.topology
     protection: Any = case.protection if case.protection > 1 else None  # A charter leaves out level 1.
+    training_timeout = 24.0 if case.has_training_timeout else None
     digits = len(str(case.peers - 1))  # Leading zeros make the names sort by place.
     members = tuple(
         Member(name=f"m{place:0{digits}}", peer_id=f"peer-{place}", addresses=("/memory",))
@@ -90,7 +91,7 @@ def charter_of(case: Case) -> Charter:
             samples_max=case.peers if case.weighted else None,
             protection=protection,
         ),
-        deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0),
+        deadlines=Deadlines(start=10.0, round=8.0, heartbeat=2.0, silence=6.0, training=training_timeout),
         members=members,
     )  # fmt: skip
     return charter.grown() if case.combined else charter  # `grown` adds the settings for large consortia.

@@ -80,6 +80,11 @@ def hostile_mix(seed: int, peers: int, horizon: float) -> Schedule:
     return Schedule(drawn.faults + worse)
 
 
+def unequal_mix(seed: int, peers: int, horizon: float) -> Schedule:
+    """Draw the faults of `standard_mix` for members of unequal speed, whose run takes about eight times as long."""
+    return standard_mix(seed, peers, 8 * horizon)
+
+
 def no_faults(seed: int, peers: int, horizon: float) -> Schedule:
     """Return an empty schedule."""
     del seed, peers, horizon
@@ -90,6 +95,7 @@ MIXES: dict[str, Callable[[int, int, float], Schedule]] = {
     "none": no_faults,
     "standard": standard_mix,
     "hostile": hostile_mix,
+    "unequal": unequal_mix,
 }
 """By name: draws the faults of a seed for this many peers and this horizon."""
 

@@ -192,11 +192,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="Run the simulated network under random faults, seed after seed.")
     parser.add_argument("--seconds", type=float, default=0.0, help="of real time; 0: until interrupted")
     parser.add_argument("--seed", type=int, help="the first seed; by default random")
-    parser.add_argument("--mix", choices=list(MIXES), action="append", help="repeatable; by default standard, hostile")
+    parser.add_argument("--mix", choices=list(MIXES), action="append", help="repeatable; by default all but none")
     parser.add_argument("--keep", type=Path, default=REGRESSIONS, help="the folder for cases that fail")
     options = parser.parse_args(arguments)
     seed = random.SystemRandom().randrange(2**31) if options.seed is None else options.seed
-    mixes = options.mix or ["standard", "hostile"]
+    mixes = options.mix or ["standard", "hostile", "unequal"]
 
     def say(text: str) -> None:
         sys.stdout.write(text + "\n")

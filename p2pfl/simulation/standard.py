@@ -39,6 +39,8 @@ __all__ = ["Case", "standard_network"]
 
 STEP_SECONDS = 0.05
 """The virtual time of one local step."""
+SLOWEST = 32.0
+"""In the mix `unequal`, a member's steps take up to so many times as long: twice `deadlines.round` in all."""
 STRICT_EVERY = 4
 """In every fourth seed, each message is encoded and decoded on its way. That takes a third more time."""
 SECRET = b"p2pfl/simulation"
@@ -125,7 +127,10 @@ def _spec(plan: GroupPlan, settling: Plan | None, weight: int, initial: Vector, 
     # values from 3 to 4. They wrap around at `CLIP`, the largest value that a masked sum holds.
     optimum = (plan.me % CLIP + np.arange(plan.parameters) / plan.parameters).astype(np.float32)
     train = partial(_train, optimum, case.clip_norm or math.inf)
-    return PeerSpec(peer, plan.names[plan.me], build, train, others, STEP_SECONDS, keyring.sign)
+    step_seconds = STEP_SECONDS
+    if case.mix == "unequal":
+        step_seconds *= stream(case.seed, f"speed/{plan.me}").uniform(1.0, SLOWEST)
+    return PeerSpec(peer, plan.names[plan.me], build, train, others, step_seconds, keyring.sign)
 
 
 def _mask_terms(case: Case, place: int) -> MaskTerms:

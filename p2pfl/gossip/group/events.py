@@ -11,7 +11,7 @@ are given by their index in the roster (`who`), and `plan.names` has their names
     exclude     to leave a member out for good, because signatures prove that it lied (a `Conviction`)
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl.core.errors import RoundFailed
@@ -146,10 +146,18 @@ def waits(plan: GroupPlan, session: Session, expected: frozenset[int]) -> Waitin
         expected: the members who seem to be running, so that this peer expects them to take part.
     """
     absent = [who for who in session.absent() if who != plan.me]
+    if session.advert_wait is not None:
+        absent = [who for who in absent if not session.took_part(who) or who not in session.linked]
     # A running member may be absent only because it waits, too. So it is named only if all absent members are running.
     not_running = [who for who in absent if who not in expected]
     missing = tuple(plan.names[who] for who in not_running or absent)
     return Waiting(session.terms.round, missing, plan.min_survivors, plan.deadlines.absent or 0.0)
+
+
+def waits_for_training(plan: GroupPlan, round: Round, members: Collection[int], seconds: float) -> Waiting:
+    """Return the event that a round waits for the local steps of these members, for at most so many more seconds."""
+    names = tuple(plan.names[who] for who in sorted(members))
+    return Waiting(round, names, plan.min_survivors, seconds, training=True)
 
 
 def waits_for(plan: GroupPlan, round: Round, absent: tuple[int, ...]) -> Waiting:

@@ -94,14 +94,16 @@ class GivingUp:
 
     def _wants_no_part(self, session: Session, now: Seconds) -> bool:
         """Return whether this peer may stop, or leaves the last average to others because its model may be stale."""
-        return self._may_stop(session) or self._syncing.abstains(now)
+        return self._may_stop(session, now) or self._syncing.abstains(now)
 
-    def _may_stop(self, session: Session) -> bool:
+    def _may_stop(self, session: Session, now: Seconds) -> bool:
         """Return whether this peer was asked to stop, and the others' sum does not need it."""
         if not self._state.stop_asked:
             return False
         has_joined = session.took_part(self._plan.me)
         have_too_few_joined = session.is_short
-        if not has_joined or have_too_few_joined:
+        wait = session.advert_wait  # The operator should not have to wait for hours of others' training.
+        has_waited_long = wait is not None and now >= wait.since + self._plan.deadlines.round
+        if not has_joined or have_too_few_joined or has_waited_long:
             return True
         return not self._state.presence.are_enough_for_sum(session.terms, self._state.round)

@@ -1,9 +1,11 @@
 """The wait of a peer for which too few members are there to compute a sum.
 
-The peer reports this once in its trace. If it lasts for the charter's `deadlines.absent` seconds, the run ends with an
+The peer reports this in its trace. If it lasts for the charter's `deadlines.absent` seconds, the run ends with an
 error. Each round, and each pause between two rounds, has a new `MemberWait`, and calls `wait` while members are
 missing.
 """
+
+from dataclasses import replace
 
 from p2pfl.core.ids import Seconds
 from p2pfl.core.machine import Effect, Emit
@@ -22,6 +24,7 @@ class MemberWait:
     def __init__(self, state: GroupState) -> None:
         self._state = state
         self._is_waiting = False
+        self._reported: Waiting | None = None
         self.fails_at: float | None = None
 
     def wait(self, waiting: Waiting, now: Seconds) -> list[Effect]:
@@ -29,6 +32,21 @@ class MemberWait:
         if not self._is_waiting:
             self._is_waiting = True
             self.fails_at = now + waiting.seconds if waiting.seconds else None
-            return [Emit(waiting)]
-        is_over = self.fails_at is not None and now >= self.fails_at
-        return self._state.finish(events.given_up(waiting)) if is_over else []
+            return self.report(waiting)
+        if self.fails_at is not None and now >= self.fails_at:
+            return self._state.finish(events.given_up(waiting))
+        if not self._state.plan.training_timeout(self._state.round):
+            return []
+        return self.report(replace(waiting, seconds=0.0 if self.fails_at is None else self.fails_at - now))
+
+    def report(self, waiting: Waiting) -> list[Effect]:
+        """Write a wait into the trace, unless the last one was for the same members and reason."""
+        last = self._reported
+        if last is not None and (last.missing, last.training) == (waiting.missing, waiting.training):
+            return []
+        self._reported = waiting
+        return [Emit(waiting)]
+
+    def end(self) -> list[Effect]:
+        """Write into the trace that the wait is over, if one was reported."""
+        return [] if self._reported is None else self.report(replace(self._reported, missing=(), seconds=0.0))

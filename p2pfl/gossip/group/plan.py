@@ -199,6 +199,10 @@ class GroupPlan:
     def _is_last_with_training(self, round: Round) -> bool:
         return round == self.rounds - 1
 
+    def training_timeout(self, round: Round) -> float:
+        """Return the seconds that a round waits for members' local steps; 0 if only `deadlines.round` applies."""
+        return (self.deadlines.training or 0.0) if round < self.rounds else 0.0
+
     def part(self, round: Round) -> ModelPart:
         """Return the part of the vector that a round averages.
 
@@ -339,4 +343,5 @@ class GroupPlan:
             after_training=self.guards.ends_together and self.graph is None and round >= self.rounds,
             checks_all=self.checks_all,
             may_stop=self.stops_together and self._is_ordinary(round),
+            training_timeout=self.training_timeout(round),
         )

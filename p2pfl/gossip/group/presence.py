@@ -214,6 +214,16 @@ class Presence:
         gone = {who for who, last in last_rounds.items() if last is not None and last >= round}
         return len(gone) + self._members.claiming(set(neighbors) - gone, round) >= enough
 
+    def can_still_sum(self, terms: Terms) -> bool:
+        """Return whether the group is the only one, and enough of its linked members have not passed the round.
+
+        Skipping would then use up a round for nothing. Those that are ahead do not count, even if they are few enough
+        to be liars: a member that restarts after its upload is a round ahead, and both sides would wait for each other.
+        """
+        members = self._members
+        remaining = {who for who in members.present(terms.group) if members[who].claim <= terms.round}
+        return len(terms.group) == len(terms.roster) and terms.may_begin({terms.me, *remaining})
+
     def are_enough_for_sum(self, terms: Terms, round: Round) -> bool:
         """Return whether enough members take part for a sum; for a leaf of a star, whether its center does."""
         expected = self._members.expected(terms.group, round)

@@ -58,6 +58,7 @@ class RunningRound:
         self._member_wait = MemberWait(state)
         self._committee_deadline: float | None = None
         """Until when this peer waits for the committee; None if it waits for none."""
+        self._collects_since: float | None = None
         self.began = now
         self.outcome: Outcome | None = None
 
@@ -79,17 +80,17 @@ class RunningRound:
         session = self.session
         # `status` says which members of the group are linked, and how far they have come.
         status, has_status_changed = state.presence.status(session.terms, state.round)
-        session.may_skip = status.may_skip
+        awaits_adverts = session.advert_wait is not None and state.presence.can_still_sum(session.terms)
+        session.may_skip = status.may_skip and not awaits_adverts
         session.linked = status.linked
         is_alone_in_group = len(session.terms.group) == 1
         if state.plan.has_committee(state.round) and is_alone_in_group:  # This peer is not in the committee.
             return self._await_committee(now, may_skip=status.may_skip)
 
         effects = self._advance_session(status, now)
-        if session.is_short:  # Too few members have offered to take part.
-            effects += self._member_wait.wait(events.waits(state.plan, session, status.expected), now)
-            if state.phase is State.FAILED:  # The wait took too long, which ends the whole run.
-                return effects
+        effects += self._report_wait(status, now)
+        if state.phase is State.FAILED:  # The wait took too long, which ends the whole run.
+            return effects
         if has_status_changed:
             effects += self._report_changed_members()
         # This gives the session up if the others have gone on to later rounds.
@@ -118,6 +119,37 @@ class RunningRound:
             effects += self._state.convict(conviction)
         return effects
 
+    def _report_wait(self, status: GroupStatus, now: Seconds) -> list[Effect]:
+        """Say for whom the round waits, once that has lasted for a heartbeat. End the run if too few stay too long."""
+        state = self._state
+        plan = state.plan
+        session = self.session
+        timeout = session.terms.training_timeout
+        wait = session.advert_wait
+        is_short = session.is_short
+        if wait is not None and now >= wait.since + plan.deadlines.heartbeat:
+            if wait.training:
+                waiting = events.waits_for_training(plan, state.round, wait.training, wait.since + timeout - now)
+                return self._member_wait.report(waiting)
+            is_short = not wait.are_enough
+        if timeout and self._collects_since is not None:
+            return self._report_other_groups(now - self._collects_since)
+        if is_short:
+            return self._member_wait.wait(events.waits(plan, session, status.expected), now)
+        return self._member_wait.end() if timeout else []
+
+    def _report_other_groups(self, waited: float) -> list[Effect]:
+        """Name the members of the groups whose averages are missing. Who of them still trains is not known here."""
+        state = self._state
+        if waited < state.plan.deadlines.heartbeat:
+            return self._member_wait.end()
+        groups = (group for group in state.median.fetcher.groups if group.is_awaited and group.transfer is None)
+        awaited = {who for group in groups for who in group.members} - {state.plan.me}
+        left = max(0.0, self.session.terms.training_timeout - waited)
+        if not awaited or not left:
+            return self._member_wait.end()
+        return self._member_wait.report(events.waits_for_training(state.plan, state.round, awaited, left))
+
     def _report_changed_members(self) -> list[Effect]:
         """Write into the trace which members have arrived, fallen behind or left since the last report."""
         state = self._state
@@ -129,6 +161,7 @@ class RunningRound:
         state = self._state
         effects: list[Effect] = []
         if state.median.round is None:  # Collecting has not begun.
+            self._collects_since = now
             effects += self._announcements.end_round(state.round, self.session)
             will_catch_up_anyway = state.is_far_behind(state.round + 1)
             state.median.begin(state.round, self.session, now, state.stage, is_late=will_catch_up_anyway)

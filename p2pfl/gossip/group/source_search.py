@@ -66,7 +66,7 @@ class SourceSearch:
         self._failed_sources: set[int] = set()
         """The members that have proved the average, and then did not send it in time."""
 
-        self._deadlines = _Deadlines(now, stage, round_seconds=plan.deadlines.round)
+        self._deadlines = _Deadlines(now, stage, plan.deadlines.round, plan.training_timeout(round))
 
     @property
     def wake_times(self) -> tuple[float, ...]:
@@ -157,11 +157,11 @@ class _Deadlines:
             worthwhile. Infinite while it is not set.
     """
 
-    def __init__(self, now: float, stage: float, round_seconds: float) -> None:
-        self.usual = now + round_seconds + LONGEST_SUM * stage
+    def __init__(self, now: float, stage: float, round_seconds: float, training_seconds: float) -> None:
+        self.usual = now + training_seconds + round_seconds + LONGEST_SUM * stage
         self.short = inf
         self._last_questions_seconds = LAST_STAGES * stage
-        self._latest_extension = now + LONGEST_HOLD * round_seconds
+        self._latest_extension = now + training_seconds + LONGEST_HOLD * round_seconds
         self._was_summing = False
 
     def extend_while_summing(self, now: float, *, is_summing: bool) -> None:

@@ -21,10 +21,21 @@ class Start:
         self._members = state.members
         self._began = 0.0
 
+    @property
+    def _training_timeout(self) -> float:
+        return self._plan.training_timeout(self._state.round)
+
+    @property
+    def _timeout(self) -> float:
+        """Seconds to wait for all. Before round 0, a member's script may still be in a batch queue."""
+        if self._state.round == 0 and self._training_timeout:
+            return self._training_timeout
+        return self._plan.deadlines.start
+
     def begin(self, now: Seconds) -> Effect:
         """Begin to wait."""
         self._began = now
-        return SetTimer(START, Seconds(now + min(self._plan.deadlines.start, self._plan.gather)))
+        return SetTimer(START, Seconds(now + min(self._timeout, self._plan.gather)))
 
     def is_ready(self, begun: int) -> bool:
         """Return whether to begin before the deadline, given how many members of the own group have begun."""
@@ -35,19 +46,22 @@ class Start:
         if members.front(plan.colluders) >= max(1, self._state.round):
             return True
         # Among many members a single link can be late, and the own group should not begin without this peer for it.
-        if plan.combines and begun > plan.colluders:
+        # Nor should the others, who have already waited `deadlines.training` for the missing ones, wait again.
+        if (plan.combines or self._training_timeout) and begun > plan.colluders:
             return True
         return all(members[place].linked for place in plan.neighbors)
 
     def on_deadline(self, now: Seconds) -> list[Effect] | None:
         """Wait longer, or end because nobody answers; None to begin with those who are there."""
         plan = self._plan
-        seconds = self._plan.deadlines.start
+        seconds = self._timeout
         if self._members.linked() or len(plan.roster) == 1:
             return None
         soon = now + plan.deadlines.heartbeat
         if now < self._began + seconds:
             return [SetTimer(START, Seconds(min(soon, self._began + seconds)))]
+        if self._training_timeout:  # The round itself waits for enough members, up to `deadlines.absent`.
+            return None
         has_anybody_answered = any(member.claim > NO_ROUND for _, member in self._members.items())
         if has_anybody_answered and now < self._began + 2 * seconds:  # All links fell, perhaps only for a moment.
             return [SetTimer(START, Seconds(soon))]

@@ -4,8 +4,8 @@ The steps run outside the machine. It requests them with the effect `Train`, and
 done. They begin from the *base*, the last average that the peer has adopted. If they outlast their round, the peer may
 have a newer base by then; `move` carries their result over to it.
 
-Shortly before the steps are expected to end, the peer *advertises*: it tells its group that it will take part in the
-round's sum. The charter may limit the steps of a round to a number of seconds, the *window*.
+With `deadlines.training` a peer adverts once its update exists, so it never promises that of a script that has crashed.
+Without it, the peer adverts shortly before the steps are expected to end.
 
 Training can *stop early* when the loss no longer falls (`training.patience`). A member whose own data disagree can
 *veto* the stop, by a signal in its vector that reaches the others through the averages.
@@ -35,7 +35,7 @@ class LocalTraining:
     Attributes:
         loss: the mean loss of the steps that ended in this round; None if there were none, or noise hides it.
         steps: how many local steps ended in this round.
-        advert_at: when this peer advertises; None if it does not train in this round.
+        advert_at: when this peer advertises ahead of its update; None if it does not.
     """
 
     def __init__(self, plan: GroupPlan) -> None:
@@ -95,8 +95,9 @@ class LocalTraining:
             now: the time.
             lead: how many seconds before the expected end this peer advertises.
         """
-        expected_end = now + min(self._plan.window, self._expected_seconds)
-        self.advert_at = max(now, expected_end - lead)
+        if not self._plan.training_timeout(round):
+            expected_end = now + min(self._plan.window, self._expected_seconds)
+            self.advert_at = max(now, expected_end - lead)
         if self.is_under_way:
             return []
         self._base_of_steps = start.base

@@ -271,6 +271,10 @@ class Context:
         """Sign a statement, keep it, and send it to the group."""
         statement = self.sign(content)
         self.statements.add(statement)
+        if self.terms.training_timeout:
+            # A peer that has just made a step is not stuck, and asks for nothing. Others' statements do not put the
+            # question off, or a liar could suppress it by sending them one at a time.
+            self.deadlines.restart(Wait.REPEAT, self.deadlines.patience.seconds)
         return self.pass_on([statement], self.terms.group)
 
     def pass_on(self, statements: Iterable[Statement], members: Iterable[int]) -> list[Effect]:

@@ -41,6 +41,7 @@ class Wait(StrEnum):
     # sends a *deal* with shares of its secrets. The charter's *patience* is how long members wait for each other.
     LATE = "Until the patience is over, members that still lag in an earlier round are noted as late."
     CLOSE = "The others should not wait longer than the charter's patience for a member's advert."
+    TRAINING = "A member that is linked and has not adverted within `deadlines.training` hangs, or only pretends."
     CLOSE_FOR_LATE = "Late members get some more stages, because a member may have died in their last round."
     HELD_BACK = "Even a member that a liar has delayed in the previous round would have arrived by now."
     ALONE = "If the group is still too small by then, no sum will come of this round."

@@ -103,6 +103,8 @@ class Terms:
         checks_all: whether unmasked sums and those of a star's center are checked, too. Masked sums in groups are
             checked without this.
         may_stop: whether training may end early, so that some members may have stopped; see `anonymity_sets.py`.
+        training_timeout: seconds after its own advert for which a peer waits for members that still train; 0 in rounds
+            without local steps, and without `deadlines.training`.
     """
 
     charter: bytes
@@ -122,6 +124,7 @@ class Terms:
     max_update: float = 0.0
     checks_all: bool = False
     may_stop: bool = False
+    training_timeout: float = 0.0
 
     @property
     def guards(self) -> Guards:

@@ -58,7 +58,7 @@ from p2pfl.gossip.round.second_vote import certificate_of
 from p2pfl.gossip.round.secure_sum import MaskTerms
 from p2pfl.gossip.round.session_stages import SessionStages
 from p2pfl.gossip.round.stages.common_base import CommonBase
-from p2pfl.gossip.round.stages.enroll import Enroll
+from p2pfl.gossip.round.stages.enroll import AdvertWait, Enroll
 from p2pfl.gossip.round.stages.forward import Forward
 from p2pfl.gossip.round.stages.pull import Pull
 from p2pfl.gossip.round.stages.reduce import Reduce
@@ -439,6 +439,11 @@ class Session:
     def is_short(self) -> bool:
         """Whether too few members for a sum have announced themselves, and the wait for more is over."""
         return self._enroll.is_short
+
+    @property
+    def advert_wait(self) -> AdvertWait | None:
+        """See `Enroll.advert_wait`."""
+        return self._enroll.advert_wait if self.outcome is None else None
 
     @property
     def training_ends(self) -> float | None:

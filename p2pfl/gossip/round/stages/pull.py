@@ -28,6 +28,8 @@ from p2pfl.gossip.round.traffic import ANSWER_PAUSE, usual_seconds
 
 _KINDS_BEFORE_SESSION = (Advert, Enrollment)
 """These statements belong to an attempt. All other kinds belong to a session."""
+QUIET_INTERVAL = 5.0
+"""Seconds between two `Have` while others train, which can take hours. The default heartbeat is as frequent."""
 
 
 class _Request(NamedTuple):
@@ -45,6 +47,9 @@ class Pull:
         self.context = context
         self._lacked_bits: dict[int, int] = {}
         """For `_ask_back`, by member: the bits of the statements that its last `Have` showed and this peer lacked."""
+        self._first_statements = 0
+        """How many adverts and enrollments of the first attempt were here at `_news_at`."""
+        self._news_at = context.deadlines.now
 
     def advance(self, attempt: int, session: bytes, holdings: Holdings | None, *, began: bool) -> list[Effect]:
         """Tell the group what this peer holds, and ask for chunks that are missing, if it is time to.
@@ -57,9 +62,12 @@ class Pull:
         """
         terms = self.context.terms
         deadlines = self.context.deadlines
+        interval = deadlines.patience.seconds
+        if terms.training_timeout and attempt == 0 and holdings is None:
+            interval = self._pace_while_others_train()
         if not deadlines.is_due(Wait.REPEAT):
             return []
-        deadlines.restart(Wait.REPEAT, deadlines.patience.seconds)
+        deadlines.restart(Wait.REPEAT, interval)
         have = self._have(attempt, session, holdings)
         effects: list[Effect] = [Send(terms.roster[who], have) for who in terms.group if who != terms.me]
         if holdings is None:
@@ -70,6 +78,21 @@ class Pull:
         for member, part, chunk in missing:
             effects.append(Send(terms.roster[member], Want(terms.charter, terms.round, session, part, chunk)))
         return effects
+
+    def _pace_while_others_train(self) -> float:
+        """Return the interval between questions: long once nothing new has come for a while, and short after news."""
+        context = self.context
+        deadlines = context.deadlines
+        usual = deadlines.patience.seconds
+        count = sum(len(context.statements.signed(kind, 0)) for kind in _KINDS_BEFORE_SESSION)
+        if count != self._first_statements:
+            self._first_statements = count
+            self._news_at = deadlines.now
+            if deadlines.left(Wait.REPEAT) > usual:  # A session may begin, with an advert that is missing here.
+                deadlines.restart(Wait.REPEAT, usual)
+        lacks_adverts = len(context.statements.signed(Advert, 0)) < len(context.terms.group)
+        is_quiet = lacks_adverts and deadlines.now >= self._news_at + 2 * deadlines.stage
+        return max(usual, QUIET_INTERVAL) if is_quiet else usual
 
     def _have(self, attempt: int, session: bytes, holdings: Holdings | None) -> Have:
         terms = self.context.terms
