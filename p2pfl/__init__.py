@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from p2pfl.node.script.callbacks.hugging_face import HuggingFaceCallback as HuggingFaceCallback
     from p2pfl.node.script.callbacks.lightning import LightningCallback as LightningCallback
     from p2pfl.node.script.flower import join_flower as join_flower
+    from p2pfl.node.script.joined import Joined as Joined
     from p2pfl.node.script.joined import join as join
     from p2pfl.node.script.saving import save_model as save_model
 
@@ -50,6 +51,7 @@ __all__ = [
     "Examples",
     "FlowerTask",
     "ImageFolder",
+    "Joined",
     "LoopTask",
     "Run",
     "Scenario",
@@ -72,6 +74,7 @@ _HOMES = {
     # These two are not in `__all__`, so that `import *` works without their libraries.
     "HuggingFaceCallback": "p2pfl.node.script.callbacks.hugging_face",
     "LightningCallback": "p2pfl.node.script.callbacks.lightning",
+    "Joined": "p2pfl.node.script.joined",
     "join": "p2pfl.node.script.joined",
     "join_flower": "p2pfl.node.script.flower",
     "save_model": "p2pfl.node.script.saving",

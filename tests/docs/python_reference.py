@@ -28,6 +28,8 @@ NOT_IMPORTED = {name: _HOMES[name] for name in ("HuggingFaceCallback", "Lightnin
 """The modules of the stable classes whose libraries are optional, and take seconds to import."""
 TITLES = {"p2pfl.node.consortium.client": "What `Consortium` returns"}
 """For modules whose classes programs get, and do not import."""
+ONLY_RETURNED = ("Joined",)
+"""Classes whose constructors are no promise."""
 SECTIONS = {"Args:": "Arguments", "Attributes:": "Attributes", "Returns:": "Returns", "Raises:": "Raises"}
 WIDTH = 88
 """A longer signature gets a line for each parameter."""

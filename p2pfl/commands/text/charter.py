@@ -28,6 +28,7 @@ from p2pfl.gossip.round.longest_update import SLACK
 from p2pfl.gossip.round.rules import MIN_MASKED, max_colluders, threshold, tolerates
 from p2pfl.learning.training_terms import algorithm_of, vectors_of
 from p2pfl.node.charter.training_deadline import pace_advice
+from p2pfl.node.jobs.training.summary import what_script_losses_show
 from p2pfl.node.monitoring.status import what_others_see
 
 _BYTES_PER_VALUE = 4
@@ -73,6 +74,8 @@ def _describe_training(charter: Charter) -> Iterator[str]:
     )
     if training.patience is not None:
         yield f"          training ends after {training.patience} rounds without a lower held-out loss of all members"
+    if shown := what_script_losses_show(charter):
+        yield f"          all learn {'; '.join(shown)}"
     yield from _describe_algorithm(charter)
     yield from _describe_masks(averaging)
     level = "that of the first release" if averaging.protection is None else f"{averaging.protection} of 4"

@@ -64,6 +64,18 @@ NEW_TERMS = (
         lambda charter: charter.deadlines.training is not None,
         "a member that trains longer than the others by deadlines.round misses the round",
     ),
+    NewTerm(
+        "training.window",
+        "0.4.0",
+        lambda charter: charter.task.source == "script" and charter.training.window > 0,
+        "federation.batches makes all training.local_steps, however long they take",
+    ),
+    NewTerm(
+        "training.patience",
+        "0.4.0",
+        lambda charter: charter.task.source == "script" and charter.training.patience is not None,
+        "scripts train in all rounds, also if the model overfits",
+    ),
 )
 """Those of the newest release come first."""
 

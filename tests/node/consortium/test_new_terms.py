@@ -1,14 +1,19 @@
 """New trainings wait for slow members, unless the topology, the proposer or a member's release rules that out."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.commands.text.charter import describe_charter
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.node.charter.draft_settings import with_settings
 from p2pfl.node.charter.new_charter import draft_charter
 from p2pfl.node.consortium.peer_state import PeerState, write_peer_state
 from p2pfl.node.disk.first_release import is_older, oldest_release
+from p2pfl.node.jobs.training.draft_releases import fitted_to_releases
+from p2pfl.node.jobs.training.summary import summarize
 from tests.node.homes import TASK
 
 RING = {"topology": "ring", "masks": "off"}
@@ -82,3 +87,31 @@ def test_a_job_that_moves_to_a_fixed_graph_loses_the_term_and_is_advised_a_windo
     _, charter, told = propose(banks, like=job.id, averaging=RING)
     assert charter.deadlines.training is None
     assert "training.window" in told
+
+
+@pytest.mark.parametrize("key", ["window", "patience"])
+def test_only_scripts_lose_window_and_patience_for_an_old_member(banks, script, key):
+    old = {"bank-c": "0.3.0"}
+    _, charter, told = propose(banks, old, training={key: 5}, **script)
+    assert not getattr(charter.training, key)
+    assert f"WARNING: training.{key} is left out" in told
+    assert oldest_release(with_settings(charter, {}, [f"training.{key}=5"])) == ("0.4.0", f"it has training.{key}")
+    _, charter, _ = propose(banks, old, training={key: 5}, task="quadratics")
+    assert getattr(charter.training, key) == 5
+
+
+@pytest.mark.parametrize(("masks", "own"), [("on", "colluders can subtract"), ("off", "your own validation loss")])
+def test_approval_says_what_the_losses_of_scripts_show(banks, script, masks, own):
+    job, charter, _ = propose(banks, training={"patience": 5}, averaging={"masks": masks}, **script)
+    for text in (summarize(job.terms()).learns, "".join(describe_charter(charter))):
+        assert "each round's mean validation loss over all members" in text
+        assert own in text
+        assert "noise that your script adds does not cover" in text
+
+
+def test_an_old_member_cannot_split_the_one_sum_of_a_job_with_patience(banks, script):
+    _, charter, _ = propose(banks, training={"patience": 5}, **script)
+    invited = tuple(f"bank-{letter}" for letter in "abcdefghijkl")
+    request = Mock(invited=invited, releases={"bank-c": "0.3.0"})
+    with pytest.raises(InvalidConfig, match="at bank-c, and without it"):
+        fitted_to_releases(charter.model_copy(update={"invited": invited}), request)

@@ -75,19 +75,19 @@ class StandIn:
         pass
 
     @contextmanager
-    def as_peer(self):
-        """Let `p2pfl.join` talk to this, whatever folder it names."""
+    def as_peer(self, **training):
+        """Let `p2pfl.join` talk to this, whatever folder it names. `training` goes into the charter."""
         with (
             mock.patch.object(frameworks, "open_link", lambda *_: nullcontext(self)),
             mock.patch.object(meeting, "open_link", lambda *_: nullcontext(self)),
-            mock.patch.object(peer_link, "parse_charter", _charter_with_rounds),
+            mock.patch.object(peer_link, "parse_charter", lambda text, _: _charter(rounds=int(text), **training)),
         ):
             yield self
 
 
-def _charter_with_rounds(text, _):
+def _charter(local_steps=2, **training):
     return SimpleNamespace(
-        training=TrainingTerms(rounds=int(text), local_steps=2), task=SimpleNamespace(source="script")
+        training=TrainingTerms(local_steps=local_steps, **training), task=SimpleNamespace(source="script")
     )
 
 

@@ -310,3 +310,21 @@ def test_all_ranks_of_hugging_face_learn_why_one_has_failed(tmp_path):
     (code, printed), _ = run_ranks(tmp_path, 2, fail_in_hugging_face, tmp_path)
     assert code == 1
     assert "rank 1 has failed: ZeroDivisionError" in printed
+
+
+@pytest.mark.long
+@with_library
+@pytest.mark.filterwarnings("ignore:.*beyond training.window", "ignore:.*model has not changed")
+@pytest.mark.parametrize("library", ["hugging face", "lightning"])
+def test_a_trainer_follows_the_window_and_stops_with_the_peer(tmp_path, library):
+    start = lightning_module() if library == "lightning" else classifier(False)
+    with StandIn(start, 4, shrunk).as_peer(window=1e-9) as peer:
+        peer.numbers = [0, 1, 2]
+        if library == "lightning":
+            model = fit(tmp_path, max_epochs=4, accumulate_grad_batches=2)
+            steps = model.global_step
+        else:
+            trainer = hugging_face(tmp_path, False)
+            model, steps = trainer.model, trainer.state.global_step
+    assert steps == len(peer.answers) == 3
+    assert_same(model.state_dict(), peer.tensors)

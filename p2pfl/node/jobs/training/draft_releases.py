@@ -1,10 +1,12 @@
 """Fits a drafted training to the releases of the invited members, so that a consortium can upgrade one by one."""
 
 from p2pfl.core.charter import Charter
+from p2pfl.core.errors import InvalidConfig
 from p2pfl.core.settings import validate
 from p2pfl.learning.loading.built_in import BUILT_IN
 from p2pfl.node.disk.first_release import NEW_TERMS, NewTerm, is_older, oldest_release
 from p2pfl.node.jobs.kind_inputs import Request
+from p2pfl.node.jobs.training.verdict import has_several_groups
 
 
 def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = False) -> Charter:
@@ -21,6 +23,12 @@ def fitted_to_releases(draft: Charter, request: Request, *, expects_old: bool = 
     for term in NEW_TERMS:
         if term.is_in(draft) and (old := older_than(term.release, or_unknown=expects_old)):
             draft = _without(draft, term)
+            # Patience gives all members one average. A claim of an old release must not split them into smaller sums.
+            if term.key == "training.patience" and has_several_groups(draft):
+                raise InvalidConfig(
+                    f"training.patience needs p2pfl {term.release} at {', '.join(old)}, and without it these members "
+                    "average in other groups; ask for an upgrade, or propose without it"
+                )
             request.tell(
                 f"WARNING: {term.key} is left out, so {term.without}; it needs p2pfl {term.release} at "
                 f"{', '.join(old)}: ask for an upgrade"

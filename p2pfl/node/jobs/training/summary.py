@@ -66,7 +66,9 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
     whom = "each group" if has_several_groups(charter) else "all members"
     if charter.task.all_member_rounds:  # Before training, one sum finds the means and deviations that scale columns.
         parts.append(f"each number column's mean and deviation over {whom}")
-    if charter.training.patience is not None:  # Early stopping needs the loss.
+    if of_script := what_script_losses_show(charter):
+        parts.extend(of_script)
+    elif charter.training.patience is not None:  # Early stopping needs the loss.
         parts.append(f"the held-out loss over {whom}")
     if averaging.weights == "samples":  # Members are weighted by their rows, exactly or in a few classes of size.
         parts.append("your number of rows" if averaging.weight_classes is None else "roughly how many rows you have")
@@ -75,6 +77,23 @@ def _learns(charter: Charter, judgment: Judgment) -> str:
     if judgment.weaker:
         parts.append(f"WEAKER terms: {', '.join(each.setting for each in judgment.weaker)}")
     return "; ".join(parts)
+
+
+def what_script_losses_show(charter: Charter) -> list[str]:
+    """Return what the others learn from early stopping among scripts; nothing for any other training."""
+    if charter.task.source != SCRIPT or charter.training.patience is None:
+        return []
+    is_divided = has_several_groups(charter) or charter.averaging.combine_groups
+    whom = "all members and over each group" if is_divided else "all members"
+    if charter.averaging.masks == "on":
+        own = "colluders can subtract their losses from it, and a round that you miss hints at yours"
+    else:
+        own = "without masks, your own validation loss"
+    return [
+        f"each round's mean validation loss over {whom}",
+        own,
+        "noise that your script adds does not cover that loss",
+    ]
 
 
 def _of_updates(charter: Charter) -> list[str]:
