@@ -78,7 +78,7 @@ def _confirm_restored_folder(consortium: "Consortium", *, yes: bool) -> None:
     The backup lacks the ledger's latest entries, so the member may have forgotten jobs that it took part in. Its peer
     fetches those entries from the other members, and does no job until the operator confirms here.
     """
-    from p2pfl.web.access import Access
+    from p2pfl.node.disk.page_access import Access
 
     file = consortium.file
     fetched_from = consortium.peer.compared

@@ -12,10 +12,10 @@ import typer
 
 from p2pfl.commands.common import MemberFolder, say
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.web.roles import UNNAMED, Person, Role
+from p2pfl.core.page_roles import UNNAMED, Person, Role
 
 if TYPE_CHECKING:
-    from p2pfl.web.access import Access
+    from p2pfl.node.disk.page_access import Access
 
 page_app = typer.Typer()
 
@@ -39,7 +39,7 @@ def page(
     --user, it can do all that the page offers.
     """
     from p2pfl.node.disk.home import open_home
-    from p2pfl.web.access import Access
+    from p2pfl.node.disk.page_access import Access
 
     if as_list and (revoke or role or user is not None):
         raise InvalidConfig("--list goes with no other option; leave them out")
@@ -56,7 +56,7 @@ def page(
 
 
 def _list_people(access: "Access") -> None:
-    from p2pfl.web.access import LINK, SESSION
+    from p2pfl.node.disk.page_access import LINK, SESSION
 
     for person in [*access.people(), UNNAMED]:
         links, sessions = access.count(LINK, person.name), access.count(SESSION, person.name)
@@ -98,7 +98,7 @@ def _person(access: "Access", user: str | None, roles: list[Role] | None) -> Per
 
 
 def _print_link(access: "Access", person: Person) -> None:
-    from p2pfl.web.access import ADDRESS
+    from p2pfl.node.disk.page_access import ADDRESS
 
     typer.echo(access.new_link(person))
     place = access.place

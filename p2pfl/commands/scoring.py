@@ -57,9 +57,9 @@ def score(
     import trio
 
     from p2pfl.models.opening import open_model
-    from p2pfl.models.row_model import row_model_of
     from p2pfl.web.scoring import server
     from p2pfl.web.scoring.limits import Limits
+    from p2pfl.web.scoring.row_model import row_model_of
     from p2pfl.web.scoring.service import Service
     from p2pfl.web.scoring.token import TOKEN_FILE, token_in
 

@@ -17,8 +17,8 @@ from p2pfl.core.text import quoted
 from p2pfl.demo.consortium import found_consortium, serving, wait_until
 from p2pfl.learning.credit import SEGMENTS, draw_credits
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
-from p2pfl.web.access import Access
 from p2pfl.web.process import verify_installed
 
 BANKS = {"bank-a": 2700, "bank-b": 4500, "bank-c": 1800, "bank-d": 2400}

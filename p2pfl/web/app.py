@@ -2,7 +2,7 @@
 
 | file | job |
 |---|---|
-| `guard.py`, `access.py`, `roles.py`, `mere_proposer.py` | who gets in, and may do what |
+| `guard.py`, `node/disk/page_access.py`, `core/page_roles.py`, `mere_proposer.py` | who gets in, and may do what |
 | `screens.py`, `job_screen.py`, `proposing.py` | what is shown |
 | `templates/`, `rendering.py` | the HTML of each screen; fill it in |
 | `content.py`, `outcomes.py`, `verdict.py` | read it from the member's folder; say a verdict plainly |
@@ -26,8 +26,8 @@ from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.core.extras import missing_extra
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.page_access import Access
 from p2pfl.web import proposing, screens
-from p2pfl.web.access import Access
 from p2pfl.web.buttons import Buttons, sign_out
 from p2pfl.web.guard import Admission, Guard
 from p2pfl.web.job_screen import job_file, job_screen

@@ -4,7 +4,7 @@ A request must pass these checks, in this order:
 
 1. It names the page's host and path.
 2. Unless it only reads, it comes from one of the page's own forms.
-3. It comes from a known person (`access.py`).
+3. It comes from a known person (`node/disk/page_access.py`).
 4. Its form arrives whole, and is not too long.
 
 The page is reached on localhost, or through a reverse proxy with HTTPS. Such a proxy may sign people in, and name them
@@ -24,10 +24,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from p2pfl.core.page_roles import Person
+from p2pfl.node.disk.page_access import ADDRESS, SECONDS, SESSION, Access
 from p2pfl.node.monitoring.health import is_own_host
-from p2pfl.web.access import ADDRESS, SECONDS, SESSION, Access
 from p2pfl.web.rendering import door_screen, style_sheet
-from p2pfl.web.roles import Person
 
 COOKIE = "p2pfl-{session}"
 """The cookie's name. It has a random part, so that no other program on this host can set a cookie of the same name."""

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.core.errors import InvalidConfig
-from p2pfl.web.access import ADDRESS
+from p2pfl.node.disk.page_access import ADDRESS
 
 SOCKET_MODE = 0o660
 """The peer's user and the socket's group may connect. The socket gets the group of a folder with the setgid bit."""

@@ -25,8 +25,8 @@ from p2pfl.core.text import quoted
 from p2pfl.crypto.keyring import Signer
 from p2pfl.node.consortium.process import adopt, send_keys
 from p2pfl.node.disk.home import Home
+from p2pfl.node.disk.page_access import ADDRESS, Access, Place
 from p2pfl.node.disk.store import exclusive, is_held
-from p2pfl.web.access import ADDRESS, Access, Place
 from p2pfl.web.listening import listen_at_last_port, listen_at_path, listen_at_port
 
 FIRST_PAUSE, LONGEST_PAUSE = 1.0, 30.0

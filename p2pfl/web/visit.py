@@ -13,13 +13,13 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from p2pfl.core.errors import InvalidConfig, LocalError
+from p2pfl.core.page_roles import Person
 from p2pfl.node.consortium.client import Consortium, JobHandle
 from p2pfl.node.consortium.views import open_job_views
 from p2pfl.web import content
 from p2pfl.web.fields import Filled
 from p2pfl.web.guard import Admission
 from p2pfl.web.rendering import render
-from p2pfl.web.roles import Person
 
 REFRESH_SECONDS = 4
 PER_PAGE = 100

@@ -9,13 +9,13 @@ from urllib.parse import urlencode, urlsplit
 import trio
 
 from p2pfl.core.ledger import End
+from p2pfl.core.page_roles import UNNAMED
 from p2pfl.node.consortium import decisions
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import exclusive
-from p2pfl.web.access import Access
 from p2pfl.web.app import application
-from p2pfl.web.roles import UNNAMED
 
 HOST = "127.0.0.1:8000"
 DESCRIBE = {"kind": "describe", "columns": ["age"]}

@@ -14,7 +14,7 @@ from pathlib import Path
 import p2pfl
 
 PACKAGE = Path(p2pfl.__file__).parent
-NOT_ON_THE_PAGE = ("access.py", "listening.py", "process.py", "guard.py")
+NOT_ON_THE_PAGE = ("listening.py", "process.py", "guard.py")
 """Only commands and programs get the messages of these files. The guard's own screen is in both languages."""
 FOR_PROGRAMMERS = re.compile(r"RemoteError|Malformed|TooLarge|BadSignature|OutOfTurn|(Type|Key|Attribute|Runtime)Error")
 """These stand for a bug, or close a link to a peer."""

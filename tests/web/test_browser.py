@@ -15,8 +15,8 @@ from p2pfl.demo.consortium import serving
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.audit_file import NotVerified
 from p2pfl.node.consortium.client import Consortium
+from p2pfl.node.disk.page_access import Access
 from p2pfl.node.disk.store import is_held
-from p2pfl.web.access import Access
 from tests.living import BANKS, PATIENCE, Living, make_consortium
 
 pytestmark = pytest.mark.timeout(2 * PATIENCE)

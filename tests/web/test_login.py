@@ -16,20 +16,20 @@ from p2pfl.commands.page import page_app
 from p2pfl.commands.text.ledger import audit_lines, entry_lines
 from p2pfl.core.config import PageConfig
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.page_roles import Role
 from p2pfl.core.settings import validate
 from p2pfl.core.verdict import Judgment, Verdict
 from p2pfl.node.consortium.audit import audit
 from p2pfl.node.consortium.client import Consortium
 from p2pfl.node.consortium.job_folder import JobFolder
+from p2pfl.node.disk.page_access import SECONDS, Place
 from p2pfl.node.disk.store import exclusive
 from p2pfl.node.jobs.kind_outputs import Checked
 from p2pfl.studies.job.kind import KIND
 from p2pfl.web import buttons, guard, mere_proposer
-from p2pfl.web.access import SECONDS, Place
 from p2pfl.web.app import application
 from p2pfl.web.listening import listen_at_path
 from p2pfl.web.process import keep_page
-from p2pfl.web.roles import Role
 from p2pfl.web.visit import NotAllowed
 from tests.living import BANKS
 from tests.web.browser import DESCRIBE

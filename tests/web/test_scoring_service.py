@@ -12,12 +12,12 @@ from starlette.testclient import TestClient
 from p2pfl.core.errors import InvalidConfig
 from p2pfl.models.model import TableModelAdapter
 from p2pfl.models.predictions import PredictOptions
-from p2pfl.models.row_model import row_model_of
 from p2pfl.studies import Regression
 from p2pfl.studies.job.model import StudyModel
 from p2pfl.vertical.job.model import VerticalModel
 from p2pfl.web.scoring import service as service_file
 from p2pfl.web.scoring.limits import MAX_BODY, Limits, RateLimit, Refusal
+from p2pfl.web.scoring.row_model import row_model_of
 from p2pfl.web.scoring.server import Endpoint
 from p2pfl.web.scoring.service import Service
 from p2pfl.web.scoring.token import token_in

@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 import trio
 from starlette.requests import ClientDisconnect, Request
 
-from p2pfl.models.row_model import Row
 from p2pfl.web.scoring.limits import BODY_SECONDS, MAX_BODY, MAX_DEADLINE, MAX_REASONS, MAX_VALUE, Limits, Refusal
+from p2pfl.web.scoring.row_model import Row
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from importlib.metadata import version
 from typing import Any
 
 from p2pfl.core.table_terms import ColumnTerms
-from p2pfl.models.row_model import RowModel
 from p2pfl.web.scoring.limits import MAX_BODY, MAX_DEADLINE, MAX_REASONS, MAX_REQUESTS, MAX_VALUE, Limits
+from p2pfl.web.scoring.row_model import RowModel
 
 Schema = dict[str, Any]
 TEXT: Schema = {"type": "string"}

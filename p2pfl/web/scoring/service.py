@@ -21,11 +21,11 @@ from starlette.routing import Route
 
 from p2pfl.core.errors import InvalidConfig, P2pflError
 from p2pfl.models.deadline import Deadline
-from p2pfl.models.row_model import Row, RowModel, ScoredRows
 from p2pfl.web.scoring.applicants import batch_of, content_of, one_applicant, query_of
 from p2pfl.web.scoring.limits import MAX_REQUESTS, Limits, RateLimit, Refusal
 from p2pfl.web.scoring.metrics import Metrics
 from p2pfl.web.scoring.openapi import description_of
+from p2pfl.web.scoring.row_model import Row, RowModel, ScoredRows
 from p2pfl.web.scoring.token import has_token
 
 Handler = Callable[[Request], Awaitable[Response]]

@@ -32,9 +32,9 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, TypeAdapter
 
 from p2pfl.core.errors import InvalidConfig
+from p2pfl.core.page_roles import UNNAMED, Person, Role
 from p2pfl.core.text import quoted
 from p2pfl.node.disk.store import KEY_MODE, is_held, make_folder, sync_folder, write_atomic
-from p2pfl.web.roles import UNNAMED, Person, Role
 
 PAGE_FOLDER = "page"
 PLACE_FILE = "place.json"
