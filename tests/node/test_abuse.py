@@ -24,7 +24,7 @@ from multiaddr import Multiaddr
 from p2pfl.core.errors import StreamReset, Unreachable
 from p2pfl.core.ids import Round
 from p2pfl.core.wire import Update, digest
-from p2pfl.node.libp2p import strangers, tcp
+from p2pfl.node.libp2p import tcp
 from p2pfl.node.libp2p.channel import HANDSHAKE_DEADLINE
 from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.libp2p.socket_connection import SocketConnection
@@ -186,7 +186,7 @@ async def test_a_member_gets_in_past_thousands_of_strangers(behavior: str, sourc
                 await member.connect(host, HANDSHAKE_DEADLINE)
             await exchange_round(member, host, 1)
             nursery.cancel_scope.cancel()
-        places = strangers.MAX_STRANGERS_FROM_ONE if sources == 1 else strangers.MAX_STRANGERS
+        places = tcp.MAX_STRANGERS_FROM_ONE if sources == 1 else tcp.MAX_STRANGERS
         assert places - 1 <= watch.most_strangers <= places or "garbage" in behavior
         assert watch.most_strangers <= places
         assert watch.most_open <= places + tcp.CONNECTIONS_PER_PEER
@@ -210,9 +210,9 @@ async def test_a_member_gets_in_and_stays_while_strangers_come_without_end() -> 
             came = watch.accepted
             await exchange_round(member, host, round)
             # Whoever came before all of these has had to go, had it been a stranger.
-            await watch.until(lambda came=came: watch.accepted > came + strangers.MAX_STRANGERS)  # type: ignore[misc]
+            await watch.until(lambda came=came: watch.accepted > came + tcp.MAX_STRANGERS)  # type: ignore[misc]
         assert len(network(member).get_connections()) == 1
-        assert watch.most_strangers <= strangers.MAX_STRANGERS_FROM_ONE
+        assert watch.most_strangers <= tcp.MAX_STRANGERS_FROM_ONE
         assert ("127.0.0.1", "holds too many connections without a handshake; the oldest was closed") in (host.refused)
         nursery.cancel_scope.cancel()
 

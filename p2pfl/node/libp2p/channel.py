@@ -3,13 +3,13 @@
     1. the dialing peer sends its ephemeral key
     2. the other answers with its *hello*: charter hash (32 bytes) | NoiseHandshakePayload (libp2p specs, noise)
     3. the dialing peer sends its hello
-    4. each sends its `Verdict` about the other: one byte, as the first encrypted record (see `records`)
+    4. each sends its `HandshakeStatus` about the other: one byte, as the first encrypted record (see `records`)
 
 Messages 1 to 3 begin with their length in 2 bytes, big endian.
 
 The dialing peer checks who answers before it reveals its own identity. If another peer answers than the one it dialed,
-message 3 carries only its verdict, under a static key that does not identify it, and the handshake ends. Otherwise both
-ends finish the handshake, even if one refuses the other, and read each other's verdict. So both know the reason.
+message 3 carries only its status, under a static key that does not identify it, and the handshake ends. Otherwise both
+ends finish the handshake, even if one refuses the other, and read each other's status. So both know the reason.
 
 For libp2p's standard Noise, `gate` decides who may connect.
 """
@@ -50,8 +50,8 @@ HANDSHAKE_DEADLINE = 10.0
 MAX_MESSAGE = 1024
 """Largest handshake message, in bytes. Ours have about 300, and 100 more with SM2."""
 
-VERDICT_GRACE = 1.0
-"""Longest time to wait until a refused peer has read the verdict, in seconds. A guess."""
+STATUS_GRACE = 1.0
+"""Longest time to wait until a refused peer has read the status, in seconds. A guess."""
 
 CHARTER_BYTES = 32
 
@@ -60,7 +60,7 @@ _SIGNED_PREFIX = b"noise-libp2p-static-key:"
 _LENGTH_BYTES = 2
 
 
-class Verdict(IntEnum):
+class HandshakeStatus(IntEnum):
     """What one end answers to the other at the end of a handshake."""
 
     WELCOME = 0
@@ -189,7 +189,7 @@ class ChannelTransport(ISecureTransport):
             remote_permanent_pubkey=hello.public_key,
             is_initiator=expected is not None,
         )
-        await self._exchange_verdicts(channel, hello)
+        await self._exchange_statuses(channel, hello)
         channel.establish()
         return channel
 
@@ -199,9 +199,9 @@ class ChannelTransport(ISecureTransport):
         """Send messages 1 and 3, as the peer that dialed; return the hello in message 2."""
         await conn.write(_framed(handshake.write()))
         hello = _verify_hello(handshake.read(await _message(received)), handshake.remote_static)
-        verdict, objection = self._judge_identity(hello.peer, expected)
+        status, objection = self._judge_identity(hello.peer, expected)
         if objection is not None:
-            await _say_and_leave(conn, _framed(handshake.write(bytes([verdict]))))
+            await _say_and_leave(conn, _framed(handshake.write(bytes([status]))))
             raise objection
         await conn.write(_framed(handshake.write(our_hello)))
         return hello
@@ -213,48 +213,52 @@ class ChannelTransport(ISecureTransport):
         handshake.read(await _message(received))
         await conn.write(_framed(handshake.write(our_hello)))
         payload = handshake.read(await _message(received))
-        if len(payload) == 1:  # only a verdict: the dialing peer refuses us, and does not say who it is
+        if len(payload) == 1:  # only a status: the dialing peer refuses us, and does not say who it is
             raise _objection_of(None, payload[0])
         return _verify_hello(payload, handshake.remote_static)
 
-    async def _exchange_verdicts(self, channel: Channel, hello: _Hello) -> None:
-        """Send our verdict about the other end, and read its verdict about us.
+    async def _exchange_statuses(self, channel: Channel, hello: _Hello) -> None:
+        """Send our status about the other end, and read its status about us.
 
-        We also read after a refusal, because closing a socket with unread data would discard our verdict.
+        We also read after a refusal, because closing a socket with unread data would discard our status.
 
         Raises:
             RemoteError: one end refuses the other.
         """
-        verdict, objection = self._judge(hello)
+        status, objection = self._judge(hello)
         if objection is not None:
             # A refused peer may hang up or send nothing. It is refused and reported all the same.
-            with trio.move_on_after(VERDICT_GRACE), contextlib.suppress(IOException, RawConnError):
-                await channel.write(bytes([verdict]))
+            with trio.move_on_after(STATUS_GRACE), contextlib.suppress(IOException, RawConnError):
+                await channel.write(bytes([status]))
                 await channel.read(1)
             raise objection
-        await channel.write(bytes([verdict]))
+        await channel.write(bytes([status]))
         answer = await channel.read(1)
-        if answer[0] != Verdict.WELCOME:
+        if answer[0] != HandshakeStatus.WELCOME:
             raise _objection_of(hello.peer, answer[0])
 
-    def _judge(self, hello: _Hello) -> tuple[Verdict, RemoteError | None]:
-        """Return the verdict to send to the other end, and the error to raise here; None if it is welcome."""
+    def _judge(self, hello: _Hello) -> tuple[HandshakeStatus, RemoteError | None]:
+        """Return the status to send to the other end, and the error to raise here; None if it is welcome."""
         has_our_key = hello.peer == str(self._local)  # `_judge_identity` reports that, whatever the charter is.
         if hello.charter != self._charter and not has_our_key:
             # Checked before the roster, because another charter usually has another roster.
             reason = f"runs under charter {_short(hello.charter)}, but this peer under {_short(self._charter)}"
-            return Verdict.WRONG_CHARTER, WrongCharter(reason, hello.peer)
+            return HandshakeStatus.WRONG_CHARTER, WrongCharter(reason, hello.peer)
         return self._judge_identity(hello.peer)
 
-    def _judge_identity(self, peer: PeerId, expected: PeerId | None = None) -> tuple[Verdict, RemoteError | None]:
+    def _judge_identity(
+        self, peer: PeerId, expected: PeerId | None = None
+    ) -> tuple[HandshakeStatus, RemoteError | None]:
         """Do what `_judge` does, without looking at the charter. `expected` is the peer that was dialed."""
         if expected is not None and peer != expected:
-            return Verdict.NOT_EXPECTED, NotAMember(f"answers where {expected} was expected", peer)
+            return HandshakeStatus.NOT_EXPECTED, NotAMember(f"answers where {expected} was expected", peer)
         if peer == str(self._local):
-            return Verdict.OWN_IDENTITY, NotAMember("has the same key as this peer: each peer needs its own", peer)
+            return HandshakeStatus.OWN_IDENTITY, NotAMember(
+                "has the same key as this peer: each peer needs its own", peer
+            )
         if peer not in self._roster:
-            return Verdict.NOT_A_MEMBER, NotAMember("is not on the roster", peer)
-        return Verdict.WELCOME, None
+            return HandshakeStatus.NOT_A_MEMBER, NotAMember("is not on the roster", peer)
+        return HandshakeStatus.WELCOME, None
 
     def _make_hello(self, static: bytes) -> bytes:
         """Return this peer's hello: the charter's hash, its identity, and its signature of the key `static`."""
@@ -290,15 +294,15 @@ def _verify_hello(payload: bytes, static: bytes) -> _Hello:
 
 
 def _objection_of(peer: PeerId | None, code: int) -> RemoteError:
-    """Return the error for the other end's verdict; `peer` is None if its identity is unknown."""
+    """Return the error for the other end's status; `peer` is None if its identity is unknown."""
     match code:
-        case Verdict.WRONG_CHARTER:
+        case HandshakeStatus.WRONG_CHARTER:
             return WrongCharter("has another charter than this peer", peer)
-        case Verdict.NOT_A_MEMBER:
+        case HandshakeStatus.NOT_A_MEMBER:
             return NotAMember("does not have this peer on its roster", peer)
-        case Verdict.NOT_EXPECTED:
+        case HandshakeStatus.NOT_EXPECTED:
             return NotAMember("expected another peer at this address", peer)
-        case Verdict.OWN_IDENTITY:
+        case HandshakeStatus.OWN_IDENTITY:
             return NotAMember("says that this peer has its key: each peer needs its own", peer)
     return Malformed(f"sent the unknown verdict {code}", peer)
 
@@ -333,7 +337,7 @@ def name_of(conn: IRawConnection, expected: PeerId | None = None) -> str:
 
 async def _say_and_leave(conn: IRawConnection, last: bytes) -> None:
     # The peer is refused even if it does not receive this.
-    with trio.move_on_after(VERDICT_GRACE), contextlib.suppress(IOException, RawConnError):
+    with trio.move_on_after(STATUS_GRACE), contextlib.suppress(IOException, RawConnError):
         await conn.write(last)
 
 

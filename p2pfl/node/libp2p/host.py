@@ -18,28 +18,35 @@ from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
+from multiaddr import Multiaddr
 
 from p2pfl.core.charter import BaseCharter
-from p2pfl.core.errors import OutOfTurn, TransportError, Unreachable
+from p2pfl.core.errors import AddressInUse, InvalidConfig, OutOfTurn, RemoteError, TransportError, Unreachable
 from p2pfl.core.ids import PeerId, Seconds
 from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.circuits import Needs
-from p2pfl.node.libp2p.dialing import Dialer
+from p2pfl.node.libp2p.dialing import Dialer, close_quietly
 from p2pfl.node.libp2p.gate import Admitted
 from p2pfl.node.libp2p.host_factory import OPEN_DEADLINE, ChannelTerms, HostFactory
-from p2pfl.node.libp2p.incoming import IncomingStreams
 from p2pfl.node.libp2p.lanes import MuxedDuplexStream, StreamIncomingLane, StreamOutgoingLane
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.listening import GOODBYE_DEADLINE, bound_addresses, close_all, shut_down, start_listening
 from p2pfl.node.libp2p.reasons import explain
 from p2pfl.node.libp2p.relay import Relay
 from p2pfl.node.libp2p.socket_connection import ByteCount
-from p2pfl.node.libp2p.tcp import TcpTransport
+from p2pfl.node.libp2p.tcp import TcpTransport, is_address_in_use, is_family_missing
 from p2pfl.node.libp2p.websocket import accept
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network.addresses import Address, parse, relay_ids
 from p2pfl.node.network.site import Site
-from p2pfl.node.network.transport import LaneHandler, LaneKind, OutgoingLane, RefusalHandler
+from p2pfl.node.network.transport import (
+    LaneHandler,
+    LaneKind,
+    OutgoingLane,
+    RefusalHandler,
+)
+
+GOODBYE_DEADLINE = 1.0
+"""Longest time for closing connections cleanly, in seconds, before their sockets are closed. A guess."""
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +63,7 @@ class Libp2pTransport:
             it later. Removing a peer from it closes no connection; `disconnect` does that.
         channel: the terms of our own encrypted channel, which is then the only one offered. None offers libp2p's
             standard Noise instead, which other implementations support, and which does not check the charter.
-        muxer: the stream multiplexer: ours, or libp2p's own from `guarded_yamux`. Both use the same bytes on the wire.
+        muxer: builds the stream multiplexer of each connection. Tests pass libp2p's own, to compare the two.
         relay: whether this peer relays connections to members that cannot be dialed.
         relays: relays that are not on the roster. They are dialed with standard Noise, and may open no lanes or streams
             but those of relayed connections.
@@ -101,7 +108,7 @@ class Libp2pTransport:
         # The host and the dialer exist only while `run` lasts.
         self._host: BasicHost | None = None
         self._dialer: Dialer | None = None
-        self._incoming = IncomingStreams()
+        self._incoming = _IncomingStreams()
 
     @classmethod
     def under(
@@ -164,13 +171,13 @@ class Libp2pTransport:
         try:
             async with host.run(listen_addrs=[]):
                 try:
-                    yield await start_listening(host, self._tcp, self._site, listen)
+                    yield await self._listen(host, listen)
                 except trio.Cancelled:
                     raise
                 except BaseException as error:  # noqa: BLE001 - raised below
                     body_error = error
                 finally:
-                    await shut_down(host, self._tcp)
+                    await self._shut_down(host)
         except Exception as error:
             if body_error is None:
                 raise TransportError(f"libp2p failed: {explain(error)}") from error
@@ -181,9 +188,44 @@ class Libp2pTransport:
         if body_error is not None:
             raise body_error
 
+    async def _listen(self, host: BasicHost, listen: list[Address]) -> Sequence[str]:
+        """Listen, and return the bound addresses. One of an IP version that the machine lacks is left out."""
+        missing: list[str] = []
+        for address in listen:
+            if not address.is_ip or address.relay:
+                raise InvalidConfig(f"{address}: listen on an IP address, such as /ip4/0.0.0.0/tcp/4001")
+            if address.tls and self._site.certificate is None:
+                raise InvalidConfig(f"{address}: TLS needs a certificate; set certificate in peer.toml")
+            if await host.get_network().listen(Multiaddr(str(address))):
+                continue
+            error = self._tcp.bind_error
+            if error is not None and is_address_in_use(error):
+                raise AddressInUse(
+                    f"{address} is taken by another process: stop it, or listen on another port"
+                ) from error
+            if not is_family_missing(error, address):
+                raise InvalidConfig(f"cannot listen on {address}: {error}") from error
+            missing.append(str(address))
+        if listen and len(missing) == len(listen):
+            raise InvalidConfig(f"cannot listen on {', '.join(missing)}: this machine has no such addresses")
+        return self._bound_addresses()
+
+    def _bound_addresses(self) -> list[str]:
+        """Return the addresses at which the host listens."""
+        return [str(address) for listener in self._tcp.listeners for address in listener.get_addrs()]
+
+    async def _shut_down(self, host: BasicHost) -> None:
+        """Close all connections cleanly, then the sockets of those that did not react."""
+        with trio.CancelScope(shield=True):
+            with trio.move_on_after(GOODBYE_DEADLINE):
+                await _close_all(host.get_network().get_connections())
+            self._tcp.abort_all()
+            with trio.move_on_after(GOODBYE_DEADLINE):
+                await host.close()
+
     def _relay_addresses(self) -> list[str]:
         """Return this relay's own addresses: those that it announces, or those that it listens at."""
-        return [each for each in self._announced or bound_addresses(self._tcp) if not parse(each).relay]
+        return [each for each in self._announced or self._bound_addresses() if not parse(each).relay]
 
     async def _serve(self, kind: LaneKind, on_lane: LaneHandler, on_refused: RefusalHandler, stream: NetStream) -> None:
         peer = PeerId(str(stream.muxed_conn.peer_id))
@@ -309,7 +351,7 @@ class Libp2pTransport:
         if self._host is None:
             return
         with trio.CancelScope(shield=True), trio.move_on_after(GOODBYE_DEADLINE):
-            await close_all(self._host.get_network().get_connections(ID.from_base58(peer)))
+            await _close_all(self._host.get_network().get_connections(ID.from_base58(peer)))
         self._tcp.abort_peer(peer)
 
     def _running(self) -> BasicHost:
@@ -320,3 +362,73 @@ class Libp2pTransport:
     def _dialing(self) -> Dialer:
         self._running()
         return cast("Dialer", self._dialer)
+
+
+async def _close_all(connections: Sequence[object]) -> None:
+    """Close libp2p connections cleanly, all at the same time. The caller sets the time limit."""
+    async with trio.open_nursery() as nursery:
+        for connection in connections:
+            nursery.start_soon(close_quietly, connection)
+
+
+class _IncomingStreams:
+    """Serves the lanes and two-way streams that admitted peers open.
+
+    A peer may have only a few of each kind: a further one resets the oldest. An error in a handler ends its stream
+    only.
+    """
+
+    def __init__(self) -> None:
+        self._lanes: dict[tuple[PeerId, LaneKind], StreamIncomingLane] = {}
+        """Each member's newest lane of each kind."""
+        self._streams: dict[tuple[PeerId, str], list[MuxedDuplexStream]] = {}
+        """The two-way streams by peer and protocol, the oldest first."""
+
+    async def serve_lane(self, kind: LaneKind, lane: StreamIncomingLane, on_lane: LaneHandler) -> None:
+        """Have `on_lane` read a lane until it ends. The peer's older lane of this kind is reset."""
+        peer = lane.peer
+        older = self._lanes.get((peer, kind))
+        self._lanes[peer, kind] = lane
+        if older is not None:
+            await older.reset()
+        try:
+            await on_lane(kind, lane)
+        except TransportError as error:
+            logger.debug("a %s lane of %s ended: %s", kind, peer, error)
+        except Exception as error:  # noqa: BLE001 - an error in a handler must not end the host
+            logger.warning("the handler of a %s lane of %s failed: %r", kind, peer, error)
+        finally:
+            if self._lanes.get((peer, kind)) is lane:
+                del self._lanes[peer, kind]
+            await lane.reset()  # without effect after a clean end
+
+    async def serve_stream(
+        self,
+        protocol: str,
+        stream: MuxedDuplexStream,
+        handler: Callable[[MuxedDuplexStream], Awaitable[None]],
+        at_once: int,
+    ) -> None:
+        """Have `handler` serve a stream until it ends. If the peer has more than `at_once` now, the oldest is reset."""
+        peer = stream.peer
+        streams = self._streams.setdefault((peer, protocol), [])
+        streams.append(stream)
+        if len(streams) > at_once:
+            await streams.pop(0).reset()
+        try:
+            await handler(stream)
+        except (RemoteError, TransportError) as error:
+            logger.debug("a stream of %s ended: %s", peer, error)
+        except Exception as error:  # noqa: BLE001 - an error in a handler must not end the host
+            logger.warning("the handler of a stream of %s failed: %r", peer, error)
+        finally:
+            if stream in streams:
+                streams.remove(stream)
+            if not streams and self._streams.get((peer, protocol)) is streams:
+                del self._streams[peer, protocol]
+            await stream.reset()
+
+    def clear(self) -> None:
+        """Forget all lanes and streams, after the host has stopped."""
+        self._lanes.clear()
+        self._streams.clear()

@@ -53,7 +53,7 @@ with its header and a large one with its data. The extra 1024 bytes let both go 
 
 EARLY_PLAINTEXT = 1024
 """Largest plaintext until both ends have accepted each other. Until then each sends only one byte, which says whether
-it accepts the other (`Verdict` in `channel`). The rest is room for later versions."""
+it accepts the other (`HandshakeStatus` in `channel`). The rest is room for later versions."""
 
 Destination = Callable[[int], memoryview | None]
 """A callback by which a reader has a record decrypted straight into its own memory, to save a copy. It gets the length

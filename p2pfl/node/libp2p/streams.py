@@ -19,6 +19,7 @@ A stream ends in one of three ways:
 In the last two cases the stream is *broken*.
 """
 
+from collections import deque
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -27,8 +28,59 @@ from libp2p.abc import IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
 from p2pfl.node.libp2p.frames import FIN, RST, WINDOW, ReceiveWindow, SendWindow, encode
-from p2pfl.node.libp2p.receive_queue import ReceiveQueue
 from p2pfl.node.network.transport import Taker
+
+SMALL_PIECE = 4096
+"""Pieces up to this size, in bytes, are appended to the previous one, so that tiny frames do not take an object
+each."""
+
+MAX_MERGED = 64 * 1024
+"""Largest chunk of small pieces, in bytes. A guess."""
+
+
+class ReceiveQueue:
+    """A first-in, first-out queue of bytes that avoids copying large pieces.
+
+    Attributes:
+        chunks: the queued data. A memoryview is a piece as it was received; a bytearray holds copied pieces.
+    """
+
+    def __init__(self) -> None:
+        self.chunks: deque[memoryview | bytearray] = deque()
+        self._offset = 0
+        """How many bytes of the first chunk were read."""
+
+    def size(self) -> int:
+        """Return the number of unread bytes."""
+        return sum(map(len, self.chunks)) - self._offset
+
+    def append(self, piece: memoryview) -> None:
+        """Queue received data."""
+        # A view keeps its whole underlying object in memory. So it is kept without a copy only if it covers at least
+        # half of that object, and if the object is immutable: other buffers are reused for the next data.
+        can_keep_view = isinstance(piece.obj, bytes) and 2 * len(piece) >= len(piece.obj)
+        last = self.chunks[-1] if self.chunks else None
+        if len(piece) > SMALL_PIECE and can_keep_view:
+            self.chunks.append(piece)
+        elif isinstance(last, bytearray) and len(last) + len(piece) <= MAX_MERGED:
+            last += piece
+        else:
+            self.chunks.append(bytearray(piece))
+
+    def take_into(self, view: memoryview) -> int:
+        """Move as much data as fits into `view`; return how many bytes."""
+        filled = 0
+        while self.chunks and filled < len(view):
+            chunk = self.chunks[0]
+            size = min(len(chunk) - self._offset, len(view) - filled)
+            with memoryview(chunk) as source:
+                view[filled : filled + size] = source[self._offset : self._offset + size]
+            filled += size
+            self._offset += size
+            if self._offset == len(chunk):
+                self.chunks.popleft()
+                self._offset = 0
+        return filled
 
 
 class Carrier(Protocol):

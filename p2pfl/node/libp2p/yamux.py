@@ -16,26 +16,239 @@ A running connection has three tasks: the `reader`, the `writer`, and the keep-a
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Protocol
 
 import trio
 from libp2p.abc import IMuxedConn, ISecureConn
 from libp2p.connection_types import ConnectionType
 from libp2p.io.exceptions import ConnectionClosedError
 from libp2p.peer.id import ID
-from libp2p.stream_muxer.exceptions import MuxedConnUnavailable, MuxedStreamError
+from libp2p.stream_muxer.exceptions import MuxedConnUnavailable, MuxedStreamError, MuxedStreamReset
 from multiaddr import Multiaddr
 
 from p2pfl.node.libp2p import frames
-from p2pfl.node.libp2p.frames import ReceiveWindow, StreamNumbers, Violation, encode
+from p2pfl.node.libp2p.frames import DATA, Deframer, Frame, ReceiveWindow, StreamNumbers, Violation, encode
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.libp2p.pulse import Pulse
-from p2pfl.node.libp2p.reader import FrameReader
 from p2pfl.node.libp2p.streams import YamuxStream
-from p2pfl.node.libp2p.writer import FrameWriter
+from p2pfl.node.libp2p.write_lock import Turn
+from p2pfl.node.network.budget import CONNECTION_BURST, CONNECTION_RATE, FRAME_COST, OPEN_COST, Allowance
+
+FAST_RATE = 16e6
+"""Bytes a second that count as fast: a frame of 1 MB then takes 65 ms. A guess."""
+FAST_LEAD = 24 << 20
+"""The lead from which a connection is fast: more than a socket's buffer and a relay's window take in at once."""
+MAX_LEAD = 28 << 20
+"""The largest lead that counts, so that a connection is slow again after a quarter of a second without progress."""
+
+OWN_RECORD = 192 * 1024
+"""Size from which a frame's data is a record of its own, in bytes. Measured: with 256 KiB that saves 8 % of the CPU
+time of both ends, with 128 KiB nothing."""
+
+_NOTHING = memoryview(b"")
 
 logger = logging.getLogger(__name__)
+
+
+class Pace:
+    """Tells whether a connection is so fast that large frames, which take less CPU time, delay nothing.
+
+    The *lead* is how many bytes more the writes have sent than `times * FAST_RATE` would have in the same time.
+    """
+
+    def __init__(self, times: float = 1.0) -> None:
+        self._rate = times * FAST_RATE
+        self._lead = 0.0
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether the next frame may be large."""
+        return self._lead >= FAST_LEAD
+
+    def note(self, size: int, seconds: float) -> None:
+        """Count a write of `size` bytes that took `seconds`."""
+        self._lead = min(MAX_LEAD, max(0.0, self._lead + size - seconds * self._rate))
+
+
+class RecordChannel(Protocol):
+    """The additional methods of our own encrypted channel."""
+
+    unsent: bytes
+
+    def write_now(self, data: bytes) -> bool:
+        """Try to send a record without waiting; return False if nothing was sent.
+
+        If the socket takes only a part of the record, the rest is in `unsent`, and the next `write_vec` sends it.
+        """
+
+    async def write_vec(self, parts: Sequence[bytes | bytearray | memoryview]) -> None:
+        """Send each part as a record. Cancelling does not interrupt this, only `close` does."""
+
+    def read_record(self, place: Callable[[int], memoryview | None]) -> Coroutine[Any, Any, memoryview]:
+        """Return the next record, which is valid until the next call; raise at the end of the connection.
+
+        `place` is called with its length just before it is decrypted, and may return the memory to use.
+        """
+
+    def set_fast(self, is_fast: bool) -> None:
+        """Let the kernel queue more unsent data on a fast connection, and less on a slow one."""
+
+    def leftover(self) -> bytes:
+        """Return and remove the data that was read before the multiplexer took over."""
+
+
+def _records_of(channel: ISecureConn) -> RecordChannel | None:
+    """Return the channel if it is a `RecordChannel`, else None."""
+    return channel if hasattr(channel, "write_vec") else None
+
+
+class FrameWriter:
+    """Writes the frames of one connection, one complete frame at a time.
+
+    Over a `RecordChannel` the data of a large frame is a record of its own, so that neither end has to copy it.
+
+    Args:
+        channel: the encrypted connection.
+        limits: the size of frames, how many may wait, and how long one may take.
+        on_broken: called with the reason when nothing can be written any more.
+    """
+
+    def __init__(self, channel: ISecureConn, limits: Limits, on_broken: Callable[[str], None]) -> None:
+        self._channel = channel
+        self._records = _records_of(channel)
+        """The same channel if it is a `RecordChannel`; None if it is one of libp2p's."""
+        self._limits = limits
+        self._frame_size = limits.plain_frame if self._records is None else limits.frame
+        """The most bytes of data in a frame, as long as the connection is not known to be fast."""
+        self._pace = Pace()
+        """Measures whether the connection is fast enough for frames of `limits.fast_frame` bytes."""
+        self._fastest_pace = Pace(times=limits.fastest_frame / limits.fast_frame)
+        """The same for the larger `limits.fastest_frame`, which takes a rate that is higher in proportion."""
+        self._on_broken = on_broken
+        self._outbox: list[bytes] = []
+        """The control frames that wait to be written."""
+        self._posted = trio.Event()
+        """Set when `run` has something to write."""
+        self._write_lock = Turn()
+        """A cheaper `trio.Lock`, held by the task that writes."""
+        self._write_scope = trio.CancelScope()
+        """Lets `abort` cancel a write to one of libp2p's channels. A `RecordChannel` ends its writes when it closes."""
+        self._write_began_at: float | None = None
+        """When the current write began; None between writes."""
+        self._closed = False
+        self.said_all = trio.Event()
+        """Set when all frames posted before `close` are written."""
+
+    def post(self, frame: bytes) -> None:
+        """Queue a control frame, ahead of all data. Ignored after `close`."""
+        if self._closed:
+            return
+        self._outbox.append(frame)
+        self._posted.set()
+        is_overflowing = len(self._outbox) > self._limits.control
+        if is_overflowing:
+            self._on_broken("the peer does not read our answers")
+
+    def close(self) -> None:
+        """Accept no more frames; `run` still writes the queued ones."""
+        self._closed = True
+
+    def abort(self) -> None:
+        """Cancel the current write, after the channel was closed."""
+        self._write_scope.cancel()
+
+    def is_stuck(self, now: float) -> bool:
+        """Return whether the current write takes too long."""
+        return self._write_began_at is not None and now - self._write_began_at >= self._limits.stuck
+
+    async def run(self) -> None:
+        """Write queued frames until cancelled, or until the connection breaks."""
+        while True:
+            await self._posted.wait()
+            self._posted = trio.Event()
+            async with self._write_lock:
+                has_partial_record = self._records is not None and bool(self._records.unsent)
+                if self._outbox or has_partial_record:
+                    try:
+                        await self._write()
+                    except MuxedStreamReset:
+                        return
+
+    def write_now(self, stream_id: int, data: bytes) -> bool:
+        """Write `data` as one small frame of a stream, if nothing else waits to be written; return whether it was."""
+        records = self._records
+        is_busy = self._outbox or self._write_lock.is_taken
+        if records is None or is_busy or self._closed or len(data) > self._frame_size:
+            return False
+        is_written = records.write_now(encode(DATA, 0, stream_id, len(data)) + data)
+        if records.unsent:  # the socket took only a part, so `run` has to send the rest
+            self._posted.set()
+        return is_written
+
+    async def write_data(self, stream: YamuxStream, data: memoryview) -> int:
+        """Write one frame with as much of `data` as the peer accepts; return how much that is.
+
+        Streams take turns after each frame. Only the wait for a turn can be cancelled, not the write.
+
+        Raises:
+            MuxedStreamError: the stream is closed.
+            MuxedStreamReset: the stream or the connection broke.
+        """
+        await self._write_lock.take()
+        try:
+            size = stream.reserve_window(min(len(data), self._largest_frame()))
+            if size:
+                await self._write(encode(DATA, 0, stream.stream_id, size), data[:size])
+            return size
+        finally:
+            self._write_lock.release()
+
+    def _largest_frame(self) -> int:
+        """Return how many bytes of data the next frame may have: the faster the connection, the more."""
+        if self._fastest_pace.is_fast:
+            return self._limits.fastest_frame
+        if self._pace.is_fast:
+            return self._limits.fast_frame
+        return self._frame_size
+
+    async def _write(self, header: bytes = b"", body: memoryview = _NOTHING) -> None:
+        """Write the queued frames, and then a frame's `header` and `body`, in one write that cannot be cancelled.
+
+        Raises:
+            MuxedStreamReset: the connection broke.
+        """
+        head = b"".join((*self._outbox, header))
+        self._outbox = []
+        is_last_write = self._closed  # Nothing is posted after `close`, so `head` has the last control frames.
+        self._write_began_at = trio.current_time()
+        try:
+            if self._records is None:
+                with trio.CancelScope(shield=True) as self._write_scope:
+                    await self._channel.write(b"".join((head, body)))
+            elif len(body) < OWN_RECORD:
+                await self._records.write_vec((b"".join((head, body)),))
+            else:
+                await self._records.write_vec((head, body))
+                self._note_speed(self._records, len(body), trio.current_time() - self._write_began_at)
+        except Exception as error:  # libp2p raises many types
+            reason = f"the connection broke: {error}"
+            self._on_broken(reason)
+            raise MuxedStreamReset(reason) from error
+        finally:
+            self._write_began_at = None
+        if self._write_scope.cancelled_caught:
+            raise MuxedStreamReset("the connection was closed while writing")
+        if is_last_write:
+            self.said_all.set()
+
+    def _note_speed(self, records: RecordChannel, size: int, seconds: float) -> None:
+        """Count a large write, and tell the channel if the connection has become fast or slow."""
+        was_fast = self._pace.is_fast
+        self._pace.note(size, seconds)
+        self._fastest_pace.note(size, seconds)
+        if self._pace.is_fast != was_fast:
+            records.set_fast(self._pace.is_fast)
 
 
 class YamuxConnection(IMuxedConn):
@@ -63,9 +276,18 @@ class YamuxConnection(IMuxedConn):
         self._pulse = Pulse(limits.idle, limits.answer, heard=0.0)
         """Decides when to ping a silent peer, and when to give it up."""
         self._writer = FrameWriter(secured_conn, limits, self._fail)
-        self._reader = FrameReader(
-            secured_conn, limits, self._streams, self._numbers, self._pulse, self.post, self._on_open
-        )
+        self._records = _records_of(secured_conn)
+        """The channel if it is our own; None if it is libp2p's standard Noise."""
+        self._deframer = Deframer()
+        """Splits pieces into headers and data. Its `left` is how much of the current frame's data is still to come."""
+        self._allowance = Allowance(CONNECTION_RATE, CONNECTION_BURST)
+        """Makes the reading pause if the peer sends too many frames."""
+        self._destination: YamuxStream | None = None
+        """The stream that gets the data of the current frame; None discards it."""
+        self._frame_ends_stream = False
+        """Whether the peer closes its side of that stream with this frame."""
+        self._has_lent_buffer = False
+        """Whether `_lend_buffer` has given the channel a buffer for the record that was read last."""
         self._is_ending = False
         """Whether the connection has begun to end; `_end_reason` says why."""
         self._end_reason = "the connection was closed"
@@ -166,7 +388,7 @@ class YamuxConnection(IMuxedConn):
             with trio.CancelScope(shield=True):  # takes limited time, like `_close_socket`
                 await self.event_closed.wait()
 
-    # The interface for lanes, the one-way streams that carry p2pfl's messages
+    # The interface for lanes
 
     def send(self, stream: YamuxStream, data: memoryview) -> Coroutine[Any, Any, None]:
         """Send bytes on a stream."""
@@ -246,7 +468,7 @@ class YamuxConnection(IMuxedConn):
     async def _read(self) -> None:
         """Read frames until the connection ends or breaks."""
         try:
-            await self._reader.run()
+            await self._read_frames()
         except Violation as violation:
             logger.debug("%s broke the muxer's protocol: %s", self.peer_id, violation)
             self._say_goodbye(frames.PROTOCOL_ERROR, f"the peer broke the protocol: {violation}")
@@ -257,6 +479,133 @@ class YamuxConnection(IMuxedConn):
         except Exception as error:  # noqa: BLE001 - any error ends this connection only
             logger.debug("the connection of %s broke: %r", self.peer_id, error)
             self._fail(f"the connection broke: {error}")
+
+    async def _read_frames(self) -> None:
+        """Read until the connection ends, which raises.
+
+        A received piece can hold several frames, or part of one. `_feed` handles any piece, and `_try_single_frame` is
+        its fast path. The data of a large frame is not copied: the channel decrypts it straight into the buffer of the
+        stream's consumer, which it gets from `_lend_buffer`.
+
+        Raises:
+            ConnectionClosedError: the connection has ended.
+            Violation: the peer broke the protocol.
+        """
+        if self._records is not None:
+            await self._feed(memoryview(self._records.leftover()))  # bytes that earlier reads have left over
+        while True:
+            # Before the data of a large frame is read, let its consumer run, so that it can offer a buffer for it.
+            while self._deframer.left >= OWN_RECORD and self._is_consumer_about_to_run():
+                await trio.lowlevel.checkpoint()
+            self._has_lent_buffer = False
+            piece = await self._receive()
+            if self._has_lent_buffer:  # The channel has called back, and the piece is with its consumer already.
+                self._on_buffer_filled(len(piece))
+                continue
+            self._pulse.hear(trio.current_time())
+            view = memoryview(piece)
+            if not self._try_single_frame(view):
+                await self._feed(view)
+
+    def _is_consumer_about_to_run(self) -> bool:
+        """Return whether earlier data has woken the consumer of the current frame, which has not run since."""
+        return self._destination is not None and self._destination.is_waking
+
+    def _receive(self) -> Coroutine[Any, Any, bytes | memoryview]:
+        """Return the coroutine that reads the next piece."""
+        if self._records is None:
+            return self._read_standard_channel()
+        return self._records.read_record(self._lend_buffer)
+
+    async def _read_standard_channel(self) -> bytes:
+        piece: bytes = await self.secured_conn.read()
+        if not piece:
+            raise ConnectionClosedError("the peer closed the connection", transport="tcp")
+        return piece
+
+    def _lend_buffer(self, size: int) -> memoryview | None:
+        """Return a waiting consumer's buffer if the next record, of `size` bytes, has only data for it; else None."""
+        buffer = None
+        if self._destination is not None and size <= self._deframer.left:
+            buffer = self._destination.get_buffer(size)
+        self._has_lent_buffer = buffer is not None
+        return buffer
+
+    def _on_buffer_filled(self, size: int) -> None:
+        """Count `size` bytes that were decrypted into the consumer's buffer.
+
+        The keep-alive is not told, because the frame's header has just counted as a sign of life.
+        """
+        self._deframer.left -= size
+        if self._destination is not None:
+            self._destination.buffer_filled(size)
+            if self._frame_ends_stream and not self._deframer.left:
+                self._destination.end()
+
+    def _try_single_frame(self, piece: memoryview) -> bool:
+        """Deliver `piece` if it is exactly one frame of data, as nearly all are. Return False if it needs `_feed`."""
+        number = self._deframer.stream_of(piece)  # `NO_STREAM` for any other piece
+        stream = self._streams.get(number)
+        if stream is None or stream.has_ended or not self._allowance.has_room(FRAME_COST):
+            return False
+        self._allowance.note(FRAME_COST)
+        data = piece[frames.HEADER.size :]
+        stream.window.take(len(data))
+        stream.deliver(data)
+        return True
+
+    async def _feed(self, piece: memoryview) -> None:
+        """Handle the headers and the data in a received piece."""
+        for part in self._deframer.feed(piece):
+            if isinstance(part, Frame):
+                self._on_frame(part)
+                is_pause_due = self._allowance.note(_cost(part))
+                if is_pause_due:
+                    await self._allowance.rest()
+            elif self._destination is not None:
+                self._destination.deliver(part)
+                if self._frame_ends_stream and not self._deframer.left:
+                    self._destination.end()
+
+    def _on_frame(self, frame: Frame) -> None:
+        if frame.kind == frames.GO_AWAY:
+            raise ConnectionClosedError("the peer closed the connection", transport="tcp")
+        if frame.kind != frames.PING:
+            self._on_stream_frame(frame)
+        elif frame.flags == frames.SYN:  # a ping that asks; its length is a number to send back
+            self.post(encode(frames.PING, frames.ACK, 0, frame.length))
+
+    def _on_stream_frame(self, frame: Frame) -> None:
+        """Handle the header of a frame with data or with a larger window, and choose `_destination` for the data."""
+        self._destination = None
+        stream = self._on_open(frame.stream) if frame.flags & frames.SYN else self._streams.get(frame.stream)
+        if stream is None and not self._numbers.is_used(frame.stream):
+            raise Violation(f"stream {frame.stream} was never opened")
+        has_data = frame.kind == frames.DATA
+        if has_data and (stream is None or stream.has_ended):
+            self._refuse_data(frame, stream)
+            return
+        if stream is None:  # The stream was refused, or has been closed since.
+            return
+        if has_data:
+            stream.window.take(frame.length)
+        else:
+            stream.grant(frame.length)  # In a WINDOW frame, the length is what the window grows by.
+        if frame.flags & frames.RST:
+            stream.discard("the peer reset the stream")
+            return
+        self._frame_ends_stream = bool(frame.flags & frames.FIN)
+        if self._deframer.left:  # Data follows this header.
+            self._destination = stream
+        elif self._frame_ends_stream:
+            stream.end()
+
+    def _refuse_data(self, frame: Frame, stream: YamuxStream | None) -> None:
+        """Handle data for a stream that is gone (None), or whose side the peer has closed. The data is discarded."""
+        if frame.length > self._limits.window:
+            raise Violation(f"sent {frame.length} bytes, more than any window")
+        if stream is not None:
+            stream.abort()
 
     def _on_open(self, number: int) -> YamuxStream | None:
         """Accept a stream that the peer opens; return None if it is refused."""
@@ -323,3 +672,9 @@ class YamuxConnection(IMuxedConn):
             except Exception as error:  # noqa: BLE001 - it was closed before
                 logger.debug("a connection of %s did not close cleanly: %r", self.peer_id, error)
         self._writer.abort()
+
+
+def _cost(frame: Frame) -> float:
+    """Return what a frame costs of the allowance; see `p2pfl.node.network.budget`."""
+    opens_stream = frame.flags & frames.SYN and frame.kind != frames.PING
+    return OPEN_COST if opens_stream else FRAME_COST

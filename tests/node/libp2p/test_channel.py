@@ -20,8 +20,8 @@ from p2pfl.node.libp2p.buffers import IDLE_AFTER, IDLE_BUFFER, UNYIELDED, Receiv
 from p2pfl.node.libp2p.channel import (
     HANDSHAKE_DEADLINE,
     PROTOCOLS,
-    VERDICT_GRACE,
-    Verdict,
+    STATUS_GRACE,
+    HandshakeStatus,
     _framed,
     _message,
 )
@@ -189,7 +189,7 @@ def test_a_refusal_that_nobody_takes_costs_the_dialler_a_moment(monkeypatch: pyt
         monkeypatch.setattr(dialling, "write", first_only)
         failed, _ = await meet(one, other, (dialling, listening))
         assert str(failed) == f"{other.id}: is not on the roster"
-        assert trio.current_time() - writes[0] == pytest.approx(VERDICT_GRACE)
+        assert trio.current_time() - writes[0] == pytest.approx(STATUS_GRACE)
 
     trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -209,7 +209,7 @@ async def test_a_verdict_nobody_knows_is_a_refusal(monkeypatch: pytest.MonkeyPat
     a, b = await meet(one, other)
     assert isinstance(a.__cause__, Malformed)
     assert isinstance(b, Channel)  # which the dialler has closed
-    assert Verdict(0) == Verdict.WELCOME
+    assert HandshakeStatus(0) == HandshakeStatus.WELCOME
 
 
 @trio_test

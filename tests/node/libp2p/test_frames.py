@@ -29,8 +29,8 @@ from p2pfl.node.libp2p.frames import (
     encode,
 )
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.pace import Pace
 from p2pfl.node.libp2p.pulse import Pulse
+from p2pfl.node.libp2p.yamux import Pace
 
 NUMBERS = st.integers(1, LARGEST)
 VALID = st.one_of(

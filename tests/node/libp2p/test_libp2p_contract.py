@@ -39,14 +39,15 @@ from multiaddr import Multiaddr
 import p2pfl
 from p2pfl.core.errors import AddressInUse, InvalidConfig, StreamReset, Unreachable
 from p2pfl.core.ids import PeerId
-from p2pfl.node.libp2p import guard, guarded_yamux
-from p2pfl.node.libp2p.guarded_yamux import GuardedYamux
+from p2pfl.node.libp2p import guard
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.limits import Limits
 from p2pfl.node.libp2p.socket_connection import ByteCount, SocketConnection
 from p2pfl.node.libp2p.tcp import TcpTransport
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from p2pfl.node.network.transport import IncomingLane, LaneKind
+from tests.node.libp2p import guarded_yamux
+from tests.node.libp2p.guarded_yamux import GuardedYamux
 from tests.node.libp2p.libp2p_tools import (
     Node,
     dead_address,

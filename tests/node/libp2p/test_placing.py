@@ -13,8 +13,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamReset
 from p2pfl.node.libp2p.frames import DATA, FIN, RST, SYN, WINDOW, encode
 from p2pfl.node.libp2p.records import RekeyPolicy
 from p2pfl.node.libp2p.streams import YamuxStream
-from p2pfl.node.libp2p.writer import OWN_RECORD
-from p2pfl.node.libp2p.yamux import YamuxConnection
+from p2pfl.node.libp2p.yamux import OWN_RECORD, YamuxConnection
 from tests.node.libp2p.channels import PEER, Tape, channel, memory_pair, played, recorded, socket_pair
 from tests.trio_tools import trio_test
 

@@ -33,13 +33,13 @@ async def test_a_long_record_is_refused_until_the_channel_is_established() -> No
 async def test_a_stranger_with_a_handshake_gets_no_large_buffer() -> None:
     """It announces the largest record in place of its verdict."""
     one, other = ends()
-    real = other.transport._exchange_verdicts
+    real = other.transport._exchange_statuses
 
     async def announce(made: Any, *rest: Any) -> None:
         await made.write(bytes(MAX_PLAINTEXT))
         await real(made, *rest)
 
-    other.transport._exchange_verdicts = announce  # type: ignore[method-assign]
+    other.transport._exchange_statuses = announce  # type: ignore[method-assign]
     failure, _ = await meet(one, other)
     assert "are allowed" in str(failure)
 

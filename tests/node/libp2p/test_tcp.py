@@ -14,8 +14,7 @@ import trio.testing
 from p2pfl.core.ids import PeerId
 from p2pfl.node.libp2p import tcp
 from p2pfl.node.libp2p.socket_connection import STRANGER_READ_SIZE, ByteCount, SocketConnection
-from p2pfl.node.libp2p.strangers import Strangers, source_of
-from p2pfl.node.libp2p.tcp import TcpListener, TcpTransport
+from p2pfl.node.libp2p.tcp import Strangers, TcpListener, TcpTransport, source_of
 from tests.trio_tools import trio_test
 
 
@@ -54,8 +53,8 @@ def test_the_oldest_of_the_largest_source_gives_way(entered: list[str], first: s
 
 
 def test_places_are_bounded_by_source_and_in_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.node.libp2p.strangers.MAX_STRANGERS", 5)
-    monkeypatch.setattr("p2pfl.node.libp2p.strangers.MAX_STRANGERS_FROM_ONE", 3)
+    monkeypatch.setattr("p2pfl.node.libp2p.tcp.MAX_STRANGERS", 5)
+    monkeypatch.setattr("p2pfl.node.libp2p.tcp.MAX_STRANGERS_FROM_ONE", 3)
     strangers, named = crowded("a1", "a2", "a3", "b1", "b2")
     assert strangers.surplus() is None
     strangers.enter(named.setdefault("a4", Named("a4")), "192.0.2.97")
@@ -107,7 +106,7 @@ PEER = PeerId("12D3KooWpeer")
 
 @trio_test
 async def test_whoever_proved_to_be_a_member_is_no_stranger_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.node.libp2p.strangers.MAX_STRANGERS_FROM_ONE", 2)
+    monkeypatch.setattr("p2pfl.node.libp2p.tcp.MAX_STRANGERS_FROM_ONE", 2)
     refused: list[tuple[str, str]] = []
     transport = TcpTransport(ByteCount(), lambda who, why: refused.append((who, why)))
     async with accepted(transport, 1) as (_, (member,)):

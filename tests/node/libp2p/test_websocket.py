@@ -16,8 +16,7 @@ from p2pfl.core.ids import PeerId
 from p2pfl.demo.local_federation import free_ports
 from p2pfl.node.libp2p.host import Libp2pTransport
 from p2pfl.node.libp2p.host_factory import ChannelTerms
-from p2pfl.node.libp2p.websocket import host_header
-from p2pfl.node.libp2p.websocket_stream import WebSocketStream
+from p2pfl.node.libp2p.websocket import WebSocketStream, host_header
 from p2pfl.node.network.proxies import Proxy
 from p2pfl.node.network.site import Certificate, Site
 from tests.certificates import self_signed

@@ -172,7 +172,7 @@ async def test_a_large_payload_right_behind_its_header_is_not_copied(monkeypatch
     placed, note = list[int](), YamuxStream.buffer_filled
     monkeypatch.setattr(YamuxStream, "buffer_filled", lambda self, size: [placed.append(size), note(self, size)])
     # So small that all records arrive with one system call.
-    monkeypatch.setattr("p2pfl.node.libp2p.reader.OWN_RECORD", 1000)
+    monkeypatch.setattr("p2pfl.node.libp2p.yamux.OWN_RECORD", 1000)
     header = encode_header(Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, 1000))
     async with reading(LaneKind.BULK) as (writer, watch):
         records = [encode(DATA, 0, 1, len(header)) + header, encode(DATA, 0, 1, 1000), bytes(1000)]

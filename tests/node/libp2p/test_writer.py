@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.writer import FrameWriter
+from p2pfl.node.libp2p.yamux import FrameWriter
 from tests.node.libp2p.memory_channel import RecordChannel
 
 

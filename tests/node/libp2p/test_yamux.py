@@ -38,8 +38,7 @@ from p2pfl.node.libp2p.frames import (
     encode,
 )
 from p2pfl.node.libp2p.limits import Limits
-from p2pfl.node.libp2p.receive_queue import MERGED, ReceiveQueue
-from p2pfl.node.libp2p.streams import YamuxStream
+from p2pfl.node.libp2p.streams import MAX_MERGED, ReceiveQueue, YamuxStream
 from p2pfl.node.libp2p.yamux import YamuxConnection
 from tests.node.libp2p.memory_channel import PlainChannel, RecordChannel, channels
 from tests.node.libp2p.yamux_pairs import receive, started, streams, virtual
@@ -171,7 +170,7 @@ async def test_small_frames_do_not_cost_an_object_each(kind: type[PlainChannel],
             await here._send.send(record)
         stream = await connection.accept_stream()
         await settle()
-        assert len(stream._queue.chunks) <= 20_000 // MERGED + 2
+        assert len(stream._queue.chunks) <= 20_000 // MAX_MERGED + 2
         total = count * size * together
         await receive(stream, 1000)
         await here._send.send(record)

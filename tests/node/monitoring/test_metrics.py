@@ -18,7 +18,7 @@ from p2pfl.core.errors import AddressInUse, InvalidConfig, NotAMember, WrongChar
 from p2pfl.core.privacy import Budget
 from p2pfl.core.settings import validate
 from p2pfl.core.trace import Evaluated, LinkChanged, MemberChanged, MemberConvicted, RoundEnded, State, StateChanged
-from p2pfl.node.libp2p.channel import Verdict, _objection_of
+from p2pfl.node.libp2p.channel import HandshakeStatus, _objection_of
 from p2pfl.node.monitoring.health import (
     CLIENT_SECONDS,
     MAX_CLIENTS,
@@ -117,11 +117,11 @@ def test_other_members_figures_are_nowhere_in_it() -> None:
         assert figure not in text
 
 
-@pytest.mark.parametrize("verdict", [each for each in Verdict if each is not Verdict.WELCOME])
-def test_every_objection_of_a_handshake_has_a_label(verdict: Verdict) -> None:
+@pytest.mark.parametrize("verdict", [each for each in HandshakeStatus if each is not HandshakeStatus.WELCOME])
+def test_every_objection_of_a_handshake_has_a_label(verdict: HandshakeStatus) -> None:
     error = _objection_of(None, verdict)
     label = "charter" if isinstance(error, WrongCharter) else None
-    label = label or ("roster" if verdict is Verdict.NOT_A_MEMBER else "identity")
+    label = label or ("roster" if verdict is HandshakeStatus.NOT_A_MEMBER else "identity")
     assert reason_of(error.reason) == label
     assert isinstance(error, WrongCharter | NotAMember)
 

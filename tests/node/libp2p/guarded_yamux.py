@@ -1,7 +1,6 @@
-"""libp2p's own stream multiplexer, with its worst faults corrected: a fallback for ours in `yamux`.
+"""libp2p's own yamux with its worst faults corrected: a second implementation to test ours against.
 
-It overrides private methods of libp2p, and reads its private attributes; `guard` says which versions were tested. A
-stream's *window* is how many bytes the sender may still send; the receiver enlarges it as it reads.
+It uses libp2p's private attributes; `p2pfl.node.libp2p.guard` lists the tested versions.
 """
 
 import logging
