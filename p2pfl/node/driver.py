@@ -143,7 +143,7 @@ class Driver:
         Raises:
             P2pflError: the machine ended with this error, or the transport could not start.
         """
-        async with self._transport.run(listen, self._links.reader.accept, self._on_refused) as bound:
+        async with self._transport.run(listen, self._links.accept, self._on_refused) as bound:
             ready(bound)
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -182,7 +182,7 @@ class Driver:
         """
         while True:
             self._handle_inputs()
-            self._links.reader.note_other_tasks_ran()
+            self._links.note_other_tasks_ran()
             await self._input_task_sleeps.park()
 
     def _feed_soon(self, input: Input) -> None:
@@ -195,7 +195,7 @@ class Driver:
         if self._is_handling or not self._inputs or self._finished.is_set():
             return
         self._is_handling = True
-        self._links.writer.hold()  # so that all messages for a neighbor leave in one write
+        self._links.hold()  # so that all messages for a neighbor leave in one write
         try:
             while self._inputs:
                 for effect in self._machine.handle(self._next_input(), Seconds(trio.current_time())):
@@ -204,7 +204,7 @@ class Driver:
             self._finish(error)
         finally:
             self._is_handling = False
-            self._links.writer.flush()
+            self._links.flush()
 
     def _next_input(self) -> Input:
         """Take the next input, marked `has_more` if a message or a computed result follows at once."""
@@ -223,10 +223,10 @@ class Driver:
             case Send(peer, message):
                 if isinstance(message, Ping):
                     self._round = message.round
-                self._links.writer.send(peer, message)
+                self._links.send(peer, message)
             case SendBulk(peers, message, payload):
                 self._round = message.round
-                self._links.writer.send_bulk(peers, message, payload.data.cast("B"))
+                self._links.send_bulk(peers, message, payload.data.cast("B"))
             case AcceptBulk():
                 self._is_offer_accepted = True
             case RefuseBulk():
@@ -272,7 +272,7 @@ class Driver:
 
     async def _compute_in_thread(self, effect: Compute) -> None:
         if effect.is_sent:  # its result would only pile up behind the payloads that wait already
-            await self._links.writer.make_room(effect.size)
+            await self._links.make_room(effect.size)
         await self._threads.compute(effect)
 
     # Events of the links; see `p2pfl.node.network.link.LinkEvents`

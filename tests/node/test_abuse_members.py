@@ -352,7 +352,7 @@ async def test_a_payload_that_drips_is_given_up_and_rounds_go_on(monkeypatch: py
         await siege.until(lambda: siege.losses("sent an announced payload too slowly") == siege.honest)
         await siege.pass_rounds()
         for peer in siege.honest:
-            assert siege.drivers[peer]._links.reader._payload_memory.used <= 2 * 4 * (1000 + 1)
+            assert siege.drivers[peer]._links._payload_memory.used <= 2 * 4 * (1000 + 1)
         nursery.cancel_scope.cancel()
 
 

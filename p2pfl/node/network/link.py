@@ -64,7 +64,7 @@ class Link:
         self.changed = trio.Event()
         """Set, and replaced, by `notify`. Tasks that wait for any of the fields below wait for this."""
 
-        # Opening, by `links`
+        # Opening
         self.sought = sought
         """Whether this peer wants the link. If not, it only follows when the neighbor opens one."""
         self.up = False
@@ -76,7 +76,7 @@ class Link:
         self.banned_until = Seconds(0.0)
         """Until when the neighbor is ignored, by trio's clock; 0 if it never was."""
 
-        # Receiving, by `link_reader`
+        # Receiving
         self.incoming: dict[LaneKind, trio.CancelScope] = {}
         """For each incoming lane that is being read, the scope whose cancellation ends the reading."""
         self.greeted = False
@@ -84,7 +84,7 @@ class Link:
         self.allowance = Allowance()
         """How much work the neighbor may still cause before it is slowed down."""
 
-        # Sending, by `link_writer`
+        # Sending
         self.version = version
         """The protocol version to write in: the lowest until the neighbor's `Hello` names its own."""
         self.lanes: dict[LaneKind, OutgoingLane] = {}

@@ -65,7 +65,7 @@ async def reading(kind: LaneKind) -> AsyncIterator[tuple[YamuxStream, EvenRounds
     watch.links = Links(MemoryTransport(MemoryNetwork(), PEERS[0]), directory, lambda: HELLO, watch, ())
     async with streams() as (writer, reader), trio.open_nursery() as nursery:
         stream: Any = SimpleNamespace(muxed_stream=reader, muxed_conn=reader.muxed_conn, reset=reader.reset)
-        nursery.start_soon(watch.links.reader.accept, kind, StreamIncomingLane(PEERS[1], stream))
+        nursery.start_soon(watch.links.accept, kind, StreamIncomingLane(PEERS[1], stream))
         if kind is LaneKind.CONTROL:
             await writer.write(encode_header(HELLO))
         await wait_all_tasks_blocked()

@@ -20,8 +20,7 @@ from p2pfl.node.libp2p.host_factory import ChannelTerms
 from p2pfl.node.network import framing
 from p2pfl.node.network.budget import SEND_SECONDS
 from p2pfl.node.network.discovery import sign_whereabouts
-from p2pfl.node.network.link_writer import STALLED
-from p2pfl.node.network.links import LONGEST_PAUSE, PATIENCE
+from p2pfl.node.network.links import LONGEST_PAUSE, PATIENCE, STALLED
 from tests.memory import MemoryLane, MemoryNetwork, MemoryTransport, run_trio
 from tests.node.drivers import AddOne, AddOneAnd, Running, nowhere
 from tests.node.network.watched import CHARTER, IDENTITIES, PEERS, living
@@ -101,7 +100,7 @@ def test_an_idle_link_outlasts_the_deadline_of_its_last_message() -> None:
             with trio.move_on_after(3 * SEND_SECONDS):
                 await sender.until(lambda: not sender.up)
             assert sender.up
-            sender.links.writer.send(right, ping)
+            sender.links.send(right, ping)
             await receiver.until(lambda: (left, ping) in receiver.heard)
 
     on_a_jumping_clock(run)
@@ -128,14 +127,14 @@ def test_room_for_a_payload_is_there_once_others_have_left_or_nothing_moves(monk
         ):
             await sender.until(lambda: sender.up == {right})
             began, message = trio.current_time(), Chunk(CHARTER, Round(0), bytes(32), Part.UPLOAD, 0, size)
-            sender.links.writer.send_bulk((right,), message, memoryview(bytearray(size)))
-            await sender.links.writer.make_room(size)
+            sender.links.send_bulk((right,), message, memoryview(bytearray(size)))
+            await sender.links.make_room(size)
             assert trio.current_time() == began, "one payload may wait"
-            sender.links.writer.send_bulk((right,), message, memoryview(bytearray(size)))
-            await sender.links.writer.make_room(size)
+            sender.links.send_bulk((right,), message, memoryview(bytearray(size)))
+            await sender.links.make_room(size)
             assert trio.current_time() == began + STALLED, "who reads nothing holds nobody up"
             reads.set()
-            await sender.links.writer.make_room(0)
+            await sender.links.make_room(0)
             assert trio.current_time() == began + STALLED
 
     on_a_jumping_clock(run)
@@ -156,7 +155,7 @@ def test_who_is_not_sought_is_linked_while_it_seeks_us() -> None:
             seeker.links.seek(left)
             await seeker.until(lambda: seeker.up == {left})
             await idle.until(lambda: idle.up == {right})
-            seeker.links.writer.send(left, Ping(CHARTER, Round(3)))
+            seeker.links.send(left, Ping(CHARTER, Round(3)))
             await idle.until(lambda: (right, Ping(CHARTER, Round(3))) in idle.heard)
             seeker.links.forsake(left)
             await seeker.until(lambda: not seeker.up)
@@ -230,7 +229,7 @@ def test_a_forged_record_costs_its_sender_its_link_and_leads_nobody_astray() -> 
         ):
             await watch.until(lambda: watch.up == {liar, honest})
             await sender.until(lambda: sender.up == {victim})
-            sender.links.writer.send(victim, forged)
+            sender.links.send(victim, forged)
             await watch.until(lambda: bool(watch.faults))
             assert watch.faults == [(liar, "sent an address record with an invalid signature")]
             assert watch.up == {honest}
@@ -251,7 +250,7 @@ def test_no_machine_sees_an_address_record() -> None:
         ):
             await watch.until(lambda: watch.up == {moved})
             await mover.until(lambda: mover.up == {other})
-            mover.links.writer.send(other, Ping(CHARTER, Round(1)))
+            mover.links.send(other, Ping(CHARTER, Round(1)))
             await watch.until(lambda: (moved, Ping(CHARTER, Round(1))) in watch.heard)
             assert {type(message) for _, message in watch.heard} == {Hello, Ping}
 
@@ -357,7 +356,7 @@ def test_real_peers_of_two_releases_talk_in_the_highest_version_in_common(
             await left.until(lambda: left.up == {two})
             await right.until(lambda: right.up == {one})
             for watch, other in ((left, two), (right, one)):
-                watch.links.writer.send(other, Ping(CHARTER, Round(7)))
+                watch.links.send(other, Ping(CHARTER, Round(7)))
             for watch, other in ((left, two), (right, one)):
                 await watch.until(lambda watch=watch, other=other: (other, Ping(CHARTER, Round(7))) in watch.heard)
             assert (left.faults, right.faults) == ([], [])

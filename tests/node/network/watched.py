@@ -81,7 +81,7 @@ async def living(
         others.keys() if sought is None else sought,
         versions,
     )
-    async with transport.run(listen, watch.links.reader.accept, lambda *_: None), trio.open_nursery() as nursery:
+    async with transport.run(listen, watch.links.accept, lambda *_: None), trio.open_nursery() as nursery:
         nursery.start_soon(watch.links.maintain)
         yield watch
         nursery.cancel_scope.cancel()
